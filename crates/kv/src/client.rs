@@ -35,7 +35,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::connector::{Connector, Route};
-use super::protocol::{Answer, Change, CommitPosition, Request, Token};
+use super::protocol::{Answer, BucketOwners, Change, CommitPosition, Request, Token};
 
 /// Maximum distance between the oldest undecided write and the newest. The store remembers this
 /// many writes per client.
@@ -258,6 +258,21 @@ impl Client {
         changes: Vec<Change>,
     ) -> Result<WriteAck, ClientError> {
         self.begin_with_level(Some(level), changes).await.wait_ack().await
+    }
+
+    /// Returns the shard of each bucket, so that rows of one shard can be written together. `None`
+    /// if the client does not write through the coordinator's port.
+    ///
+    /// # Errors
+    /// As for [`Client::read`].
+    pub async fn bucket_owners(&self) -> Result<Option<BucketOwners>, ClientError> {
+        if !self.shared.connector.is_by_key() {
+            return Ok(None);
+        }
+        match self.read(&Request::BucketOwners).await? {
+            Answer::BucketOwners(owners) => Ok(owners),
+            _ => Err(ClientError::Unavailable("the coordinator sent an unexpected answer".into())),
+        }
     }
 
     /// Sends a request that changes nothing, and repeats it until a primary answers.

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-use super::protocol::{Answer, BucketSet, Change, Request};
+use super::protocol::{Answer, BucketOwners, Change, Request};
 
 /// Shard of the catalog. Clients address the router by it.
 const CATALOG: ShardId = ShardId(-1);
@@ -57,9 +57,9 @@ pub(super) struct Connector {
     map_version: AtomicU64,
     /// Location of the shard, as the coordinator reported it last.
     last_location: Mutex<Option<ShardLocation>>,
-    /// Buckets that the shard of a direct route owned at the first write. `None` inside if no
-    /// coordinator answered.
-    owned_buckets: OnceCell<Option<BucketSet>>,
+    /// Owners of the buckets at the first write of a direct route. `None` inside if no coordinator
+    /// answered.
+    bucket_owners: OnceCell<Option<BucketOwners>>,
 }
 
 impl Connector {
@@ -70,7 +70,7 @@ impl Connector {
             next: AtomicUsize::new(0),
             map_version: AtomicU64::new(0),
             last_location: Mutex::default(),
-            owned_buckets: OnceCell::new(),
+            bucket_owners: OnceCell::new(),
         }
     }
 
@@ -98,13 +98,13 @@ impl Connector {
     /// shard itself can refuse a row, and it knows the buckets that it has given away.
     pub(super) async fn may_write(&self, changes: &[Change]) -> bool {
         let Route::Direct { shard, .. } = self.route else { return true };
-        let owned = self.owned_buckets.get_or_init(|| self.ask_owned_buckets(shard)).await;
-        let owns = |owned: &BucketSet| changes.iter().all(|it| owned.contains_key(it.key()));
-        owned.as_ref().is_none_or(owns)
+        let owners = self.bucket_owners.get_or_init(|| self.ask_bucket_owners()).await;
+        let owns = |it: &BucketOwners| changes.iter().all(|at| it.owner(at.key()) == shard.0);
+        owners.as_ref().is_none_or(owns)
     }
 
-    async fn ask_owned_buckets(&self, shard: ShardId) -> Option<BucketSet> {
-        let body = Request::OwnedBuckets { shard: shard.0 }.encode().ok()?;
+    async fn ask_bucket_owners(&self) -> Option<BucketOwners> {
+        let body = Request::BucketOwners.encode().ok()?;
         for coordinator in &self.coordinators {
             let exchange = async {
                 let connection =
@@ -112,9 +112,9 @@ impl Connector {
                 connection.request(body.clone())?.wait().await
             };
             if let Ok(Ok(answer)) = timeout(ADDRESS_TIMEOUT, exchange).await
-                && let Ok(Answer::OwnedBuckets(Some(owned))) = Answer::decode(answer)
+                && let Ok(Answer::BucketOwners(Some(owners))) = Answer::decode(answer)
             {
-                return Some(owned);
+                return Some(owners);
             }
         }
         None

@@ -99,7 +99,7 @@ impl Service {
         let read = |read| Ok(PendingAnswer::Read { applied: status.commit, read });
         match request {
             Request::Status { .. } => Err(Answer::Status(status_answer(status))),
-            Request::BucketMap | Request::OwnedBuckets { .. } => {
+            Request::BucketMap | Request::BucketOwners => {
                 let text = "an instance has no bucket map; ask the coordinator".to_owned();
                 Err(Answer::Failed { text })
             }

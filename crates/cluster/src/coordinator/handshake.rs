@@ -46,7 +46,7 @@ impl Coordinator {
                     }
                     _ => AlarmKind::Other,
                 };
-                // Any instance that is ahead proves it, and an equal number with another nonce does not.
+                // An instance that is ahead proves it; an equal number with another nonce does not.
                 if reason != RefusalReason::EpochConflict {
                     self.verification.contradict();
                 }

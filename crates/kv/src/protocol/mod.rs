@@ -28,7 +28,7 @@ mod levels;
 #[cfg(test)]
 mod tests;
 
-use crate::buckets::{BUCKETS, Bucket, bucket_of};
+use crate::buckets::{BUCKETS, Bucket, Buckets, bucket_of};
 use bytes::Bytes;
 use codec::{
     NO_SHARD, put_buckets, put_changes, put_key, put_position, put_rows, put_status, put_text,
@@ -170,11 +170,8 @@ pub enum Request {
     },
     /// Asks for the version of the bucket map.
     BucketMap,
-    /// Asks the router which buckets a shard owns.
-    OwnedBuckets {
-        /// Number of the shard.
-        shard: i32,
-    },
+    /// Asks the router which shard owns each bucket.
+    BucketOwners,
 }
 
 /// Set of buckets, as a bitmap.
@@ -208,6 +205,23 @@ impl BucketSet {
 impl std::fmt::Debug for BucketSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "BucketSet({})", Bucket::all().filter(|bucket| self.contains(*bucket)).count())
+    }
+}
+
+/// Shard of each bucket.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BucketOwners(Vec<i32>);
+
+impl BucketOwners {
+    /// Lists the owners in the order of the buckets.
+    pub(crate) fn new(map: &Buckets) -> Self {
+        Self(map.iter().map(|(_, assignment)| assignment.owner.0).collect())
+    }
+
+    /// Returns the shard that owns the row at `key`.
+    pub fn owner(&self, key: &[u8]) -> i32 {
+        let number = usize::from(bucket_of(key).number());
+        self.0.get(number).copied().unwrap_or_default()
     }
 }
 
@@ -283,8 +297,8 @@ pub enum Answer {
         /// Number of shards that own buckets.
         shards: u16,
     },
-    /// The buckets that a shard owns; `None` if the router has no map yet.
-    OwnedBuckets(Option<BucketSet>),
+    /// `None` if the router has no bucket map yet.
+    BucketOwners(Option<BucketOwners>),
 }
 
 /// State of an instance. All positions are LSNs.
@@ -389,10 +403,7 @@ impl Request {
                 put.option(key.as_ref(), put_key);
             }
             Self::BucketMap => put.u8(8),
-            Self::OwnedBuckets { shard } => {
-                put.u8(11);
-                put.i32(*shard);
-            }
+            Self::BucketOwners => put.u8(11),
         }
         finish(put)
     }
@@ -426,7 +437,7 @@ impl Request {
                 Self::Settle { client, sequence, map_version, key: take.option(take_key)? }
             }
             8 => Self::BucketMap,
-            11 => Self::OwnedBuckets { shard: take.i32()? },
+            11 => Self::BucketOwners,
             9 => {
                 let (client, sequence, map_version) = take_write_id(&mut take)?;
                 let level = take_sync_level(&mut take)?;
@@ -512,9 +523,11 @@ impl Answer {
                 put.u64(*version);
                 put.u16(*shards);
             }
-            Self::OwnedBuckets(owned) => {
+            Self::BucketOwners(owners) => {
                 put.u8(16);
-                put_buckets(&mut put, owned.as_ref());
+                put.option(owners.as_ref(), |put, owners| {
+                    owners.0.iter().for_each(|it| put.i32(*it))
+                });
             }
         }
         finish(put)
@@ -542,7 +555,10 @@ impl Answer {
             12 => Self::Failed { text: take_text(&mut take)? },
             13 => Self::Moved { map_version: take.u64()? },
             14 => Self::BucketMap { version: take.u64()?, shards: take.u16()? },
-            16 => Self::OwnedBuckets(take_buckets(&mut take)?),
+            16 => Self::BucketOwners(take.option(|take| {
+                let owners = (0..BUCKETS).map(|_| take.i32()).collect::<Result<_, _>>()?;
+                Ok(BucketOwners(owners))
+            })?),
             15 => Self::LevelReached {
                 position: take_position(&mut take)?,
                 epoch_nonce: take.u128()?,

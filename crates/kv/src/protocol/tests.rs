@@ -42,7 +42,7 @@ fn requests() -> Vec<Request> {
         Request::Settle { client: 1, sequence: 2, map_version: 3, key: Some(key) },
         Request::Settle { client: 1, sequence: 2, map_version: 0, key: None },
         Request::BucketMap,
-        Request::OwnedBuckets { shard: 3 },
+        Request::BucketOwners,
     ]
 }
 
@@ -104,7 +104,8 @@ fn answers() -> Vec<Answer> {
         Answer::Failed { text: "x".repeat(1024) },
         Answer::Moved { map_version: 7 },
         Answer::BucketMap { version: 7, shards: 8 },
-        Answer::OwnedBuckets(Some(some_buckets())),
+        Answer::BucketOwners(None),
+        Answer::BucketOwners(Some(BucketOwners(vec![3; BUCKETS]))),
         Answer::LevelReached { position, epoch_nonce: 6, committed: false },
     ]
 }

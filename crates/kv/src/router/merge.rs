@@ -10,7 +10,7 @@ use crate::buckets::{MoveState, bucket_of};
 use bytes::Bytes;
 use outrigger::wal::ShardId;
 
-use super::super::protocol::{Answer, BucketSet, PAGE_BYTES};
+use super::super::protocol::{Answer, PAGE_BYTES};
 use super::super::routes::Routes;
 
 /// Returns the shard that serves a row, or `None` while its bucket is being handed to another
@@ -77,15 +77,6 @@ pub(super) fn bucket_map(routes: &Routes) -> Answer {
         version: routes.map_version(),
         shards: u16::try_from(shards).unwrap_or(u16::MAX),
     }
-}
-
-pub(super) fn owned_buckets(routes: &Routes, shard: ShardId) -> Answer {
-    Answer::OwnedBuckets(routes.buckets.as_ref().map(|buckets| {
-        let mut owned = BucketSet::EMPTY;
-        let mine = buckets.iter().filter(|(_, assignment)| assignment.owner == shard);
-        mine.for_each(|(bucket, _)| owned.insert(bucket));
-        owned
-    }))
 }
 
 /// Merges what the shards that may have received a write say of it.

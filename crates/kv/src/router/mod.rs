@@ -38,7 +38,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::connection_pool::ConnectionPool;
-use super::protocol::{Answer, Change, Request};
+use super::protocol::{Answer, BucketOwners, Change, Request};
 use super::routes::{RouteReceiver, Routes};
 
 use write_queue::RoutedRequest;
@@ -148,9 +148,9 @@ impl Router {
         if request == Request::BucketMap {
             return client.answer(op, &merge::bucket_map(&self.routes.current()));
         }
-        if let Request::OwnedBuckets { shard } = request {
-            let owned = merge::owned_buckets(&self.routes.current(), ShardId(shard));
-            return client.answer(op, &owned);
+        if request == Request::BucketOwners {
+            let owners = self.routes.current().buckets.as_deref().map(BucketOwners::new);
+            return client.answer(op, &Answer::BucketOwners(owners));
         }
         let Some(reservation) = client.reserve(self, body.len() as u64) else {
             return client.answer(op, &Answer::Busy);
@@ -202,7 +202,7 @@ impl Router {
             Request::Write { .. }
             | Request::WriteAtLevel { .. }
             | Request::BucketMap
-            | Request::OwnedBuckets { .. } => {
+            | Request::BucketOwners => {
                 Answer::Failed { text: "the router does not accept this request".to_owned() }
             }
         }

@@ -90,16 +90,20 @@ enum Verb {
     /// Store each row of a CSV file as JSON under its key
     ///
     /// Rows with the same key are stored in the order of the file. Exit code 1 if a row could not
-    /// be stored or is in doubt.
+    /// be stored, was left out or is in doubt. If a line is malformed, nothing is stored.
     Load {
         /// CSV file; its first line names the columns
         file: PathBuf,
         /// Column that holds the key
         #[arg(long, value_name = "COLUMN")]
         key: String,
-        /// Rows in flight at the same time
-        #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=64))]
-        in_flight: u16,
+        /// Rows that may wait for their commits at the same time; those of one content are
+        /// committed together
+        #[arg(long, value_name = "N", default_value_t = 16384, value_parser = clap::value_parser!(u32).range(1..=65536))]
+        in_flight: u32,
+        /// Leave malformed lines out and report them
+        #[arg(long)]
+        skip_malformed: bool,
         /// Limit in rows per second
         #[arg(long, value_name = "ROWS_PER_S", value_parser = parse_rate)]
         rate: Option<f64>,
@@ -217,9 +221,10 @@ impl Kv {
                 Ok(Verdict::Good)
             }
             Verb::Scan { from, limit } => scan(read, from.into(), limit.unwrap_or(u64::MAX)),
-            Verb::Load { file, key, in_flight, rate, ack_log } => {
-                let input = load::rows::Input::open(&file, &key)?;
-                let options = LoadOptions { in_flight: usize::from(in_flight), rate, ack_log };
+            Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
+                let input = load::rows::Input::open(&file, &key, skip_malformed)?;
+                let in_flight = usize::try_from(in_flight).unwrap_or(1);
+                let options = LoadOptions { in_flight, rate, ack_log };
                 runtime.block_on(load::load_file(&client, &input, &options))
             }
         }

@@ -98,7 +98,7 @@ pub(crate) struct DemoOptions {
 pub(crate) fn run(options: DemoOptions) -> Result<Verdict, Error> {
     // Rows are checked before anything is started.
     let input = match &options.input {
-        Some((path, key)) => Input::open(path, key)?,
+        Some((path, key)) => Input::open(path, key, false)?,
         None => airports()?,
     };
     let kill = choose_kill(&options)?;

@@ -90,8 +90,14 @@ pub(crate) async fn load_file(
         let note = "all rows that had been sent are decided".to_owned();
         return Err(Error::Interrupted { left: note });
     }
+    for line in &input.first_malformed {
+        output::print_line(format_args!("left out: {line}"))?;
+    }
     match result.first_error {
         Some(why) => Err(Error::Partial(format!("the load ended early: {why}"))),
+        None if input.malformed > 0 => {
+            Err(Error::Partial(format!("{} malformed lines were left out", input.malformed)))
+        }
         None => Ok(Verdict::Good),
     }
 }

@@ -1,7 +1,8 @@
 //! Rows of a CSV file: each has a key, and a JSON object of all its columns as value.
 //!
-//! The whole file is checked before the first row is returned, so a malformed file stores nothing.
-//! Rows come in the file's order, and strings stay as they are in the file.
+//! The whole file is checked before the first row is returned. So a malformed file stores nothing,
+//! unless its malformed rows are to be left out. Rows come in the file's order, and strings stay as
+//! they are in the file.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -11,7 +12,6 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use outrigger_kv::protocol::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use outrigger_node::error::Error;
-use serde_json::{Map, Value};
 
 #[derive(Clone, Debug)]
 enum Source {
@@ -25,11 +25,20 @@ pub(crate) struct Input {
     source: Source,
     name: String,
     columns: Vec<String>,
+    /// JSON text before each column's value.
+    labels: Vec<String>,
     key: usize,
+    skips_malformed: bool,
     pub(crate) rows: u64,
     /// Number of rows whose key an earlier row has.
     pub(crate) duplicates: u64,
+    /// Number of rows that are left out, and the errors of the first ones.
+    pub(crate) malformed: u64,
+    pub(crate) first_malformed: Vec<String>,
 }
+
+/// Malformed rows that are reported one by one.
+const MAX_REPORTED: usize = 20;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Row {
@@ -39,21 +48,38 @@ pub(crate) struct Row {
 }
 
 impl Input {
-    /// Reads a file to its end and checks it.
+    /// Reads a file to its end and checks it. `skips_malformed` leaves malformed rows out.
     ///
     /// # Errors
     /// If the file cannot be read, is malformed or empty, or has no column named `key`.
-    pub(crate) fn open(path: &Path, key: &str) -> Result<Self, Error> {
-        Self::check(Source::File(path.to_owned()), path.display().to_string(), key)
+    pub(crate) fn open(path: &Path, key: &str, skips_malformed: bool) -> Result<Self, Error> {
+        let source = Source::File(path.to_owned());
+        Self::check(source, path.display().to_string(), key, skips_malformed)
     }
 
     /// Checks rows that are part of this program.
     pub(crate) fn embedded(name: &str, text: &'static str, key: &str) -> Result<Self, Error> {
-        Self::check(Source::Text(text), name.to_owned(), key)
+        Self::check(Source::Text(text), name.to_owned(), key, false)
     }
 
-    fn check(source: Source, name: String, key: &str) -> Result<Self, Error> {
-        let mut input = Self { source, name, columns: Vec::new(), key: 0, rows: 0, duplicates: 0 };
+    fn check(
+        source: Source,
+        name: String,
+        key: &str,
+        skips_malformed: bool,
+    ) -> Result<Self, Error> {
+        let mut input = Self {
+            source,
+            name,
+            columns: Vec::new(),
+            labels: Vec::new(),
+            key: 0,
+            skips_malformed,
+            rows: 0,
+            duplicates: 0,
+            malformed: 0,
+            first_malformed: Vec::new(),
+        };
         let mut reader = input.reader()?;
         let header = reader.headers().map_err(|error| input.malformed(&error))?;
         input.columns = header.iter().map(str::to_owned).collect();
@@ -73,13 +99,25 @@ impl Input {
             ));
         };
         input.key = index;
-        let (mut keys, mut rows) = (HashSet::new(), 0);
-        for row in input.rows()? {
-            keys.insert(row?.key);
-            rows += 1;
+        let label = |column| format!(",{}:", serde_json::Value::from(column));
+        input.labels = input.columns.iter().map(|column| label(column.as_str())).collect();
+        let (mut keys, mut rows, mut malformed) = (HashSet::new(), 0, Vec::new());
+        let mut reader = input.rows()?;
+        while let Some(row) = reader.read() {
+            match row {
+                Ok(row) => {
+                    keys.insert(row.key);
+                    rows += 1;
+                }
+                Err(RowError::Malformed(error)) if skips_malformed => malformed.push(error),
+                Err(error) => return Err(error.into()),
+            }
         }
         input.rows = rows;
         input.duplicates = rows - keys.len() as u64;
+        input.malformed = malformed.len() as u64;
+        input.first_malformed =
+            malformed.iter().take(MAX_REPORTED).map(ToString::to_string).collect();
         Ok(input)
     }
 
@@ -107,17 +145,41 @@ impl Input {
         Ok(csv::Reader::from_reader(source))
     }
 
+    fn row_error(&self, error: &csv::Error) -> RowError {
+        let is_unreadable = matches!(error.kind(), csv::ErrorKind::Io(_));
+        let error = self.malformed(error);
+        if is_unreadable { RowError::Unreadable(error) } else { RowError::Malformed(error) }
+    }
+
     fn malformed(&self, error: &csv::Error) -> Error {
         let line = error.position().map_or(0, |at| usize::try_from(at.line()).unwrap_or(0));
         let cause = match error.kind() {
             csv::ErrorKind::UnequalLengths { expected_len, len, .. } => {
                 format!("has {len} fields, the first line {expected_len}; is a quote missing?")
             }
-            csv::ErrorKind::Utf8 { .. } => "is not UTF-8; convert the file".to_owned(),
+            csv::ErrorKind::Utf8 { err, .. } => match self.columns.get(err.field()) {
+                Some(column) => format!("column {column:?} is not UTF-8; convert the file"),
+                None => "is not UTF-8; convert the file".to_owned(),
+            },
             csv::ErrorKind::Io(cause) => format!("cannot be read: {cause}"),
             _ => format!("{error}; is it a CSV file?"),
         };
         Error::Rows { input: self.name.clone(), line, cause }
+    }
+}
+
+/// Why a row cannot be returned.
+enum RowError {
+    /// The rows behind it can be read.
+    Malformed(Error),
+    Unreadable(Error),
+}
+
+impl From<RowError> for Error {
+    fn from(error: RowError) -> Self {
+        match error {
+            RowError::Malformed(error) | RowError::Unreadable(error) => error,
+        }
     }
 }
 
@@ -128,6 +190,14 @@ pub(crate) struct Rows<'a> {
 }
 
 impl Rows<'_> {
+    fn read(&mut self) -> Option<Result<Row, RowError>> {
+        match self.reader.read_record(&mut self.record) {
+            Ok(false) => None,
+            Ok(true) => Some(self.row().map_err(RowError::Malformed)),
+            Err(error) => Some(Err(self.input.row_error(&error))),
+        }
+    }
+
     fn row(&self) -> Result<Row, Error> {
         let line = self.record.position().map_or(0, |at| usize::try_from(at.line()).unwrap_or(0));
         let rows_error = |cause| Error::Rows { input: self.input.name.clone(), line, cause };
@@ -136,19 +206,22 @@ impl Rows<'_> {
             let cause = format!("the key has {} bytes, {MAX_KEY_BYTES} at most", key.len());
             return Err(rows_error(cause));
         }
-        let object: Map<String, Value> = self
-            .input
-            .columns
-            .iter()
-            .zip(&self.record)
-            .map(|(column, value)| (column.clone(), Value::from(value)))
-            .collect();
-        let value = Value::Object(object).to_string();
-        if value.len() > MAX_VALUE_BYTES {
-            let cause = format!("the row has {} bytes, {MAX_VALUE_BYTES} at most", value.len());
+        let mut object = Vec::with_capacity(2 * self.record.as_slice().len() + 256);
+        for (label, value) in self.input.labels.iter().zip(&self.record) {
+            object.extend_from_slice(label.as_bytes());
+            serde_json::to_writer(&mut object, value)
+                .map_err(|error| rows_error(error.to_string()))?;
+        }
+        // Each label starts with a comma.
+        if let Some(first) = object.first_mut() {
+            *first = b'{';
+        }
+        object.push(b'}');
+        if object.len() > MAX_VALUE_BYTES {
+            let cause = format!("the row has {} bytes, {MAX_VALUE_BYTES} at most", object.len());
             return Err(rows_error(cause));
         }
-        Ok(Row { key: Bytes::copy_from_slice(key.as_bytes()), value: value.into() })
+        Ok(Row { key: Bytes::copy_from_slice(key.as_bytes()), value: object.into() })
     }
 }
 
@@ -156,10 +229,11 @@ impl Iterator for Rows<'_> {
     type Item = Result<Row, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        match self.reader.read_record(&mut self.record) {
-            Ok(false) => None,
-            Ok(true) => Some(self.row()),
-            Err(error) => Some(Err(self.input.malformed(&error))),
+        loop {
+            match self.read()? {
+                Err(RowError::Malformed(_)) if self.input.skips_malformed => {}
+                row => return Some(row.map_err(Error::from)),
+            }
         }
     }
 }
@@ -174,10 +248,14 @@ mod tests {
     use super::*;
 
     fn open(text: &[u8], key: &str) -> Result<Input, String> {
+        open_with(text, key, false)
+    }
+
+    fn open_with(text: &[u8], key: &str, skips_malformed: bool) -> Result<Input, String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rows.csv");
         std::fs::write(&path, text).unwrap();
-        let input = Input::open(&path, key).map_err(|error| error.to_string())?;
+        let input = Input::open(&path, key, skips_malformed).map_err(|error| error.to_string())?;
         // Check the rows while the file exists.
         assert_eq!(input.rows().unwrap().count() as u64, input.rows);
         Ok(input)
@@ -207,7 +285,7 @@ mod tests {
             (b"a,b\n1,2\n", "line 1: no column \"k\" for --key; the columns are a, b"),
             (b"k,k\n1,2\n", "line 1: two columns are called \"k\""),
             (b"k,v\n1,2\n3\n", "line 3: has 1 fields, the first line 2"),
-            (b"k,v\n1,2\n3,\xFF\n", "line 3: is not UTF-8"),
+            (b"k,v\n1,2\n3,\xFF\n", "line 3: column \"v\" is not UTF-8"),
         ] {
             let error = open(text, "k").unwrap_err();
             assert!(error.contains(expected), "{error}");
@@ -215,14 +293,22 @@ mod tests {
     }
 
     #[test]
+    fn malformed_rows_can_be_left_out() {
+        let input = open_with(b"k,v\n1,2\n3\n4,\xFF\n5,6\n", "k", true).unwrap();
+        assert_eq!((input.rows, input.malformed), (2, 2));
+        assert!(input.first_malformed[0].contains("line 3: has 1 fields"));
+        assert!(open_with(b"v\n1\n", "k", true).is_err(), "there is no key");
+    }
+
+    #[test]
     fn missing_files_and_directories_are_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let error = Input::open(&dir.path().join("none.csv"), "k").unwrap_err().to_string();
+        let error = Input::open(&dir.path().join("none.csv"), "k", false).unwrap_err().to_string();
         assert!(
             error.contains("none.csv: cannot be read") && error.contains("check the path"),
             "{error}"
         );
-        let error = Input::open(dir.path(), "k").unwrap_err().to_string();
+        let error = Input::open(dir.path(), "k", false).unwrap_err().to_string();
         assert!(error.contains("is not a regular file"), "{error}");
     }
 

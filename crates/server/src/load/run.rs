@@ -1,18 +1,18 @@
-//! Stores rows through a client, many at a time, and reports each acknowledgement.
+//! Stores rows through a client, many in each write, and reports each acknowledgement.
 //!
-//! Two writes of one key are never in flight together. So rows with one key are stored in the
-//! file's order, also across failovers. Rows whose key has a write in flight wait for it, and are
-//! then written together. A row is acknowledged only after its commit.
+//! Each shard has a queue and at most one write in flight. So rows with one key are stored in the
+//! file's order, also across failovers. The rows that arrive meanwhile are the next write, one
+//! commit for all of them. A row is acknowledged only after its commit.
 //!
-//! The first write that is refused, in doubt or unavailable ends the load, once all writes in
-//! flight are decided.
+//! If rows have moved to other shards, the writes in flight are decided first. Then the queues are
+//! filled anew. The first write that is refused for another reason, in doubt or unavailable ends
+//! the load, once all writes in flight are decided.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use outrigger_kv::client::{Client, ClientError};
-use outrigger_kv::protocol::{Change, CommitPosition};
+use outrigger_kv::protocol::{BucketOwners, Change, CommitPosition};
 use outrigger_node::error::Error;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -20,12 +20,11 @@ use super::ack_log::Ack;
 use super::rate_limiter::RateLimiter;
 use super::rows::Row;
 
-/// Limits of the rows that are written together.
-const MAX_ROWS_PER_WRITE: usize = 256;
+/// Limits of one write.
+const MAX_ROWS_PER_WRITE: usize = 4096;
 const MAX_BYTES_PER_WRITE: usize = 256 << 10;
-/// Limits of the rows that wait for a write of their key.
-const MAX_WAITING_ROWS: usize = 4096;
-const MAX_WAITING_BYTES: usize = 8 << 20;
+/// Limit of the rows that are not acknowledged.
+const MAX_OPEN_BYTES: usize = 8 << 20;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LoadReport {
@@ -47,21 +46,30 @@ pub(crate) enum LoadControl {
 }
 
 struct WriteResult {
-    key: Bytes,
-    /// Checksums of the values.
-    crc32: Vec<u32>,
+    shard: i32,
+    rows: Vec<Row>,
     latency: Duration,
     result: Result<Vec<CommitPosition>, ClientError>,
+}
+
+#[derive(Default)]
+struct Queue {
+    rows: VecDeque<Row>,
+    is_writing: bool,
 }
 
 struct Loader<'a, A> {
     client: &'a Client,
     results: UnboundedSender<WriteResult>,
     finished: UnboundedReceiver<WriteResult>,
-    /// Keys with a write in flight, and the rows that wait for it.
-    in_flight: BTreeMap<Bytes, VecDeque<Row>>,
-    waiting_rows: usize,
-    waiting_bytes: usize,
+    /// `None`: all rows belong to one shard.
+    owners: Option<BucketOwners>,
+    queues: BTreeMap<i32, Queue>,
+    /// Rows of refused writes, and why the first one was refused.
+    refused: VecDeque<Row>,
+    refusal: Option<String>,
+    open_rows: usize,
+    open_bytes: usize,
     report: LoadReport,
     on_ack: A,
 }
@@ -85,12 +93,19 @@ pub(crate) async fn run(
         client,
         results,
         finished,
-        in_flight: BTreeMap::new(),
-        waiting_rows: 0,
-        waiting_bytes: 0,
+        owners: None,
+        queues: BTreeMap::new(),
+        refused: VecDeque::new(),
+        refusal: None,
+        open_rows: 0,
+        open_bytes: 0,
         report: LoadReport::default(),
         on_ack,
     };
+    match client.bucket_owners().await {
+        Ok(owners) => loader.owners = owners,
+        Err(error) => loader.report.first_error = Some(error.to_string()),
+    }
     let began = Instant::now();
     let mut unreadable = None;
     for row in rows {
@@ -101,7 +116,7 @@ pub(crate) async fn run(
                 break;
             }
         };
-        while !loader.accepts(&row, in_flight) {
+        while loader.open_rows >= in_flight || loader.open_bytes >= MAX_OPEN_BYTES {
             loader.wait_result(&control).await?;
         }
         let wait = rate_limiter.next_delay(began.elapsed());
@@ -114,49 +129,55 @@ pub(crate) async fn run(
         if loader.is_stopped(&control) {
             break;
         }
+        loader.open_rows += 1;
+        loader.open_bytes += row.value.len();
         loader.add(row).await;
     }
-    while !loader.in_flight.is_empty() {
+    while loader.is_writing() {
         loader.wait_result(&control).await?;
     }
     unreadable.map_or(Ok(loader.report), Err)
 }
 
 impl<A: FnMut(Ack, Duration) -> Result<(), Error>> Loader<'_, A> {
-    fn accepts(&self, row: &Row, max_in_flight: usize) -> bool {
-        if self.in_flight.contains_key(&row.key) {
-            self.waiting_rows < MAX_WAITING_ROWS && self.waiting_bytes < MAX_WAITING_BYTES
-        } else {
-            self.in_flight.len() < max_in_flight
-        }
-    }
-
     fn is_stopped(&self, control: &impl Fn() -> LoadControl) -> bool {
         self.report.first_error.is_some() || control() == LoadControl::Stop
     }
 
-    async fn add(&mut self, row: Row) {
-        if let Some(waiting) = self.in_flight.get_mut(&row.key) {
-            self.waiting_rows += 1;
-            self.waiting_bytes += row.value.len();
-            waiting.push_back(row);
-        } else {
-            self.in_flight.insert(row.key.clone(), VecDeque::new());
-            self.send(row.key, vec![row.value]).await;
-        }
+    fn is_writing(&self) -> bool {
+        self.queues.values().any(|queue| queue.is_writing)
     }
 
-    async fn send(&self, key: Bytes, values: Vec<Bytes>) {
-        let crc32 = values.iter().map(|value| crc32fast::hash(value)).collect();
-        let puts = values.into_iter().map(|value| Change::Put { key: key.clone(), value });
+    async fn add(&mut self, row: Row) {
+        let shard = self.owners.as_ref().map_or(0, |owners| owners.owner(&row.key));
+        self.queues.entry(shard).or_default().rows.push_back(row);
+        self.write_next(shard).await;
+    }
+
+    /// Writes the first rows of a shard's queue, unless it must wait.
+    async fn write_next(&mut self, shard: i32) {
+        let Some(queue) = self.queues.get_mut(&shard) else { return };
+        if queue.is_writing || queue.rows.is_empty() || !self.refused.is_empty() {
+            return;
+        }
+        queue.is_writing = true;
+        let mut bytes = 0_usize;
+        let fits = |row: &&Row| {
+            bytes = bytes.saturating_add(row.key.len()).saturating_add(row.value.len());
+            bytes <= MAX_BYTES_PER_WRITE
+        };
+        let count = queue.rows.iter().take(MAX_ROWS_PER_WRITE).take_while(fits).count().max(1);
+        let rows: Vec<_> = queue.rows.drain(..count).collect();
+        let put = |row: &Row| Change::Put { key: row.key.clone(), value: row.value.clone() };
+        let changes = rows.iter().map(put).collect();
         let started = Instant::now();
-        let write = self.client.begin(puts.collect()).await;
+        let write = self.client.begin(changes).await;
         let results = self.results.clone();
         tokio::spawn(async move {
             let result = write.wait_each().await;
             let latency = started.elapsed();
             // The load may have ended.
-            drop(results.send(WriteResult { key, crc32, latency, result }));
+            drop(results.send(WriteResult { shard, rows, latency, result }));
         });
     }
 
@@ -169,48 +190,63 @@ impl<A: FnMut(Ack, Duration) -> Result<(), Error>> Loader<'_, A> {
 
     async fn handle_result(
         &mut self,
-        WriteResult { key, crc32, latency, result }: WriteResult,
+        WriteResult { shard, rows, latency, result }: WriteResult,
         control: &impl Fn() -> LoadControl,
     ) -> Result<(), Error> {
+        if let Some(queue) = self.queues.get_mut(&shard) {
+            queue.is_writing = false;
+        }
         match result {
             Ok(positions) => {
                 self.report.acked += positions.len() as u64;
-                let text = String::from_utf8_lossy(&key);
-                for (position, value_crc32) in positions.into_iter().zip(crc32) {
+                self.open_rows -= rows.len();
+                self.open_bytes -= rows.iter().map(|row| row.value.len()).sum::<usize>();
+                for (position, row) in positions.into_iter().zip(rows) {
                     let CommitPosition { shard, epoch, lsn, end } = position;
-                    let key = text.clone().into_owned();
+                    let key = String::from_utf8_lossy(&row.key).into_owned();
+                    let value_crc32 = crc32fast::hash(&row.value);
                     (self.on_ack)(Ack { shard, epoch, lsn, end, key, value_crc32 }, latency)?;
                 }
             }
+            Err(ClientError::Refused(text)) if rows.len() > 1 => {
+                self.refused.extend(rows);
+                self.refusal.get_or_insert(text);
+            }
             Err(error) => {
                 if matches!(error, ClientError::InDoubt(_)) {
-                    self.report.in_doubt += crc32.len() as u64;
+                    self.report.in_doubt += rows.len() as u64;
                 }
-                self.report.failed_requests += 1;
-                self.report.first_error.get_or_insert_with(|| error.to_string());
+                self.fail(error.to_string());
             }
         }
-        let mut values = Vec::new();
-        if !self.is_stopped(control)
-            && let Some(waiting) = self.in_flight.get_mut(&key)
-        {
-            let mut bytes = 0_usize;
-            while let Some(row) = waiting.pop_front() {
-                bytes = bytes.saturating_add(row.value.len());
-                self.waiting_rows -= 1;
-                self.waiting_bytes -= row.value.len();
-                values.push(row.value);
-                let next = waiting.front().map_or(0, |next| next.value.len());
-                if values.len() >= MAX_ROWS_PER_WRITE || bytes + next > MAX_BYTES_PER_WRITE {
-                    break;
-                }
-            }
+        if self.is_stopped(control) {
+            return Ok(());
         }
-        if values.is_empty() {
-            self.in_flight.remove(&key);
-        } else {
-            self.send(key, values).await;
+        if !self.refused.is_empty() && !self.is_writing() {
+            self.distribute().await;
         }
+        self.write_next(shard).await;
         Ok(())
+    }
+
+    fn fail(&mut self, error: String) {
+        self.report.failed_requests += 1;
+        self.report.first_error.get_or_insert(error);
+    }
+
+    /// Fills all queues again, because rows of one write belong to several shards by now.
+    async fn distribute(&mut self) {
+        let refusal = self.refusal.take().unwrap_or_default();
+        match self.client.bucket_owners().await {
+            Ok(owners) if owners != self.owners => self.owners = owners,
+            Ok(_) => return self.fail(refusal),
+            Err(error) => return self.fail(error.to_string()),
+        }
+        // The refused rows are older than those that still wait.
+        let mut rows = std::mem::take(&mut self.refused);
+        rows.extend(std::mem::take(&mut self.queues).into_values().flat_map(|queue| queue.rows));
+        for row in rows {
+            self.add(row).await;
+        }
     }
 }
