@@ -6,6 +6,7 @@
 //!
 //! # Layout
 //! - [`VoterList`]: the voters, which can change one at a time
+//! - [`membership`]: how the nodes of a group are added, replaced and removed
 //! - [`RegisterValue`]: a configuration, and the voters that own it
 //! - [`Acceptor`]: promises and accepted value of one voter, as a pure function; [`VoterFile`]
 //!   makes it durable
@@ -14,12 +15,13 @@
 //!   them
 //! - [`QuorumClient`]: adds retries and timeouts; serves the process's own replica and the operator
 //!
-//! `crates/node/src/coordinator/voter_client.rs` connects them.
+//! `crates/node/src/voter_client.rs` connects them.
 
 mod acceptor;
 mod event;
 mod file;
 mod list;
+pub mod membership;
 mod message;
 mod outcome;
 mod proposer;

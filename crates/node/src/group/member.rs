@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_cluster::dual_slot_file::FileSlots;
+use outrigger_cluster::voters::membership::{self, MemberStep, NodeIdentity};
 use outrigger_cluster::voters::{
     Acceptor, QuorumOptions, RegisterValue, VoterFile, VoterId, VoterRequest,
 };
@@ -25,7 +26,6 @@ use tokio::time::{Instant, timeout};
 
 use super::config::NodeConfig;
 use super::formation::{FormationStep, known_elsewhere, next_step};
-use super::membership::{self, MemberStep, NodeIdentity};
 use super::protocol::{
     Description, MemberChange, NodeRequest, NodeResponse, VoteState, decode, encode,
 };

@@ -15,7 +15,6 @@
 //! - `running`: the open files of a node, and the writes to them
 //! - `member`: the replica and the vote of a node
 //! - `formation`: how the first votes are created, and how a node finds its group again
-//! - `membership`: how nodes are added, replaced and removed
 //! - `replacement`: how a node gets another replica while it is open
 //! - `requests`, `protocol`: what the nodes ask each other
 //! - `control_thread`: runs the node's tasks
@@ -24,7 +23,6 @@ mod config;
 mod control_thread;
 mod formation;
 mod member;
-mod membership;
 mod protocol;
 mod replacement;
 mod requests;

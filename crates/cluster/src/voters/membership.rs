@@ -4,33 +4,41 @@
 //! The primary repeats the decision until nothing is left to change. So an interrupted change is
 //! finished by repeating the request, also on another primary. One voter changes at a time.
 
-use outrigger_cluster::voters::{RegisterValue, VoterChange, VoterId};
 use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
 use outrigger_wal::InstanceId;
 use outrigger_wal::recover::DurableMark;
 
+use super::{RegisterValue, VoterChange, VoterId};
+
 /// A node as it describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct NodeIdentity {
-    pub(super) address: String,
-    pub(super) instance: InstanceId,
-    pub(super) voter: VoterId,
+pub struct NodeIdentity {
+    /// Its address, `host:port`.
+    pub address: String,
+    /// The id of its replica, which a witness has too.
+    pub instance: InstanceId,
+    /// The id of its vote. A node that lost its files has a new one.
+    pub voter: VoterId,
 }
 
+/// The next step of a change of the members.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum MemberStep {
+pub enum MemberStep {
     /// Everything is recorded.
     Done,
     /// Decide again when something was recorded. The text says what is missing.
     Wait(&'static str),
+    /// Propose this change of the voters.
     Voters(VoterChange),
+    /// Propose this configuration.
     Replicas(ShardConfig),
+    /// The change is impossible, for this reason.
     Refuse(&'static str),
 }
 
 /// Decides the next step to make a node a member. `added` says whether a new node holds the data;
 /// without it, only a node that replaces a member, or is one, is accepted.
-pub(super) fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<bool>) -> MemberStep {
+pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<bool>) -> MemberStep {
     let RegisterValue { config, voters } = value;
     if voters.is_changing() {
         return MemberStep::Wait("another change of the voters is pending");
@@ -78,7 +86,7 @@ pub(super) fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<bo
 }
 
 /// Decides the next step to remove the node at this address.
-pub(super) fn remove(value: &RegisterValue, address: &str) -> MemberStep {
+pub fn remove(value: &RegisterValue, address: &str) -> MemberStep {
     let RegisterValue { config, voters } = value;
     if voters.is_changing() {
         return MemberStep::Wait("another change of the voters is pending");
@@ -101,11 +109,11 @@ pub(super) fn remove(value: &RegisterValue, address: &str) -> MemberStep {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::voters::VoterList;
     use outrigger_net::shard_config::{CommitRule, ConfigVersion};
     use outrigger_wal::Epoch;
 
     use super::*;
+    use crate::voters::VoterList;
 
     /// Nodes `a` (the primary) and `b` hold the data, and `c` votes. Their voters are 0, 1 and 2.
     fn group() -> RegisterValue {
