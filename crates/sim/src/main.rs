@@ -10,8 +10,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::shard_sim::{Plan, ShardSim};
-use outrigger_sim::suite::{Summary, coverage, run_seed};
+use outrigger_sim::shard_sim::{Plan, ShardSim, Stats};
+use outrigger_sim::suite::{Summary, coverage, group_coverage};
 
 /// From this many seeds on, a suite fails if it has exercised an event too rarely. A smaller suite
 /// only lists such events.
@@ -40,6 +40,9 @@ struct Arguments {
     /// Inject no faults except kills.
     #[arg(long)]
     kills_only: bool,
+    /// Simulate a group of nodes that governs itself, and whose members change.
+    #[arg(long, conflicts_with_all = ["kills_only", "cluster"])]
+    group: bool,
     /// Simulate a whole cluster: coordinator, standby, voting agents and several shards.
     #[arg(long)]
     cluster: bool,
@@ -49,6 +52,22 @@ struct Arguments {
     /// Stop after this many failed seeds.
     #[arg(long, default_value_t = 1)]
     stop_after: usize,
+}
+
+impl Arguments {
+    fn plan(&self, seed: u64, rules: Rules) -> Plan {
+        let mut plan = match (self.group, self.kills_only) {
+            (true, _) => Plan::group(seed),
+            (_, true) => Plan::kills_only(seed),
+            _ => Plan::swarm(seed),
+        };
+        plan.rules = rules;
+        plan
+    }
+
+    fn coverage(&self, stats: &Stats) -> Vec<(&'static str, u64)> {
+        if self.group { group_coverage(stats).to_vec() } else { coverage(stats).to_vec() }
+    }
 }
 
 fn main() -> ExitCode {
@@ -78,10 +97,7 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
         Some(name) => rules_without(name)?,
     };
     if let Some(seed) = arguments.seed {
-        let mut plan =
-            if arguments.kills_only { Plan::kills_only(seed) } else { Plan::swarm(seed) };
-        plan.rules = rules;
-        let mut cluster = ShardSim::new(plan);
+        let mut cluster = ShardSim::new(arguments.plan(seed, rules));
         if arguments.trace {
             cluster = cluster.with_trace();
         }
@@ -98,23 +114,18 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     }
     let mut summary = Summary::default();
     for seed in arguments.from..arguments.from.saturating_add(arguments.seeds) {
-        let outcome = if arguments.kills_only {
-            let mut plan = Plan::kills_only(seed);
-            plan.rules = rules;
-            ShardSim::new(plan).run()
-        } else {
-            run_seed(seed, rules)
-        };
+        let outcome = ShardSim::new(arguments.plan(seed, rules)).run();
         summary.seeds += 1;
         summary.stats.add(&outcome.stats);
         if let Some(text) = outcome.violation {
             let rule =
                 arguments.rule.as_ref().map_or(String::new(), |name| format!(" --rule {name}"));
-            let kills = if arguments.kills_only { " --kills-only" } else { "" };
+            let kind = if arguments.kills_only { " --kills-only" } else { "" };
+            let kind = if arguments.group { " --group" } else { kind };
             writeln!(out, "seed {seed} failed (trace hash {:016x}): {text}", outcome.trace_hash)?;
             writeln!(
                 out,
-                "  replay: cargo run --release -p outrigger-sim -- --seed {seed} --trace{rule}{kills}"
+                "  replay: cargo run --release -p outrigger-sim -- --seed {seed} --trace{rule}{kind}"
             )?;
             summary.failures.push(outrigger_sim::suite::Failure {
                 seed,
@@ -126,12 +137,15 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
             }
         }
     }
-    report(&mut out, &summary)?;
+    report(&mut out, arguments, &summary)?;
     if !summary.failures.is_empty() {
         return Ok(ExitCode::from(1));
     }
-    let rare: Vec<_> =
-        coverage(&summary.stats).into_iter().filter(|(_, seen)| *seen < MIN_COUNT).collect();
+    let rare: Vec<_> = arguments
+        .coverage(&summary.stats)
+        .into_iter()
+        .filter(|(_, seen)| *seen < MIN_COUNT)
+        .collect();
     if rare.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
@@ -149,9 +163,9 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn report(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
+fn report(out: &mut impl Write, arguments: &Arguments, summary: &Summary) -> io::Result<()> {
     writeln!(out, "{} seeds, {} failed", summary.seeds, summary.failures.len())?;
-    for (what, seen) in coverage(&summary.stats) {
+    for (what, seen) in arguments.coverage(&summary.stats) {
         writeln!(out, "{seen:>10} {what}")?;
     }
     let stats = &summary.stats;
@@ -183,7 +197,7 @@ fn report(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
 
 #[cfg(feature = "seeded-bugs")]
 fn rules_without(name: &str) -> io::Result<Rules> {
-    let rule = Rule::ALL.into_iter().find(|rule| format!("{rule:?}") == name);
+    let rule = Rule::ALL.into_iter().chain(Rule::VOTERS).find(|rule| format!("{rule:?}") == name);
     rule.map(Rules::without).ok_or_else(|| {
         io::Error::other(format!("unknown rule {name}; the rules are {:?}", Rule::ALL))
     })

@@ -51,6 +51,23 @@ pub const fn coverage(stats: &Stats) -> [(&'static str, u64); 18] {
     ]
 }
 
+/// As [`coverage`], for groups of nodes.
+#[must_use]
+pub const fn group_coverage(stats: &Stats) -> [(&'static str, u64); 10] {
+    [
+        ("commits", stats.commits),
+        ("power cuts", stats.power_cuts),
+        ("takeovers begun", stats.takeovers),
+        ("promotions", stats.promotions),
+        ("truncations", stats.truncations),
+        ("writes sent again", stats.resent),
+        ("nodes added", stats.added_nodes),
+        ("nodes replaced", stats.replaced_nodes),
+        ("nodes moved", stats.moved_nodes),
+        ("nodes removed", stats.removed_nodes),
+    ]
+}
+
 /// Runs one seed.
 #[must_use]
 pub fn run_seed(seed: u64, rules: Rules) -> Outcome {

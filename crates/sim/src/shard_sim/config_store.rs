@@ -127,6 +127,13 @@ impl ConfigStore {
         &self.lost_configs
     }
 
+    /// Notes a configuration that the voters of a group have recorded. A group has no catalog.
+    pub(crate) fn record_voted(&mut self, config: ShardConfig) {
+        self.epoch = config.epoch.number;
+        self.history.push((self.epoch, config.clone()));
+        self.config = config;
+    }
+
     /// Returns whether records are waiting for a decision.
     pub(crate) fn is_busy(&self) -> bool {
         !self.tail.is_empty()

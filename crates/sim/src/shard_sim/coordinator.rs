@@ -15,18 +15,27 @@ use super::{ConfigStoreRequest, ShardSim, format_config};
 impl ShardSim {
     /// Sends a request to the configuration store. The network may lose or duplicate it.
     pub(super) fn send_to_config_store(&mut self, from: usize, ask: ConfigStoreRequest) {
-        let times = if self.network.rng.chance(self.plan.config_store_loss_per_mille) {
-            if self.network.rng.chance(500) { 0 } else { 2 }
-        } else {
-            1
-        };
-        for _ in 0..times {
-            let micros = self.network.rng.range(self.plan.config_store_delay_micros.clone());
+        if self.plan.group.is_some() {
+            return self.ask_quorum(from, ask);
+        }
+        for micros in self.config_message_delays() {
             self.schedule_in(
                 micros,
                 Event::ConfigStoreRequest { from, request: Box::new(ask.clone()) },
             );
         }
+    }
+
+    /// Returns the delay of each arrival of a message: none if it is lost, two if it is duplicated.
+    pub(super) fn config_message_delays(&mut self) -> Vec<u64> {
+        let times = if self.network.rng.chance(self.plan.config_store_loss_per_mille) {
+            if self.network.rng.chance(500) { 0 } else { 2 }
+        } else {
+            1
+        };
+        (0..times)
+            .map(|_| self.network.rng.range(self.plan.config_store_delay_micros.clone()))
+            .collect()
     }
 
     pub(super) fn handle_config_store_request(&mut self, from: usize, ask: ConfigStoreRequest) {
@@ -91,6 +100,11 @@ impl ShardSim {
 
     /// Counts a new configuration and sends it to all nodes.
     fn on_config_recorded(&mut self) {
+        self.count_recorded_config();
+        self.broadcast_config();
+    }
+
+    pub(super) fn count_recorded_config(&mut self) {
         let config = self.config_store.config();
         let (version, line) = (config.version.0, format_config(config));
         self.trace(|| format!("the configuration store records {line}"));
@@ -110,7 +124,6 @@ impl ShardSim {
                 self.on_loss_recorded(loss);
             }
         }
-        self.broadcast_config();
     }
 
     pub(super) fn broadcast_config(&mut self) {

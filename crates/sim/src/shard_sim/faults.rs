@@ -123,7 +123,12 @@ impl ShardSim {
     }
 
     fn random_node(&mut self) -> usize {
-        usize::try_from(self.faults.below(self.nodes.len() as u64)).unwrap_or(0)
+        loop {
+            let node = usize::try_from(self.faults.below(self.nodes.len() as u64)).unwrap_or(0);
+            if self.nodes[node].state != NodeState::Absent {
+                return node;
+            }
+        }
     }
 
     /// Kills a process. The page cache survives.
@@ -133,6 +138,7 @@ impl ShardSim {
         }
         self.trace(|| format!("n{node} is killed"));
         self.stats.kills += 1;
+        self.disconnect_voters(node);
         let report = self.nodes[node].disk.kill();
         self.mix_into_hash(4, node, report.in_flight);
         self.on_crash(node, 500..3_000);
@@ -222,6 +228,9 @@ impl ShardSim {
 
     fn partition(&mut self) {
         let from = self.random_node();
+        if self.plan.group.is_some() && self.faults.chance(500) {
+            return self.split_network();
+        }
         let others = self.nodes.len() as u64;
         let to = (from + 1 + usize::try_from(self.faults.below(others)).unwrap_or(0))
             % (self.nodes.len() + 1);
@@ -237,6 +246,19 @@ impl ShardSim {
         if both {
             self.block(to, from);
             self.schedule_in(micros, Event::Unblock { from: to, to: from });
+        }
+    }
+
+    /// Divides all nodes into two sides that cannot reach each other.
+    fn split_network(&mut self) {
+        let (sides, micros) = (self.faults.next_u64(), self.faults.range(20_000..3_000_000));
+        self.stats.partitions += 1;
+        self.trace(|| format!("the network splits by the bits {sides:b} for {micros} us"));
+        for from in 0..self.nodes.len() {
+            for to in (0..self.nodes.len()).filter(|to| (sides >> from ^ sides >> to) & 1 == 1) {
+                self.block(from, to);
+                self.schedule_in(micros, Event::Unblock { from, to });
+            }
         }
     }
 

@@ -11,6 +11,7 @@
 //! - `node`, `store`, `clients`: the simulated parts
 //! - `writes`: client requests and their results
 //! - `network`, `stale_frames`, `config_store`, `coordinator`: communication
+//! - `group`: voters instead of a coordinator, and changes of the members
 //! - `actions`: executes the actions of replica cores
 //! - `operator`: switchovers, excluded replicas, accepted losses
 //! - `faults`, `corruption`, `start`, `repair`: faults and restarts
@@ -23,6 +24,7 @@ mod config_store;
 mod coordinator;
 mod corruption;
 mod faults;
+mod group;
 pub(crate) mod network;
 pub(crate) mod node;
 mod operator;
@@ -56,7 +58,7 @@ use trace_format::{format_action, format_config, format_input};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use node::NodeState;
-pub use plan::{Faults, Plan};
+pub use plan::{Faults, GroupPlan, Plan};
 pub use run::Outcome;
 pub use stats::Stats;
 #[cfg(feature = "state-machine")]
@@ -78,6 +80,7 @@ pub struct ShardSim {
     nodes: Vec<Node>,
     network: Network,
     config_store: ConfigStore,
+    group: group::Group,
     /// No coordinator is running.
     coordinator_down: bool,
     /// A record of the configuration store is being written.
@@ -117,7 +120,7 @@ impl ShardSim {
             excluded: false,
             durable: DurableMark::NONE,
         });
-        let config = ShardConfig {
+        let mut config = ShardConfig {
             version: ConfigVersion(1),
             epoch: Epoch::NONE,
             primary: instance(0),
@@ -125,6 +128,9 @@ impl ShardSim {
             commit_rule: CommitRule::AllInSync,
             accepted_loss: None,
         };
+        if let Some(group) = plan.group {
+            group::reduce_to_group(&mut config, group);
+        }
         let nodes: Vec<Node> = (0..plan.replicas)
             .map(|node| {
                 let seed = rng.fork("disk").next_u64() ^ (node as u64 + 1);
@@ -138,13 +144,14 @@ impl ShardSim {
                 Client::new(client as u64 + 1, Rng::new(seed))
             })
             .collect();
-        let (authority, created) = ConfigStore::new(config, plan.rules);
+        let (config_store, created) = ConfigStore::new(config, plan.rules);
         let mut cluster = Self {
             now: Micros(1_000_000),
             queue: Queue::default(),
             nodes,
             network: Network::new(plan.conditions.clone(), rng.fork("network")),
-            config_store: authority,
+            config_store,
+            group: group::Group::default(),
             coordinator_down: false,
             is_deciding: false,
             pending_switchover: None,
@@ -166,9 +173,13 @@ impl ShardSim {
         };
         cluster.record_verdict(created);
         for node in 0..cluster.nodes.len() {
-            if let Err(text) = cluster.nodes[node].create_files(true) {
+            let in_sync = cluster.is_in_sync(node);
+            if let Err(text) = cluster.nodes[node].create_files(in_sync) {
                 cluster.record_violation(text);
             }
+        }
+        if let Some(group) = cluster.plan.group {
+            cluster.form_group(group);
         }
         cluster
     }
@@ -386,6 +397,7 @@ impl ShardSim {
                 self.deliver_recorded_config(node, *told)
             }
             Event::DeposedConfig { node, config: told } => self.deliver_deposed_config(node, *told),
+            Event::Group(event) => self.handle_group_event(event),
             Event::Decide { epoch } => self.on_record_durable(epoch),
             Event::CoordinatorStart => self.start_coordinator(),
             Event::BroadcastConfig => {

@@ -43,6 +43,8 @@ pub enum NodeState {
     Down,
     /// It found corruption and refuses to start.
     Corrupt,
+    /// It was not added to its group yet, or it is gone for good.
+    Absent,
 }
 
 /// A running process.
@@ -139,6 +141,11 @@ impl Node {
         };
         let mut options = core_options();
         options.log.compress = plan.compress;
+        if plan.group.is_some() {
+            // Without base backups, a new node streams the log from its beginning.
+            options.retain_bytes = u64::MAX / 4;
+            options.startup_grace_millis = options.replica_grace_millis;
+        }
         if plan.backlogs {
             options.log.max_write_bytes = u64::from(options.log.target_block_bytes);
         }

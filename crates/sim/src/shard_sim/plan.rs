@@ -61,6 +61,19 @@ pub struct Faults {
     pub control_bit_flip: u32,
 }
 
+/// The parameters of a shard that governs itself.
+#[derive(Clone, Copy, Debug)]
+pub struct GroupPlan {
+    /// The number of nodes at the beginning. The rest of [`Plan::replicas`] can be added.
+    pub nodes: usize,
+    /// How many of them hold the data.
+    pub replicas: usize,
+    /// The silence of a primary after which a mirror takes over.
+    pub takeover_millis: u32,
+    /// The probability that the members change, in a thousand, for each 50 ms.
+    pub change_per_mille: u32,
+}
+
 /// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -99,6 +112,8 @@ pub struct Plan {
     pub compress: Compress,
     /// Whether a write is limited to one block, so that one sync makes many writes durable.
     pub backlogs: bool,
+    /// Voters instead of a coordinator.
+    pub group: Option<GroupPlan>,
     pub(crate) conditions: NetworkConditions,
 }
 
@@ -123,6 +138,7 @@ impl Plan {
             rules: Rules::all(),
             compress: Compress::Off,
             backlogs: false,
+            group: None,
             conditions: NetworkConditions {
                 delay_micros: 50..500,
                 slow_per_mille: 0,
@@ -232,6 +248,31 @@ impl Plan {
             ..Faults::default()
         };
         self.think_micros = 500..rng.range(60_000..300_000);
+    }
+
+    /// Returns the run of a seed for a group of nodes. It has no faults of a coordinator, and none
+    /// after which a node needs a base backup.
+    #[must_use]
+    pub fn group(seed: u64) -> Self {
+        let (mut plan, rng) = (Self::swarm(seed), &mut Rng::new(seed).fork("group"));
+        let nodes = rng.pick(&[3, 3, 3, 4, 5]).copied().unwrap_or(3);
+        let takeover_millis = rng.pick(&[150, 300, 1_000]).copied().unwrap_or(1_000);
+        let change_per_mille = rng.pick(&[0, 30, 100, 400]).copied().unwrap_or(0);
+        plan.group =
+            Some(GroupPlan { nodes, replicas: plan.replicas, takeover_millis, change_per_mille });
+        plan.replicas = if change_per_mille > 0 { nodes + 3 } else { nodes };
+        plan.networks = 1;
+        plan.faults = Faults {
+            coordinator: 0,
+            promote_alive: 0,
+            promote_stalled: 0,
+            exclude: 0,
+            forced_step_down: 0,
+            bit_flip: 0,
+            rollback: 0,
+            ..plan.faults
+        };
+        plan
     }
 
     /// Returns the run of a seed with kills as its only faults.

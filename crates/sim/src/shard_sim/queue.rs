@@ -8,6 +8,7 @@ use outrigger_wal::recover::RecoveredLog;
 use outrigger_wal::{Error, Lsn, Micros};
 
 use super::config_store::{ConfigStoreRequest, EpochConfig};
+use super::group::GroupEvent;
 
 /// Counts the starts of a node's process. Events for an earlier process are ignored.
 pub(crate) type Life = u64;
@@ -26,6 +27,12 @@ pub(crate) enum ConnectionEvent {
 impl From<ConnectionEvent> for Event {
     fn from(wire: ConnectionEvent) -> Self {
         Self::Connection(wire)
+    }
+}
+
+impl From<GroupEvent> for Event {
+    fn from(event: GroupEvent) -> Self {
+        Self::Group(event)
     }
 }
 
@@ -52,6 +59,8 @@ pub(crate) enum Event {
     Dialled { from: usize, life: Life, link: LinkId, to: usize },
     /// An event on a connection.
     Connection(ConnectionEvent),
+    /// An event of a shard that governs itself.
+    Group(GroupEvent),
     /// A request reaches the configuration store.
     ConfigStoreRequest { from: usize, request: Box<ConfigStoreRequest> },
     /// A configuration reaches a node.

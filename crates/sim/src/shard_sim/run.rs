@@ -6,6 +6,7 @@
 
 use outrigger_wal::{Lsn, Micros};
 
+use super::group::GroupEvent;
 use super::node::{NodeState, instance};
 use super::queue::Event;
 use super::{ShardSim, Stats};
@@ -60,13 +61,18 @@ impl ShardSim {
             self.nodes[node].is_start_scheduled = true;
             self.schedule_in(micros, Event::Start { node });
         }
-        self.schedule_in(300_000, Event::BroadcastConfig);
+        let has_coordinator = self.plan.group.is_none();
+        if has_coordinator {
+            self.schedule_in(300_000, Event::BroadcastConfig);
+        }
         if !self.is_scripted() {
             for client in 0..self.clients.len() {
                 self.schedule_in(10_000, Event::Client { client });
             }
             self.schedule_in(200_000, Event::Fault);
-            self.schedule_in(200_000, Event::OperatorCheck);
+            let check =
+                if has_coordinator { Event::OperatorCheck } else { GroupEvent::Members.into() };
+            self.schedule_in(200_000, check);
         }
     }
 
@@ -142,9 +148,9 @@ impl ShardSim {
     /// Returns whether no usable replica may be left in the in-sync set. Then the shard need not
     /// converge.
     fn may_stay_unavailable(&self) -> bool {
-        let config = self.config_store.config();
+        let config = self.newest_config();
         let damaged = |node: usize| {
-            self.nodes[node].state == NodeState::Corrupt
+            matches!(self.nodes[node].state, NodeState::Corrupt | NodeState::Absent)
                 || self.nodes[node].shadow.corrupt_block.is_some()
         };
         let rolled = |node: usize| self.nodes[node].shadow.rolled_back_from > Lsn::ZERO;
@@ -159,6 +165,9 @@ impl ShardSim {
         let primary = self.nodes.iter().position(|node| node.instance == config.primary)?;
         if !self.nodes[primary].is_serving() {
             return Some(format!("the primary n{primary} is not serving"));
+        }
+        if self.is_changing_members() {
+            return Some("a change of the members does not end".to_owned());
         }
         let lead = self.nodes[primary].process.as_ref()?;
         let (end, hash) = (lead.core.log().end(), lead.core.log().hash());
@@ -175,7 +184,8 @@ impl ShardSim {
             // The replica may lack blocks that are corrupt on the primary. Then it needs a rebuild.
             let unread = self.nodes[primary].shadow.corrupt_block.is_some()
                 && !config.is_in_sync(node.instance);
-            if damaged || rolled || lost || unread {
+            let holds_no_data = config.replica(node.instance).is_none();
+            if damaged || rolled || lost || unread || holds_no_data {
                 continue;
             }
             let Some(process) = &node.process else { return Some(format!("n{at} is down")) };

@@ -11,7 +11,8 @@ use super::queue::Event;
 impl ShardSim {
     pub(super) fn start_process(&mut self, node: usize) {
         self.nodes[node].is_start_scheduled = false;
-        if self.nodes[node].state == NodeState::Corrupt || self.nodes[node].process.is_some() {
+        let is_unusable = matches!(self.nodes[node].state, NodeState::Corrupt | NodeState::Absent);
+        if is_unusable || self.nodes[node].process.is_some() {
             return;
         }
         if self.faults.chance(self.plan.crash_open_per_mille) && !self.healed {
@@ -35,6 +36,7 @@ impl ShardSim {
                 self.trace(|| format!("n{node} starts: end {end}, commit {commit}"));
                 self.mix_into_hash(2, node, end.0);
                 self.nodes[node].start(*core);
+                self.start_quorum(node);
                 let shadow = &self.nodes[node].shadow;
                 let verdict = self.checker.check_opened(node, commit, shadow);
                 self.record_verdict(verdict);

@@ -73,6 +73,16 @@ pub struct Stats {
     pub control_bit_flips: u64,
     /// Refused frames, acknowledgements and configurations.
     pub refused_frames: u64,
+    /// Takeovers that a mirror of a group began by itself.
+    pub takeovers: u64,
+    /// Nodes that were added to a group.
+    pub added_nodes: u64,
+    /// Nodes that lost their files and were replaced.
+    pub replaced_nodes: u64,
+    /// Nodes whose new address was recorded.
+    pub moved_nodes: u64,
+    /// Nodes that were removed from a group.
+    pub removed_nodes: u64,
     /// Simulated events.
     pub events: u64,
 }
@@ -115,6 +125,11 @@ impl Stats {
         self.rollbacks += other.rollbacks;
         self.control_bit_flips += other.control_bit_flips;
         self.refused_frames += other.refused_frames;
+        self.takeovers += other.takeovers;
+        self.added_nodes += other.added_nodes;
+        self.replaced_nodes += other.replaced_nodes;
+        self.moved_nodes += other.moved_nodes;
+        self.removed_nodes += other.removed_nodes;
         self.events += other.events;
     }
 }

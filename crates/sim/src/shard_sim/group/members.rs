@@ -1,0 +1,127 @@
+//! Changes of a group's members. The administrator begins one at a time, and every node that serves
+//! as primary continues it with the production decisions.
+
+use outrigger_cluster::register::Initiator;
+use outrigger_cluster::voters::membership::{self, MemberStep, NodeIdentity};
+use outrigger_cluster::voters::{Acceptor, Input, RegisterValue, VoterId};
+
+use super::{GroupEvent, GroupNode, first_address};
+use crate::shard_sim::ShardSim;
+use crate::shard_sim::node::{CLUSTER, NodeState, instance};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum MemberChange {
+    Add {
+        node: usize,
+        holds_data: bool,
+    },
+    /// This empty node has the address of one that lost its files.
+    Replace {
+        node: usize,
+    },
+    /// This node has another address.
+    Move {
+        node: usize,
+    },
+    /// This node is gone.
+    Remove {
+        node: usize,
+    },
+}
+
+impl ShardSim {
+    pub(super) fn change_members(&mut self) {
+        self.queue.push(self.now.plus(50_000), GroupEvent::Members);
+        let per_mille = self.plan.group.map_or(0, |plan| plan.change_per_mille);
+        if self.group.change.is_none() && !self.healed && self.faults.chance(per_mille) {
+            let change = self.begin_member_change();
+            self.trace(|| format!("the members change: {change:?}"));
+            self.group.change = change;
+        }
+        for node in 0..self.group.nodes.len() {
+            if self.is_serving(node) {
+                self.continue_member_change(node);
+            }
+        }
+    }
+
+    fn begin_member_change(&mut self) -> Option<MemberChange> {
+        let present: Vec<_> = self.present_nodes().collect();
+        let node = *self.faults.pick(&present)?;
+        let has_spare = self.group.nodes.len() < self.nodes.len();
+        let is_redundant = self.config().in_sync_set().any(|other| other != instance(node));
+        match self.faults.below(4) {
+            0 if has_spare => {
+                let node = self.start_empty_node(first_address(self.group.nodes.len()))?;
+                Some(MemberChange::Add { node, holds_data: self.faults.chance(600) })
+            }
+            1 if has_spare && is_redundant => {
+                self.lose_node(node);
+                let node = self.start_empty_node(self.group.nodes[node].address.clone())?;
+                Some(MemberChange::Replace { node })
+            }
+            2 if present.len() > 3 && is_redundant => {
+                self.lose_node(node);
+                Some(MemberChange::Remove { node })
+            }
+            3 => {
+                self.kill(node);
+                self.group.nodes[node].address = format!("moved-{}:1", self.now.0);
+                Some(MemberChange::Move { node })
+            }
+            _ => None,
+        }
+    }
+
+    fn lose_node(&mut self, node: usize) {
+        self.kill(node);
+        self.nodes[node].state = NodeState::Absent;
+    }
+
+    /// Starts a node whose vote begins with the value of any other node, however old that is.
+    fn start_empty_node(&mut self, address: String) -> Option<usize> {
+        let (node, present) = (self.group.nodes.len(), self.present_nodes().collect::<Vec<_>>());
+        let accepted = self.group.nodes[*self.faults.pick(&present)?].acceptor.accepted().clone();
+        let acceptor = Acceptor::join(CLUSTER, VoterId(node as u64), accepted).ok()?;
+        self.group.nodes.push(GroupNode::new(address, acceptor));
+        self.nodes[node].state = NodeState::Down;
+        self.schedule_restart(node);
+        Some(node)
+    }
+
+    fn continue_member_change(&mut self, primary: usize) -> Option<()> {
+        let (change, quorum) = (self.group.change?, self.group.nodes[primary].quorum.as_ref()?);
+        let (config, voters) = (quorum.recorded()?.clone(), quorum.recorded_voters()?.clone());
+        let value = RegisterValue { config, voters };
+        let (nodes, stats) = (&self.group.nodes, &mut self.stats);
+        let admit = |node: usize, added| {
+            let (address, voter) = (nodes[node].address.clone(), nodes[node].acceptor.id());
+            let identity = NodeIdentity { address, instance: instance(node), voter };
+            membership::admit(&value, &identity, added)
+        };
+        let (step, count) = match change {
+            MemberChange::Add { node, holds_data } => {
+                (admit(node, Some(holds_data)), &mut stats.added_nodes)
+            }
+            MemberChange::Replace { node } => (admit(node, None), &mut stats.replaced_nodes),
+            MemberChange::Move { node } => (admit(node, None), &mut stats.moved_nodes),
+            MemberChange::Remove { node } => {
+                (membership::remove(&value, &nodes[node].address), &mut stats.removed_nodes)
+            }
+        };
+        match step {
+            // A deposed primary may never have known the node that is to be removed.
+            MemberStep::Done if value.config == *self.config_store.config() => {
+                *count += 1;
+                self.group.change = None;
+            }
+            MemberStep::Voters(change) => self.step_quorum(primary, Input::ChangeVoters(change)),
+            MemberStep::Replicas(new) => {
+                let (seen, by) = (value.config.version, Initiator::Operator);
+                self.step_quorum(primary, Input::Swap { seen, new, by });
+            }
+            MemberStep::Done | MemberStep::Wait(_) | MemberStep::Refuse(_) => {}
+        }
+        Some(())
+    }
+}
