@@ -4,6 +4,7 @@
 
 pub use outrigger_cluster::local::LocalCluster;
 pub use outrigger_node::cluster_instance::ClusterInstance;
+pub use outrigger_node::error::Error;
 pub use outrigger_node::group::{Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 pub use outrigger_node::state_machine::{
     MachineStore, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
@@ -17,11 +18,11 @@ pub use outrigger_replica::store::StateStore;
 /// A log by itself: append, group commit, read, recover, verify.
 pub mod wal {
     pub use outrigger_wal::format::{MIN_SEGMENT_BYTES, Record, RecordFlag, record_frame_bytes};
-    pub use outrigger_wal::salvage::{SalvageReport, salvage};
-    pub use outrigger_wal::verify::{VerifyOptions, VerifyReport, verify};
+    pub use outrigger_wal::salvage::SalvageReport;
+    pub use outrigger_wal::verify::VerifyReport;
     pub use outrigger_wal::{
         ClusterId, Compress, CorruptRange, DurableRange, Epoch, Error, InstanceId, LogId, Lsn,
-        LsnRange, Micros, Reader, ShardId, Subscription, Wait, Wal, WalOptions,
+        LsnRange, Micros, ReadOnlyWal, Reader, ShardId, Subscription, Wait, Wal, WalOptions,
     };
 }
 

@@ -3,14 +3,13 @@
 //! README.md in this folder starts three nodes and kills one.
 
 use std::collections::BTreeMap;
-use std::error::Error;
-use std::path::PathBuf;
 
-use clap::Parser;
 use outrigger::{Node, NodeConfig, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Accounts(BTreeMap<String, u64>);
@@ -42,27 +41,8 @@ impl StateMachine for Accounts {
     }
 }
 
-/// A node of a group that keeps accounts. Clients send commands as lines of JSON.
-#[derive(Parser)]
-struct Arguments {
-    /// The folder of all files of this node
-    #[arg(long)]
-    dir: String,
-    /// The address of this node, as the peers have it
-    #[arg(long)]
-    address: String,
-    /// The addresses of all nodes, in the same order on each
-    #[arg(long, value_delimiter = ',')]
-    peers: Vec<String>,
-    /// The address for clients
-    #[arg(long)]
-    clients: String,
-    /// The folder with the certificate of this host, as `outrigger cert` makes it
-    #[arg(long)]
-    tls: Option<PathBuf>,
-}
-
-async fn serve(node: Node<Accounts>, mut client: TcpStream) -> Result<(), Box<dyn Error>> {
+/// An error ends the connection, so the client learns that its command is in doubt.
+async fn serve(node: Node<Accounts>, mut client: TcpStream) -> Result<(), Error> {
     let (input, mut output) = client.split();
     let mut lines = BufReader::new(input).lines();
     while let Some(line) = lines.next_line().await? {
@@ -73,20 +53,14 @@ async fn serve(node: Node<Accounts>, mut client: TcpStream) -> Result<(), Box<dy
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let arguments = Arguments::parse();
+async fn main() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let mut config = NodeConfig::new(arguments.dir, arguments.address, arguments.peers);
-    config.tls = arguments.tls;
+    let config = NodeConfig::from_args();
+    let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;
     let node = Node::<Accounts>::open(config).await?;
-    let clients = TcpListener::bind(arguments.clients).await?;
     loop {
         tokio::select! {
-            client = clients.accept() => {
-                let (node, (client, _)) = (node.clone(), client?);
-                // An error ends the connection, so the client learns that its command is in doubt.
-                tokio::spawn(async move { drop(serve(node, client).await.map_err(|error| error.to_string())) });
-            }
+            client = port.accept() => drop(tokio::spawn(serve(node.clone(), client?.0))),
             reason = node.failed() => return Err(reason.into()),
             _ = tokio::signal::ctrl_c() => return Ok(node.shutdown().await?),
         }

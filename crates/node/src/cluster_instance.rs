@@ -23,7 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_replica::rebuild::Mode;
 use outrigger_replica::runtime::{
-    ClientHandle, ReadLevel, Replica, ReplicaError, RequestHandler, Status,
+    ClientHandle, ReadLevel, Replica, ReplicaError, RequestHandler, Status, SyncLevel,
 };
 use outrigger_replica::store::StateStore;
 use parking_lot::Mutex;
@@ -93,6 +93,8 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     pub fn run_if_started_by_agent(
         serve: impl FnOnce(Self) -> io::Result<()> + Send + 'static,
     ) -> Option<ExitCode> {
+        // The agent looks for these bytes in the executable.
+        std::hint::black_box(crate::instance_program::MARK);
         if !exit_report::is_child_of_agent() {
             return None;
         }
@@ -143,7 +145,9 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     ) -> Result<S::Reply, WriteError> {
         let command = encode_command(command)?;
         let deadline = Instant::now() + WRITE_TIMEOUT;
-        match write::<S>(&self.replica, &self.store, name, &command, deadline).await {
+        match write::<S>(&self.replica, &self.store, name, &command, SyncLevel::Durable, deadline)
+            .await
+        {
             Attempt::Replied(reply) => Ok(reply),
             Attempt::NotWritten(reason) => Err(WriteError::NotWritten { reason }),
             Attempt::InDoubt(reason) | Attempt::ReplyLost(reason) => {

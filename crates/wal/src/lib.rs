@@ -45,5 +45,5 @@ pub use scrub::{CorruptRange, Scrub, ScrubStep};
 /// Shared with the driver of `outrigger-replica`; no API for embedders.
 #[doc(hidden)]
 pub use wal::combining_lock::CombiningLock;
-pub use wal::{Reader, Wal, WalOptions};
+pub use wal::{ReadOnlyWal, Reader, Wal, WalOptions};
 pub use watermark::{Subscription, Wait, Watermark};

@@ -418,3 +418,29 @@ fn a_reader_iterates_up_to_the_durable_end_and_goes_on_later() {
     }
     wal.close().unwrap();
 }
+
+#[test]
+fn a_read_only_log_shows_the_records_of_its_owner_and_changes_no_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let wal = Wal::open(dir.path(), &options()).unwrap();
+    wal.append("one").unwrap();
+    let second = wal.append_durable("two").unwrap();
+    let bodies = |from| {
+        let mut log = Wal::read_only(dir.path()).unwrap();
+        log.records(from).unwrap().map(|record| record.unwrap().body).collect::<Vec<_>>()
+    };
+    assert_eq!(bodies(Lsn::ZERO), ["one", "two"]);
+    wal.append_durable("three").unwrap();
+    wal.close().unwrap();
+    let files = || {
+        let paths = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+        paths.map(|path| (path.clone(), std::fs::read(path).ok())).collect::<BTreeMap<_, _>>()
+    };
+    let before = files();
+    assert_eq!(bodies(second.start), ["two", "three"]);
+    let (mut log, mut salvaged) = (Wal::read_only(dir.path()).unwrap(), 0);
+    assert!(log.verify().unwrap().clean);
+    assert!(log.salvage(|_| salvaged += 1).unwrap().is_complete());
+    assert_eq!(salvaged, 3);
+    assert!(files() == before);
+}

@@ -67,7 +67,7 @@ impl TcpConfig {
     }
 
     /// Refuses values that would close healthy connections.
-    pub(super) fn check(&self) -> Result<(), (&'static str, String)> {
+    pub(crate) fn check(&self) -> Result<(), (&'static str, String)> {
         if self.user_timeout_ms > 0 {
             check_range("tcp", u64::from(self.user_timeout_ms), 1_000, 3_600_000)?;
         }

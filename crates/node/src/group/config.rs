@@ -3,10 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_wal::ClusterId;
+use outrigger_net::transport::TcpOptions;
+use outrigger_replica::runtime::{SlotBudget, SyncLevel};
+use outrigger_wal::{ClusterId, Compress};
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::tuning;
 use crate::error::Error;
 
 /// Configuration of a node. All nodes of a new group need the same `peers` and `replicas`.
@@ -15,9 +18,11 @@ use crate::error::Error;
 /// use outrigger_node::group::NodeConfig;
 ///
 /// let peers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
-/// let mut config = NodeConfig::new("/var/lib/accounts", "127.0.0.1:7001", peers);
-/// config.replicas = 3;
+/// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers).with_replicas(3);
 /// ```
+///
+/// It can also be read from TOML, or from any other format of serde. With the feature `clap`,
+/// `NodeConfig::from_args` reads it from the command line.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -68,6 +73,19 @@ pub struct NodeConfig {
     /// the port can read and write the state. Default `false`.
     #[serde(default)]
     pub plaintext: bool,
+    /// The progress that a write waits for: `"durable"` (default), or `"applied"` on every replica
+    /// in sync. Lower levels are refused, because only a committed command has a reply.
+    #[serde(default, deserialize_with = "tuning::sync_level")]
+    pub sync_level: SyncLevel,
+    /// Whether blocks of the log are compressed: `"off"` (default), `"on"` or `"auto"`.
+    #[serde(default, deserialize_with = "tuning::compress")]
+    pub compress: Compress,
+    /// The limits of the log that is retained for an absent replica.
+    #[serde(default, with = "tuning::Slots")]
+    pub slots: SlotBudget,
+    /// The options of the sockets that carry the log.
+    #[serde(default, deserialize_with = "tuning::tcp")]
+    pub tcp: TcpOptions,
 }
 
 const fn replicas() -> usize {
@@ -84,6 +102,17 @@ const fn retain_bytes() -> u64 {
 
 const fn write_timeout_millis() -> u64 {
     10_000
+}
+
+/// Defines builder methods, each of which sets one field.
+macro_rules! builders {
+    ($($method:ident($field:ident: $kind:ty) => $value:expr;)*) => {$(
+        #[doc = concat!("Sets [`", stringify!($field), "`](Self::", stringify!($field), ").")]
+        #[must_use]
+        pub fn $method(self, $field: $kind) -> Self {
+            Self { $field: $value, ..self }
+        }
+    )*};
 }
 
 impl NodeConfig {
@@ -107,7 +136,27 @@ impl NodeConfig {
             client_address: None,
             tls: None,
             plaintext: false,
+            sync_level: SyncLevel::Durable,
+            compress: Compress::Off,
+            slots: SlotBudget::default(),
+            tcp: TcpOptions::default(),
         }
+    }
+
+    builders! {
+        with_listen(listen: impl Into<String>) => Some(listen.into());
+        with_client_address(client_address: impl Into<String>) => Some(client_address.into());
+        with_previous_address(previous_address: impl Into<String>) => Some(previous_address.into());
+        with_tls(tls: impl Into<PathBuf>) => Some(tls.into());
+        with_plaintext(plaintext: bool) => plaintext;
+        with_replicas(replicas: usize) => replicas;
+        with_takeover_millis(takeover_millis: u32) => takeover_millis;
+        with_write_timeout_millis(write_timeout_millis: u64) => write_timeout_millis;
+        with_retain_bytes(retain_bytes: u64) => retain_bytes;
+        with_sync_level(sync_level: SyncLevel) => sync_level;
+        with_compress(compress: Compress) => compress;
+        with_slots(slots: SlotBudget) => slots;
+        with_tcp(tcp: TcpOptions) => tcp;
     }
 
     /// Returns the place of this node in `peers`.
@@ -133,6 +182,9 @@ impl NodeConfig {
         }
         if self.replicas == 0 {
             return Err(invalid("a group needs a node that holds the data".to_owned()));
+        }
+        if self.sync_level < SyncLevel::Durable {
+            return Err(invalid("a reply needs the sync level durable or applied".to_owned()));
         }
         Ok(position)
     }

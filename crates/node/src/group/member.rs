@@ -115,6 +115,9 @@ impl Member {
         // A primary that has just taken over must not wait long for the one that it replaces.
         options.core.startup_grace_millis = options.core.replica_grace_millis;
         options.core.retain_bytes = config.retain_bytes;
+        options.core.slots = config.slots;
+        options.core.log.compress = config.compress;
+        options.net.tcp = config.tcp;
         options.net.tls = identity::process_tls();
         let replica = Replica::open_locked(
             lock,

@@ -11,7 +11,8 @@
 //! - A primary that has ended, or that a majority does not hear, is replaced by a replica in sync.
 //!
 //! # Layout
-//! - [`NodeConfig`]: its configuration
+//! - [`NodeConfig`]: its configuration; `arguments` and `tuning` parse it
+//! - `blocking`: the methods for threads without a runtime
 //! - `running`: the open files of a node, and the writes to them
 //! - `member`: the replica and the vote of a node
 //! - `formation`: how the first votes are created, and how a node finds its group again
@@ -19,6 +20,9 @@
 //! - `requests`, `protocol`: what the nodes ask each other
 //! - `control_thread`: runs the node's tasks
 
+#[cfg(feature = "clap")]
+mod arguments;
+mod blocking;
 mod config;
 mod control_thread;
 mod formation;
@@ -29,6 +33,7 @@ mod requests;
 mod running;
 #[cfg(test)]
 mod tests;
+mod tuning;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -214,14 +219,6 @@ impl<S: ReplicatedState> Node<S> {
         command: S::Command,
     ) -> Result<S::Reply, WriteError> {
         self.shared.write(Some(WriteName { session, sequence }), &command).await
-    }
-
-    /// As [`Node::write`], for threads without a runtime.
-    ///
-    /// # Errors
-    /// As [`Node::write`].
-    pub fn write_blocking(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        self.shared.control.handle().block_on(self.write(command))
     }
 
     /// Waits until this node's state is as recent as `level` requires, and calls `look` with it.

@@ -56,7 +56,8 @@ impl<S: ReplicatedState> Running<S> {
         command: &[u8],
         deadline: Instant,
     ) -> Attempt<S::Reply> {
-        write::<S>(&self.member.replica, &self.store, name, command, deadline).await
+        let level = self.member.config.sync_level;
+        write::<S>(&self.member.replica, &self.store, name, command, level, deadline).await
     }
 }
 

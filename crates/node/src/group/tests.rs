@@ -410,3 +410,41 @@ async fn a_closed_node_does_not_create_its_vote_again() {
     member.create_vote(acceptor).unwrap();
     assert_eq!(votes().map(Result::unwrap), before);
 }
+
+#[test]
+fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
+    let group = Group::new(3);
+    let open = |at: usize| {
+        let text = format!(
+            "data_dir = {:?}\naddress = {:?}\npeers = {:?}\nsync_level = 'applied'\n\
+             compress = 'on'\nslots = {{ at_limit = 'pause_writes', min_free_bytes = 0 }}\n\
+             tcp = {{ keepalive_ms = 7000 }}",
+            group.dir.path().join(at.to_string()),
+            group.peers[at],
+            group.peers
+        );
+        let config: NodeConfig = toml::from_str(&text).unwrap();
+        assert_eq!((config.slots.max_bytes, config.tcp.keepalive_millis), (64 << 30, 7_000));
+        let weak = config.clone().with_sync_level(outrigger_replica::runtime::SyncLevel::Local);
+        assert!(Node::<Counters>::open_blocking(weak).is_err());
+        Node::<Counters>::open_blocking(config.with_takeover_millis(60_000)).unwrap()
+    };
+    let nodes = [0, 1, 2].map(open);
+    let name = "a".repeat(20_000);
+    let primary = &nodes[0].shared.running().member.replica.clone();
+    let pair = || primary.status().config.filter(|config| config.in_sync_set().count() == 2);
+    let (mut total, mut checked) = (0, 0);
+    while checked < 50 {
+        let before = pair();
+        total = nodes[0].write_once_blocking(1, total, add(&name)).unwrap();
+        if before.is_some() && before == pair() {
+            let seen = nodes[1].read_blocking(ReadLevel::Local, |state| state.0[&name]);
+            assert_eq!(seen.unwrap(), total, "the mirror has applied an answered write");
+            checked += 1;
+        }
+    }
+    nodes.into_iter().rev().for_each(|node| node.shutdown_blocking().unwrap());
+    let log = outrigger_wal::Wal::read_only(group.dir.path().join("0/wal"));
+    let report = log.unwrap().verify().unwrap();
+    assert!(report.bytes * 10 < report.plain_bytes, "{report:?}");
+}

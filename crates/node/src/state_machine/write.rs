@@ -1,6 +1,6 @@
 //! Writes to a state machine at its primary, and why they fail.
 
-use outrigger_replica::runtime::Replica;
+use outrigger_replica::runtime::{Replica, SyncLevel};
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
@@ -57,6 +57,7 @@ pub(crate) async fn write<S: ReplicatedState>(
     store: &S::Store,
     name: Option<WriteName>,
     command: &[u8],
+    level: SyncLevel,
     deadline: Instant,
 ) -> Attempt<S::Reply> {
     let (ticket, record) = match S::replies(store).prepare::<S::Command>(name, command) {
@@ -68,7 +69,7 @@ pub(crate) async fn write<S: ReplicatedState>(
         Err(error) => return Attempt::NotWritten(error.to_string()),
     };
     let applied = async {
-        if pending.committed().await.is_committed() {
+        if pending.reached(level).await.is_committed() {
             replica.applied(pending.end()).await.map_err(|error| error.to_string())
         } else {
             Err("another node has become the primary".to_owned())

@@ -7,9 +7,9 @@ use std::path::Path;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use outrigger_node::error::{Error, Verdict};
-use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, Record, RecordFlag};
 use outrigger_wal::verify::blocks;
+use outrigger_wal::{Lsn, Wal};
 use serde::Serialize;
 
 use super::{log_folder, open};
@@ -72,7 +72,9 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
     let mut lines = Lines::new();
     let from = match options.from {
         Some(from) => from,
-        None => log_start(&mut disk, &folder)?,
+        None => Wal::read_only(&folder)
+            .and_then(|mut log| log.start_lsn())
+            .map_err(|error| Error::log(&folder, error))?,
     };
     let mut walk = blocks(&mut disk, from).map_err(|error| Error::log(&folder, error))?;
     let limit = options.limit.unwrap_or(u64::MAX);
@@ -98,18 +100,6 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
         print_error(format_args!("the log ends at {lsn} ({}): {why}", lsn.0));
     }
     Ok(Verdict::Good)
-}
-
-/// Returns the first LSN of the log.
-fn log_start(
-    disk: &mut outrigger_wal::disk::plain::PlainDisk,
-    folder: &Path,
-) -> Result<Lsn, Error> {
-    match blocks(disk, Lsn::ZERO).map(drop) {
-        Ok(()) => Ok(Lsn::ZERO),
-        Err(outrigger_wal::Error::Recycled { start, .. }) => Ok(start),
-        Err(error) => Err(Error::log(folder, error)),
-    }
 }
 
 fn line(block: &Block, data: bool, folder: &Path) -> Result<BlockLine, outrigger_wal::Error> {

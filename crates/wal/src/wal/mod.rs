@@ -14,6 +14,7 @@ mod driver;
 mod metrics;
 mod open;
 mod options;
+mod read_only;
 mod reader;
 mod scrub_thread;
 mod segment_cache;
@@ -39,6 +40,7 @@ use scrub_thread::{ScrubThread, ScrubWorker};
 use segment_cache::SegmentCache;
 
 pub use options::WalOptions;
+pub use read_only::ReadOnlyWal;
 pub use reader::Reader;
 
 /// A log in a folder. Clones share it.
@@ -116,6 +118,14 @@ impl Wal {
     pub fn open(dir: impl AsRef<Path>, options: &WalOptions) -> Result<Self, Error> {
         let dir = dir.as_ref();
         Self::start(dir, open::open(dir, options)?, options)
+    }
+
+    /// Opens the log in this folder for reading, whichever process owns it.
+    ///
+    /// # Errors
+    /// The folder cannot be opened.
+    pub fn read_only(dir: impl AsRef<Path>) -> Result<ReadOnlyWal, Error> {
+        ReadOnlyWal::open(dir.as_ref())
     }
 
     fn start(dir: &Path, opened: OpenedLog, options: &WalOptions) -> Result<Self, Error> {

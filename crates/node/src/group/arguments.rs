@@ -1,0 +1,56 @@
+//! The command line of a node, for programs that have none of their own.
+
+use std::path::PathBuf;
+
+use clap::{CommandFactory, FromArgMatches, Parser};
+
+use super::NodeConfig;
+
+/// One node of a group that fails over by itself
+#[derive(Parser)]
+struct Arguments {
+    /// The folder of all files of this node
+    #[arg(long)]
+    dir: PathBuf,
+    /// The address of this node, as the peers have it
+    #[arg(long, value_name = "HOST:PORT")]
+    address: String,
+    /// The addresses of all nodes, in the same order on each
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', required = true)]
+    peers: Vec<String>,
+    /// The address at which this node serves clients
+    #[arg(long, value_name = "HOST:PORT")]
+    clients: Option<String>,
+    /// How many of the first peers hold the data; the others only vote
+    #[arg(long, default_value_t = 2)]
+    replicas: usize,
+    /// The folder with the certificate of this host, as `outrigger cert` makes it
+    #[arg(long, value_name = "DIR")]
+    tls: Option<PathBuf>,
+    /// Listen on other addresses than loopback without certificates
+    #[arg(long, conflicts_with = "tls")]
+    plaintext: bool,
+}
+
+impl NodeConfig {
+    /// Reads the configuration from the command line. After `--help` or a mistake, it prints the
+    /// usage and ends the process. Needs the feature `clap`.
+    #[must_use]
+    pub fn from_args() -> Self {
+        let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        let name = program.file_name().unwrap_or_default().display();
+        let start = |node| {
+            format!(
+                "  {} --dir /tmp/{name}/{node} --address 127.0.0.1:700{node} --clients \
+                 127.0.0.1:710{node} \\\n    --peers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003",
+                program.display()
+            )
+        };
+        let starts = [1, 2, 3].map(start).join("\n");
+        let help = format!("Three nodes on this machine, each in a terminal of its own:\n{starts}");
+        let matches = Arguments::command().after_help(help).get_matches();
+        let Arguments { dir, address, peers, clients, replicas, tls, plaintext } =
+            Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        Self { client_address: clients, replicas, tls, plaintext, ..Self::new(dir, address, peers) }
+    }
+}

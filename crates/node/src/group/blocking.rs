@@ -1,0 +1,66 @@
+//! The methods of a node for threads without an async runtime.
+
+use outrigger_replica::runtime::{ReadLevel, ReplicaError};
+
+use super::{Node, WriteError};
+use crate::error::Error;
+use crate::state_machine::ReplicatedState;
+
+/// Each of these blocks the thread, and has the errors of its async twin.
+///
+/// # Panics
+/// If it is called in an async task.
+impl<S: ReplicatedState> Node<S> {
+    /// As [`Node::write`].
+    pub fn write_blocking(&self, command: S::Command) -> Result<S::Reply, WriteError> {
+        self.block_on(self.write(command))
+    }
+
+    /// As [`Node::write_once`].
+    pub fn write_once_blocking(
+        &self,
+        session: u128,
+        sequence: u64,
+        command: S::Command,
+    ) -> Result<S::Reply, WriteError> {
+        self.block_on(self.write_once(session, sequence, command))
+    }
+
+    /// As [`Node::read`].
+    pub fn read_blocking<T>(
+        &self,
+        level: ReadLevel,
+        look: impl FnOnce(&S::View) -> T,
+    ) -> Result<T, ReplicaError> {
+        self.block_on(self.read(level, look))
+    }
+
+    /// As [`Node::add_node`].
+    pub fn add_node_blocking(
+        &self,
+        address: impl Into<String>,
+        holds_data: bool,
+    ) -> Result<(), WriteError> {
+        self.block_on(self.add_node(address, holds_data))
+    }
+
+    /// As [`Node::remove_node`].
+    pub fn remove_node_blocking(&self, address: impl Into<String>) -> Result<(), WriteError> {
+        self.block_on(self.remove_node(address))
+    }
+
+    /// As [`Node::failed`].
+    pub fn failed_blocking(&self) -> String {
+        self.block_on(self.failed())
+    }
+
+    /// As [`Node::shutdown`].
+    pub fn shutdown_blocking(self) -> Result<(), Error> {
+        // This handle keeps the node's runtime alive until the shutdown has ended.
+        self.block_on(self.clone().shutdown())
+    }
+
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.shared.control.handle().block_on(future)
+    }
+}

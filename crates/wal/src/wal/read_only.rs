@@ -1,0 +1,95 @@
+//! A log that is only read. It takes no lock, recovers nothing, and changes no file.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use crate::disk::plain::{PlainDisk, PlainOptions};
+use crate::error::Error;
+use crate::format::{Block, Record, RecordFlag};
+use crate::lsn::Lsn;
+use crate::salvage::{SalvageReport, salvage};
+use crate::verify::{VerifyOptions, VerifyReport, blocks, verify};
+
+/// The files of a log, also of a replica's, and also while another process writes them.
+///
+/// It shows what the files hold. The newest records of a running or crashed log may not be durable
+/// or committed, and its owner may still truncate them.
+///
+/// ```no_run
+/// # fn main() -> Result<(), outrigger_wal::Error> {
+/// let mut log = outrigger_wal::Wal::read_only("/var/lib/accounts/wal")?;
+/// let start = log.start_lsn()?;
+/// for record in log.records(start)? {
+///     let bytes = record?.body;
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct ReadOnlyWal {
+    disk: PlainDisk,
+}
+
+impl ReadOnlyWal {
+    pub(super) fn open(dir: &Path) -> Result<Self, Error> {
+        Ok(Self { disk: PlainDisk::open(PlainOptions { threads: 1, ..PlainOptions::new(dir) })? })
+    }
+
+    /// Returns the oldest LSN that is not recycled.
+    ///
+    /// # Errors
+    /// Disk errors.
+    pub fn start_lsn(&mut self) -> Result<Lsn, Error> {
+        match blocks(&mut self.disk, Lsn::ZERO) {
+            Ok(_) => Ok(Lsn::ZERO),
+            Err(Error::Recycled { start, .. }) => Ok(start),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the records that start at `from` or later, up to the first invalid block.
+    ///
+    /// # Errors
+    /// [`Error::Recycled`] if the log starts after `from`. If the log was closed cleanly, an invalid
+    /// block ends the iterator with [`Error::Corrupt`].
+    pub fn records(
+        &mut self,
+        from: Lsn,
+    ) -> Result<impl Iterator<Item = Result<Record, Error>>, Error> {
+        let blocks = blocks(&mut self.disk, from)?;
+        let records = blocks.flat_map(|block| match block.and_then(|block| decode(&block)) {
+            Ok(records) => records.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        });
+        Ok(records.filter(move |record| !record.as_ref().is_ok_and(|record| record.lsn < from)))
+    }
+
+    /// Checks every stored byte. A log that is being written may show findings that are none.
+    ///
+    /// # Errors
+    /// There is no log, it has a newer format, or the disk fails.
+    pub fn verify(&mut self) -> Result<VerifyReport, Error> {
+        verify(&mut self.disk, &VerifyOptions::default())
+    }
+
+    /// Passes every readable record of a corrupt log to `take`. The report names the gaps.
+    ///
+    /// # Errors
+    /// There is no log, its files cannot be listed, or a valid block cannot be decoded.
+    pub fn salvage(&mut self, mut take: impl FnMut(Record)) -> Result<SalvageReport, Error> {
+        let mut decoded = Ok(());
+        let report = salvage(&mut self.disk, &mut |_, block| {
+            decoded = decode(block).map(|records| records.into_iter().for_each(&mut take));
+            if decoded.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        decoded.and(report)
+    }
+}
+
+/// Returns the records of a block, without voids.
+fn decode(block: &Block) -> Result<Vec<Record>, Error> {
+    // The checksums are valid, so the block was written that way.
+    let foreign = |cause| Error::Foreign { name: format!("the block at {}", block.lsn()), cause };
+    let records = block.records().map_err(|error| foreign(error.to_string()))?;
+    let records = records.filter(|it| !it.as_ref().is_ok_and(|it| it.flag == RecordFlag::Void));
+    records.map(|record| record.map_err(|error| foreign(error.to_string()))).collect()
+}
