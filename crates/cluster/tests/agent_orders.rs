@@ -40,6 +40,7 @@ fn order(wanted: DesiredState, run: u64) -> InstanceSpec {
         source: Vec::new(),
         max_rate_bytes: 0,
         settings: vec![("replica_grace_ms".to_owned(), 500)],
+        program: Vec::new(),
     }
 }
 

@@ -96,6 +96,7 @@ fn rows() -> CatalogState {
             agent_addresses: vec![format!("10.0.0.{host}:6900")],
             rack: Some("r".to_owned()),
             storage: None,
+            program: Vec::new(),
         };
         state.hosts.insert(row.name.clone(), row);
     }
@@ -157,6 +158,7 @@ fn holding(row: &Instance, dbid: Dbid, data: DataDirState) -> InstanceInventory 
         source: Vec::new(),
         max_rate_bytes: 0,
         settings: Vec::new(),
+        program: Vec::new(),
     };
     InstanceInventory { dbid, spec: order, process: ProcessState::Stopped, data }
 }

@@ -157,6 +157,7 @@ fn a_host() -> impl Strategy<Value = Host> {
             agent_addresses: agent,
             rack,
             storage,
+            program: Vec::new(),
         },
     )
 }

@@ -55,6 +55,7 @@ mod heartbeat_prober;
 mod heartbeat_responder;
 pub mod identity;
 pub mod instance;
+mod instance_program;
 pub mod partition_map_writer;
 pub mod process;
 pub mod rebuild;

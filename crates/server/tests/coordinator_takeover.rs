@@ -5,7 +5,7 @@ use crate::support::hosts::Hosts;
 
 #[test]
 fn a_standby_takes_over_by_itself_and_the_cluster_still_fails_over() {
-    let keys = "coordinator_takeover_ms = 500\nstandby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
+    let keys = "coordinator_failover = 'automatic'\nstandby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
     let mut cluster = Hosts::cluster((3, 3), keys);
     cluster.write(50);
     // The first host has the coordinator, too.

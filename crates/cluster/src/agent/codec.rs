@@ -14,7 +14,7 @@ use super::message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
     InstanceSpec, InstanceStatus, ProcessState, StoredCatalogBackup,
 };
-use crate::catalog::rows::{put_desired_state, take_desired_state};
+use crate::catalog::rows::{put_desired_state, put_program, take_desired_state, take_program};
 use crate::catalog::tables::{Dbid, MAX_INSTANCES, MAX_ROW_TEXT_BYTES};
 use crate::denial::{put_denial, take_denial};
 
@@ -67,6 +67,7 @@ fn put_spec(put: &mut FieldWriter, dbid: Dbid, spec: &InstanceSpec) {
     put.list(VOTERS, MAX_INSTANCES, &spec.voters, |put, voter| put.addresses(voter));
     put.addresses(&spec.source);
     put.u64(spec.max_rate_bytes);
+    put_program(put, &spec.program);
     put.list(SETTINGS, MAX_SETTINGS, &spec.settings, |put, (name, value)| {
         put_text(put, NAME, name);
         put.u64(*value);
@@ -88,6 +89,7 @@ fn take_spec(take: &mut FieldReader<'_>) -> Result<(Dbid, InstanceSpec), CodecEr
         voters: take.list(VOTERS, MAX_INSTANCES, 2, FieldReader::addresses)?,
         source: take.addresses()?,
         max_rate_bytes: take.u64()?,
+        program: take_program(take)?,
         settings: take.list(SETTINGS, MAX_SETTINGS, SETTING_BYTES, |take| {
             Ok((take_text(take, NAME)?, take.u64()?))
         })?,
@@ -434,6 +436,7 @@ mod tests {
             source: Vec::new(),
             max_rate_bytes: 0,
             settings: Vec::new(),
+            program: Vec::new(),
         };
         let specs = BTreeMap::from([(Dbid(1), spec)]);
         let state = AgentState {

@@ -112,6 +112,8 @@ pub struct InstanceSpec {
     pub max_rate_bytes: u64,
     /// Settings of its process, by name.
     pub settings: Vec<(String, u64)>,
+    /// Its program, and the first arguments; empty for that of the agent.
+    pub program: Vec<String>,
 }
 
 /// The state of an instance's process, as its agent sees it.

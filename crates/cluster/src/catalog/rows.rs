@@ -16,6 +16,8 @@ const PATH: &str = "a path";
 const SETTING: &str = "the name of a setting";
 const SETTINGS: &str = "the number of settings";
 const HISTORY: &str = "the number of history rows";
+const ARGUMENTS: &str = "the number of arguments";
+const MAX_ARGUMENTS: usize = 64;
 const MAX_SETTINGS: usize = 1024;
 /// Names of the lists in errors.
 pub(crate) const HOSTS: &str = "the number of hosts";
@@ -34,12 +36,21 @@ fn take_name(take: &mut FieldReader<'_>) -> Result<String, CodecError> {
     take.text(NAME, MAX_ROW_TEXT_BYTES)
 }
 
+pub(crate) fn put_program(put: &mut FieldWriter, program: &[String]) {
+    put.list(ARGUMENTS, MAX_ARGUMENTS, program, |put, word| put_name(put, word));
+}
+
+pub(crate) fn take_program(take: &mut FieldReader<'_>) -> Result<Vec<String>, CodecError> {
+    take.list(ARGUMENTS, MAX_ARGUMENTS, 2, take_name)
+}
+
 pub(crate) fn put_host(put: &mut FieldWriter, host: &Host) {
     put_name(put, &host.name);
     put.addresses(&host.addresses);
     put.addresses(&host.agent_addresses);
     put.option(host.rack.as_deref(), put_name);
     put.option(host.storage.as_deref(), put_name);
+    put_program(put, &host.program);
 }
 
 pub(crate) fn take_host(take: &mut FieldReader<'_>) -> Result<Host, CodecError> {
@@ -49,6 +60,7 @@ pub(crate) fn take_host(take: &mut FieldReader<'_>) -> Result<Host, CodecError> 
         agent_addresses: take.addresses()?,
         rack: take.option(take_name)?,
         storage: take.option(take_name)?,
+        program: take_program(take)?,
     })
 }
 

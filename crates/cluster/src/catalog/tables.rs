@@ -38,6 +38,8 @@ pub struct Host {
     pub rack: Option<String>,
     /// Storage system of the host's disks, if it is shared.
     pub storage: Option<String>,
+    /// Program of its instances with data, and the first arguments; empty for that of the agent.
+    pub program: Vec<String>,
 }
 
 /// The role that an instance was created for. A rebalance restores it.

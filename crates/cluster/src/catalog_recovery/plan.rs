@@ -490,6 +490,7 @@ impl CatalogRecoveryPlan {
             source: Vec::new(),
             max_rate_bytes: 0,
             settings: Vec::new(),
+            program: Vec::new(),
         }
     }
 }

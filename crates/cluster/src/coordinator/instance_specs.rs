@@ -137,6 +137,7 @@ impl Source<'_> {
             source: source.map(|replica| replica.addresses.clone()).unwrap_or_default(),
             max_rate_bytes: row.max_rate_bytes,
             settings,
+            program: self.state.hosts.get(&row.host)?.program.clone(),
         })
     }
 

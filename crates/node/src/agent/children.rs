@@ -215,8 +215,12 @@ impl ChildProcesses {
         let path = self.log_path(dbid);
         let log = File::options().create(true).append(true).open(&path);
         let log = log.map_err(|cause| Error::file("cannot be opened", &path, cause))?;
-        let (program, arguments) = match self.program.split_first() {
-            Some((program, arguments)) if spec.shard.0 >= 0 => (program.into(), arguments),
+        let (program, arguments) = match (self.program.split_first(), spec.program.split_first()) {
+            (Some((program, arguments)), _) if spec.shard.0 >= 0 => (program.into(), arguments),
+            (_, Some((program, arguments))) if spec.shard.0 >= 0 => {
+                crate::instance_program::check(program.as_ref())?;
+                (program.into(), arguments)
+            }
             _ => (own_program(), &[][..]),
         };
         let failed = |cause| Error::file("cannot be started", &program, cause);

@@ -163,6 +163,7 @@ mod tests {
             source: Vec::new(),
             max_rate_bytes: 0,
             settings: vec![("replica_grace_ms".to_owned(), 300)],
+            program: Vec::new(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use outrigger_cluster::placement::{
@@ -68,10 +69,14 @@ pub struct ClusterConfig {
     /// How long commits wait for a mirror whose connection is lost.
     #[serde(default = "replica_grace_ms")]
     pub replica_grace_ms: u64,
-    /// How long the coordinator may be silent before the standby takes over; 0: it never does so by
-    /// itself.
     #[serde(default)]
-    pub coordinator_takeover_ms: u32,
+    coordinator_failover: CoordinatorFailover,
+    /// How long the coordinator may be silent before an automatic failover.
+    #[serde(default)]
+    coordinator_takeover_ms: Option<u32>,
+    /// The program of the instances with data, and its first arguments; empty for our own.
+    #[serde(default)]
+    pub program: Vec<String>,
     /// How often a mirror may connect without catching up.
     #[serde(default = "fts_replication_attempt_count")]
     pub fts_replication_attempt_count: u32,
@@ -125,6 +130,14 @@ enum MirroringName {
     Block,
     Rack,
     None,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum CoordinatorFailover {
+    #[default]
+    Manual,
+    Automatic,
 }
 
 impl HostConfig {
@@ -236,6 +249,10 @@ impl ClusterConfig {
             AutoRejoin::Immediate => 0,
             AutoRejoin::After(time) => millis(time),
         };
+        let takeover = match self.coordinator_failover {
+            CoordinatorFailover::Manual => 0,
+            CoordinatorFailover::Automatic => self.coordinator_takeover_ms.unwrap_or(2_000),
+        };
         // A silent mirror is not shown as down before any other silent instance.
         let down_after = self.fts_mark_mirror_down_grace_period_ms.max(self.fts_probe_timeout_ms);
         let mirroring = self.layout_request().mirroring;
@@ -244,7 +261,7 @@ impl ClusterConfig {
         [
             ("auto_rejoin_ms", auto_rejoin),
             ("replica_grace_ms", self.replica_grace_ms),
-            ("coordinator_takeover_ms", u64::from(self.coordinator_takeover_ms)),
+            ("coordinator_takeover_ms", u64::from(takeover)),
             ("disk_probe_timeout_ms", self.disk_probe_timeout_ms),
             ("fts_mark_mirror_down_grace_period_ms", down_after),
             ("fts_probe_interval_ms", self.fts_probe_interval_ms),
@@ -427,12 +444,16 @@ impl ConfigFile for ClusterConfig {
         ] {
             check_range(key, millis, 10, 3_600_000)?;
         }
-        check_range(
-            "coordinator_takeover_ms",
-            u64::from(self.coordinator_takeover_ms),
-            0,
-            3_600_000,
-        )?;
+        if let Some(millis) = self.coordinator_takeover_ms {
+            check_range("coordinator_takeover_ms", u64::from(millis), 200, 3_600_000)?;
+            if self.coordinator_failover == CoordinatorFailover::Manual {
+                let cause = r#"has no effect without coordinator_failover = "automatic""#;
+                return Err(("coordinator_takeover_ms", cause.to_owned()).into());
+            }
+        }
+        if let Some(path) = self.program.first().filter(|it| Path::new(it).is_relative()) {
+            return Err(("program", format!("{path:?} is not an absolute path")).into());
+        }
         check_range("fts_probe_retries", u64::from(self.fts_probe_retries), 0, 100)?;
         let attempts = u64::from(self.fts_replication_attempt_count);
         check_range("fts_replication_attempt_count", attempts, 0, 100)?;
@@ -562,11 +583,22 @@ const KEYS: [Key; 30] = [
         "how long commits wait for a mirror whose connection is lost",
     ),
     key(
+        "coordinator_failover",
+        "`\"manual\"` or `\"automatic\"`",
+        "\"manual\"",
+        "whether the standby waits for `outrigger activate-standby`, or takes over by itself",
+    ),
+    key(
         "coordinator_takeover_ms",
         "milliseconds",
-        "0",
-        "how long the coordinator may be silent before the standby takes over by itself; 0: only \
-         `outrigger activate-standby` makes it the coordinator",
+        "2000",
+        "how long the coordinator may be silent before an automatic failover",
+    ),
+    key(
+        "program",
+        "list of words",
+        "[]",
+        "your program for the contents, with its first arguments; if empty, the key-value server",
     ),
     key(
         "fts_replication_attempt_count",

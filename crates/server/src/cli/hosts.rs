@@ -29,6 +29,7 @@ pub(super) fn hosts_from_file(
             agent_addresses: written.agent.clone(),
             rack: host.rack.clone(),
             storage: host.storage.clone(),
+            program: config.program.clone(),
         };
         (host, row)
     });

@@ -237,6 +237,7 @@ impl ClusterCreation<'_> {
             source: Vec::new(),
             max_rate_bytes: 0,
             settings: Vec::new(),
+            program: Vec::new(),
         };
         let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
         let agent = host.map(|host| host.agent.clone()).unwrap_or_default();
@@ -275,6 +276,7 @@ impl ClusterCreation<'_> {
             agent_addresses: file.agent.clone(),
             rack: host.rack.clone(),
             storage: host.storage.clone(),
+            program: self.config.program.clone(),
         });
         let rows = self.layout.instances.iter().map(|placed| {
             let row = Instance {

@@ -230,6 +230,7 @@ impl ClusterSim {
             source: Vec::new(),
             max_rate_bytes: 0,
             settings: Vec::new(),
+            program: Vec::new(),
         }
     }
 

@@ -211,6 +211,7 @@ impl ClusterSim {
             agent_addresses: vec![host.agent_address()],
             rack: None,
             storage: None,
+            program: Vec::new(),
         });
         let rows = (0..self.nodes.len()).map(|at| (self.nodes[at].dbid, self.instance_row(at)));
         let rejoin = self.plan.auto_rejoin_millis;
