@@ -7,19 +7,25 @@
 # It compares commits that are durable on both replicas, with 1 client and with 64: rows of 100 bytes in PostgreSQL, records
 # of 128 bytes in Outrigger. It also compares megabytes of log per second: one INSERT of 1 KB rows, and records of 16 KiB.
 # PostgreSQL also parses, plans and applies statements, and its clients are processes. Outrigger runs only log and mirror.
+#
+# With `--csv FILE` it compares only the load of that file: COPY into a table with a primary key, and
+# `outrigger kv load` into two contents with mirrors. Both get the line number as the key, and the
+# time is that of the whole command (OUTRIGGER: the binary, default target/release/outrigger).
 set -euo pipefail
 
-dir= rounds=3
+dir= rounds=3 csv=
 while [ $# -gt 0 ]; do
   case $1 in
     --dir) dir=$2 ;;
     --rounds) rounds=$2 ;;
+    --csv) csv=$(realpath "$2") ;;
     *) echo "unknown option: $1" >&2; exit 2 ;;
   esac
   shift 2
 done
 : "${dir:?--dir: the directory of the temporary files; its device is measured}"
 ours=$(realpath "${OUTRIGGER_BENCH:-target/release/outrigger-bench}")
+server=$(realpath "${OUTRIGGER:-target/release/outrigger}")
 bin=$(pg_config --bindir 2>/dev/null || ls -d /usr/lib/postgresql/*/bin | tail -1)
 home=$(mktemp -d "$dir/postgresql.XXXX")
 chown postgres "$home"
@@ -28,6 +34,8 @@ cd "$home"
 as_postgres() { setpriv --reuid postgres --regid postgres --clear-groups env PATH="$bin:$PATH" "$@"; }
 ask() { "$bin/psql" -h 127.0.0.1 -p 6543 -U postgres -d postgres -Atqc "$1"; }
 end() {
+  jobs -p | xargs -r kill
+  wait
   for side in standby primary; do as_postgres pg_ctl -D "$home/$side" -m immediate stop || true; done &> /dev/null
   rm -rf "$home"
 }
@@ -82,9 +90,45 @@ our() {
     grep -o "\"case\":\"$name\",\"unit\":\"[^\"]*\",\"ours\":[0-9.]*" | sed 's/.*://'
 }
 
+# Creates the table, and a cluster of two hosts.
+prepare_load() {
+  ask "create table loaded (line text primary key, $(head -n 1 "$csv" | sed 's/[^,]*/"&" text/g'))"
+  cat > cluster.toml <<C
+name = "load"
+segments_per_host = 1
+coordinator = { host = "h1", data_dir = "$home/data/coordinator" }
+data_dirs = ["$home/data/{host}/primary"]
+mirror_data_dirs = ["$home/data/{host}/mirror"]
+C
+  mkdir data
+  for at in 1 2; do
+    printf 'data_dir = "%s"\nlisten = "%s"\n' "$home/data/agent$at" "127.65.43.$at:7070" > "h$at.toml"
+    printf '[[host]]\nname = "%s"\naddresses = ["%s"]\nagent = "%s"\n' \
+      "h$at" "127.65.43.$at" "127.65.43.$at:7070" >> cluster.toml
+    "$server" agent --config "h$at.toml" &> "h$at.log" &
+    until grep -qs ^listening "h$at.log"; do kill -0 $!; sleep 0.1; done
+  done
+  "$server" init cluster.toml -a > init.log
+}
+# Rows per second of a command that loads rows.csv.
+load_rate() {
+  local rows=$(($(wc -l < rows.csv) - 1)) began=$(date +%s%N)
+  "$@" > load.log && echo $((rows * 1000000000 / ($(date +%s%N) - began)))
+}
+
 row() { awk -v name="$1" -v theirs="$2" -v ours="$3" 'BEGIN { printf "%-28s %14.0f %14.0f %8.1f\n", name, theirs, ours, ours / theirs }'; }
 printf '%-28s %14s %14s %8s\n' "case" "PostgreSQL" "ours" "ratio"
-for _ in $(seq "$rounds"); do
+[ -z "$csv" ] || prepare_load
+for round in $(seq "$rounds"); do
+  if [ -n "$csv" ]; then
+    awk -v round="$round" '{ print (NR == 1 ? "line" : round "-" NR) "," $0 }' "$csv" > rows.csv
+    theirs=$(load_rate ask '\copy loaded from rows.csv csv header')
+    sleep 1 # The standby and the mirrors apply the rows outside of the other side's turn.
+    mine=$(load_rate "$server" kv load rows.csv --key line --coordinator 127.65.43.1:7000)
+    sleep 1
+    row "rows/s loaded" "$theirs" "$mine"
+    continue
+  fi
   for clients in 1 64; do
     theirs=$(their_commits "$clients")
     mine=$(our commits --in-flight "$clients" --seconds 4)

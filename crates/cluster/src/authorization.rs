@@ -94,6 +94,8 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::CreateCluster(_)
             | Request::RecoverReplicas { .. }
             | Request::Rebalance
+            | Request::Switchover { .. }
+            | Request::StopMirror { .. }
             | Request::Start
             | Request::Stop { .. }
             | Request::AddReplicas { .. }

@@ -119,6 +119,9 @@ impl RequestDispatcher {
 
 impl RequestHandler for RequestDispatcher {
     fn request(&self, caller: &ClientHandle, op: u64, body: Bytes) {
+        if body == crate::release::QUESTION {
+            return caller.respond(op, crate::release::answer());
+        }
         let is_audit = compare::protocol::is_request(&body);
         let command = match &body {
             body if is_audit || is_request(body) => Command::BaseBackup,

@@ -260,7 +260,7 @@ fn open(
     let dir = &config.data_dir;
     let failed = |error| replica_error(dir, error);
     let identity = Replica::read_identity(dir).map_err(failed)?;
-    let lock = Replica::lock(dir).map_err(failed)?;
+    let lock = crate::process::lock_replica(dir)?;
     data_dir::finish(dir)?;
     identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;
     let incarnation = match incarnation {

@@ -59,6 +59,7 @@ mod instance_program;
 pub mod partition_map_writer;
 pub mod process;
 pub mod rebuild;
+pub mod release;
 pub mod repair_worker;
 mod reserved_ports;
 pub mod routing_table;

@@ -80,3 +80,14 @@ pub fn exit_result(stop: Stop) -> Result<Verdict, Error> {
         }),
     }
 }
+
+/// Locks the directory of a replica for this release.
+pub(crate) fn lock_replica(dir: &Path) -> Result<outrigger_wal::disk::lock::DirLock, Error> {
+    let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
+    crate::release::check(dir)?;
+    // A directory without a replica has to stay empty.
+    if Replica::read_identity(dir).is_ok() {
+        crate::release::record(dir);
+    }
+    Ok(lock)
+}

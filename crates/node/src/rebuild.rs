@@ -94,6 +94,7 @@ pub fn run(config: &InstanceConfig, options: &Options) -> Result<Verdict, Error>
     let dir = &config.data_dir;
     data_dir::create_dir(dir)?;
     let _lock = DirLock::acquire(dir)?;
+    crate::release::check(dir)?;
     runtime.block_on(async {
         tokio::select! {
             done = rebuild(dir, config.tls.as_deref(), options) => done.map(|()| Verdict::Good),

@@ -14,6 +14,7 @@ mod network_loss;
 mod recover_command;
 mod replica_comparison;
 mod replica_rebuild;
+mod rolling_upgrade;
 mod runbook;
 mod support;
 mod tls_access;

@@ -82,6 +82,16 @@ pub enum Request {
     },
     /// Return every instance to its preferred role (S9), one shard after the other.
     Rebalance,
+    /// Make an in-sync mirror the primary of its shard (S9).
+    Switchover {
+        /// The shard.
+        shard: ShardId,
+    },
+    /// Stop a mirror of a shard with data, until it is recovered.
+    StopMirror {
+        /// The instance.
+        dbid: Dbid,
+    },
     /// Start the cluster.
     Start,
     /// Stop the cluster in order, or all instances of one host after a switchover of its primaries.
@@ -290,6 +300,14 @@ impl Request {
                 put.u64(*max_rate_bytes);
             }
             Self::Rebalance => put.u8(8),
+            Self::Switchover { shard } => {
+                put.u8(32);
+                put.i32(shard.0);
+            }
+            Self::StopMirror { dbid } => {
+                put.u8(33);
+                put.u16(dbid.0);
+            }
             Self::Start => put.u8(9),
             Self::Stop { host } => {
                 put.u8(10);
@@ -374,6 +392,8 @@ impl Request {
                 max_rate_bytes: take.u64()?,
             },
             8 => Self::Rebalance,
+            32 => Self::Switchover { shard: take.shard()? },
+            33 => Self::StopMirror { dbid: Dbid(take.u16()?) },
             9 => Self::Start,
             10 => Self::Stop { host: take.option(|take| take.text(NAME, MAX_ROW_TEXT_BYTES))? },
             11 => Self::AddReplicas {

@@ -18,7 +18,8 @@ use crate::catalog::rows::{put_desired_state, put_program, take_desired_state, t
 use crate::catalog::tables::{Dbid, MAX_INSTANCES, MAX_ROW_TEXT_BYTES};
 use crate::denial::{put_denial, take_denial};
 
-const VERSION: u8 = 2;
+/// The version of the encoding.
+pub const VERSION: u8 = 2;
 const VOTERS: &str = "the number of voters";
 const INSTANCES: &str = "the number of instances";
 const SETTINGS: &str = "the number of settings";

@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 
 use outrigger_wal::ClusterId;
 
+pub use codec::VERSION;
 pub(crate) use codec::{put_process, take_process};
 pub use message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,

@@ -63,6 +63,8 @@ impl Coordinator {
                 self.recover_replicas(requester, &shards, (mode, max_rate_bytes), out);
             }
             Request::Rebalance => self.rebalance(requester, out),
+            Request::Switchover { shard } => self.plan_switchover(requester, shard, out),
+            Request::StopMirror { dbid } => self.stop_mirror(requester, dbid, out),
             Request::Start => self.start(requester, out),
             Request::Stop { host } => self.stop(requester, host, out),
             Request::AddReplicas { hosts, rows } => self.add_replicas(requester, hosts, rows, out),

@@ -8,11 +8,13 @@ use super::Coordinator;
 use super::connections::Requester;
 use super::event::Action;
 use super::lifecycle::{can_stop, reissue};
+use super::registration::no_shard;
 use super::switchover_queue::{
     Conditions, ShardStatus, SwitchoverStep, can_switch_over, preferred_primary,
 };
 use crate::catalog::Change;
-use crate::catalog::tables::DesiredState;
+use crate::catalog::tables::{Dbid, DesiredState};
+use crate::denial::{Denial, DenialReason};
 use crate::failover::PrimaryChange;
 
 impl Coordinator {
@@ -58,6 +60,58 @@ impl Coordinator {
         }
         self.respond_done(requester, text, out);
         self.settle_rebalance(out);
+    }
+
+    /// Plans the switchover of one shard to an in-sync mirror.
+    pub(super) fn plan_switchover(
+        &mut self,
+        requester: Requester,
+        shard: ShardId,
+        out: &mut Vec<Action>,
+    ) {
+        if let Some(text) = self.switchovers.host_stop_reason() {
+            return self.deny(requester, text, out);
+        }
+        let host = self.catalog.read(|state| {
+            let config = state.shards.get(&shard).and_then(|row| row.register.config());
+            let config = config.ok_or_else(|| no_shard(shard))?;
+            let runs = |at| state.row_of(at).is_some_and(|(_, row)| row.desired_state.should_run());
+            let has_mirror = config.in_sync_set().any(|at| at != config.primary && runs(at));
+            match state.row_of(config.primary) {
+                Some((_, row)) if has_mirror && state.run_state.is_running() => {
+                    Ok(row.host.clone())
+                }
+                _ => Err(format!(
+                    "content {shard} has no running mirror in sync; see `outrigger state -e`"
+                )),
+            }
+        });
+        match host {
+            Ok(host) => {
+                self.switchovers.enqueue_away_from(shard, host);
+                self.respond_done(requester, format!("content {shard} switches over"), out);
+                self.settle_rebalance(out);
+            }
+            Err(text) => self.deny(requester, text, out),
+        }
+    }
+
+    /// Stops a mirror whose primary is up.
+    pub(super) fn stop_mirror(&mut self, requester: Requester, dbid: Dbid, out: &mut Vec<Action>) {
+        if let Some(text) = self.switchovers.busy_reason() {
+            return self.deny(requester, Denial { reason: DenialReason::NotReady, text }, out);
+        }
+        let change = self.catalog.read(|state| {
+            let row = state.instances.get(&dbid).filter(|row| row.desired_state.should_run())?;
+            let primary = state.shards.get(&row.shard)?.register.config()?.primary;
+            let is_redundant = primary != row.instance && self.is_reachable(row.shard, primary);
+            is_redundant.then(|| reissue(dbid, row, DesiredState::Down))
+        });
+        let Some(change) = change else {
+            let text = format!("dbid {dbid} is no mirror of a running primary; it is not stopped");
+            return self.deny(requester, text, out);
+        };
+        self.submit_changes(vec![change], Some(requester), format!("dbid {dbid} stops"), out);
     }
 
     /// Continues the planned switchovers.

@@ -87,6 +87,14 @@ impl SwitchoverQueue {
         }
     }
 
+    /// Queues a switchover to a replica on another host. A repeated request changes nothing.
+    pub(super) fn enqueue_away_from(&mut self, shard: ShardId, host: String) {
+        let planned = (shard, Destination::AwayFrom(host));
+        if !self.queue.contains(&planned) {
+            self.queue.push_back(planned);
+        }
+    }
+
     /// Queues switchovers of these shards to other hosts. The host is stopped afterwards.
     pub(super) fn evacuate_host(
         &mut self,

@@ -132,6 +132,9 @@ impl Shared {
                 };
                 self.send(id, &welcome);
             }
+            Message::Request { op, body } if greeted && body == crate::release::QUESTION => {
+                self.send(id, &Message::Response { op, body: crate::release::answer() });
+            }
             Message::Request { op, body } if greeted => match AgentRequest::decode(&body) {
                 Ok(ask) if !self.is_allowed(id, &ask) => {
                     let text = "this certificate does not permit it".to_owned();

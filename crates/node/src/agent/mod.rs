@@ -62,6 +62,8 @@ pub fn run(
     identity::init(config.tls.as_deref(), ProcessKind::Agent)?;
     data_dir::create_dir(dir)?;
     let _lock = DirLock::acquire(dir)?;
+    crate::release::check(dir)?;
+    crate::release::record(dir);
     let failed = |error| Error::Catalog { dir: dir.clone(), error };
     let slots = Box::new(FileSlots::new(dir, "agent"));
     let (memory_file, body) = DualSlotFile::open(slots, FileKind::Agent).map_err(failed)?;

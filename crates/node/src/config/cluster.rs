@@ -475,7 +475,7 @@ const fn key(
     Key { name, unit, default, meaning }
 }
 
-const KEYS: [Key; 30] = [
+const KEYS: [Key; 32] = [
     key("name", "name", "", "the name of the cluster"),
     key(
         "mirroring",

@@ -232,7 +232,7 @@ fn open(
             advice: "choose another directory for the coordinator",
         });
     }
-    let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
+    let lock = crate::process::lock_replica(dir)?;
     data_dir::finish(dir)?;
     identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;
     let failed = |error| Error::Catalog { dir: dir.clone(), error };

@@ -102,7 +102,7 @@ impl Member {
             let group = open_vote(dir)?.map(|vote| vote.acceptor().cluster());
             create_replica(dir, group.unwrap_or_else(|| config.first_cluster()))?;
         }
-        let lock = Replica::lock(dir).map_err(failed)?;
+        let lock = crate::process::lock_replica(dir)?;
         let identity = Replica::read_identity(dir).map_err(failed)?;
         identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;
         let store = open_store(&dir.join("store"))?;

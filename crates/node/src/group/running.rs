@@ -34,6 +34,7 @@ impl<S: ReplicatedState> Running<S> {
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
         if config.data_dir.exists() {
+            crate::release::check(&config.data_dir)?;
             finish_removal(&config.data_dir)?;
             let _lock = DirLock::acquire(&config.data_dir)?;
             rebuild::settle_interrupted(&config.data_dir, store_opener::<S>())?;

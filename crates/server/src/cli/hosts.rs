@@ -40,7 +40,10 @@ pub(super) fn hosts_from_file(
 /// Returns those of these hosts that are not in the catalog.
 pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<tables::Host>) -> Vec<tables::Host> {
     let known = |name: &str| state.hosts.iter().any(|at| at.host.name == name);
-    hosts.into_iter().filter(|host| !known(&host.name)).collect()
+    // A file that only lists hosts must not make them run another program than the others.
+    let program = state.hosts.first().map(|at| at.host.program.clone()).unwrap_or_default();
+    let new = hosts.into_iter().filter(|host| !known(&host.name));
+    new.map(|host| tables::Host { program: program.clone(), ..host }).collect()
 }
 
 /// Sends a request to the agent of a host, at the first of its addresses that answers.

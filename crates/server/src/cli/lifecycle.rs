@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::hosts::{ask_host, hosts_from_file};
 use super::page::Page;
+use super::rolling_restart::restart;
 use super::state::problems;
 use super::state::replicas::{CATALOG, ReplicaEntry, data_pairs, pairs};
 use crate::output::print_error;
@@ -47,6 +48,12 @@ pub(super) struct Stop {
 
 #[derive(Debug, Args)]
 pub(super) struct Restart {
+    /// Restart only the instances of this content, one at a time, while the cluster serves
+    #[arg(long = "content", value_name = "N", allow_negative_numbers = true)]
+    shard: Option<i32>,
+    /// Restart only the instances of this host, one at a time, while the cluster serves
+    #[arg(long, value_name = "HOST", conflicts_with = "shard")]
+    host: Option<String>,
     #[command(flatten)]
     agents: Agents,
     #[command(flatten)]
@@ -396,6 +403,15 @@ async fn stop_coordinators(client: &AdminClient, state: &ClusterState) -> Result
 impl Restart {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         process::runtime()?.block_on(async {
+            let (client, confirm) = (&self.client, self.confirm);
+            if let Some(shard) = self.shard {
+                let name = format!("content {shard}");
+                return restart(client, confirm, &name, |it| it.row.shard.0 == shard).await;
+            }
+            if let Some(host) = &self.host {
+                let name = format!("host {host}");
+                return restart(client, confirm, &name, |it| it.row.host == *host).await;
+            }
             let mut plan = Page::default();
             plan.line("stops everything cleanly and starts it again");
             self.confirm.plan(&plan, self.client.json, "Restart?")?;

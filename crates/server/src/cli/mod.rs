@@ -22,11 +22,14 @@ mod promote;
 mod rebuild;
 mod rebuild_catalog;
 mod recover;
+mod rolling_restart;
 mod settings;
 mod standby;
 mod state;
 mod store;
+mod switchover;
 mod time;
+mod version;
 mod wal;
 
 use std::path::PathBuf;
@@ -71,8 +74,12 @@ enum Verb {
     Start(lifecycle::Start),
     /// Stop a cluster, or the instances of one host
     Stop(lifecycle::Stop),
-    /// Stop a cluster and start it again
+    /// Restart a cluster, one content or one host
     Restart(lifecycle::Restart),
+    /// Swap the roles of a content's primary and mirror, without a failed write
+    Switchover(switchover::Switchover),
+    /// Show the release of every process, and the protocols that it speaks
+    Version(version::Version),
     /// Run a coordinator
     #[command(after_long_help = key_help(CoordinatorConfig::KEYS))]
     Coordinator(process::Process),
@@ -163,6 +170,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Start(start) => start.run(),
         Verb::Stop(stop) => stop.run(),
         Verb::Restart(restart) => restart.run(),
+        Verb::Switchover(switchover) => switchover.run(),
+        Verb::Version(version) => version.run(),
         Verb::AddMirrors(add) => add.run(),
         Verb::MoveMirrors(moves) => moves.run(),
         Verb::Expand(expand) => expand.run(),

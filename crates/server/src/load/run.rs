@@ -5,7 +5,7 @@
 //! commit for all of them. A row is acknowledged only after its commit.
 //!
 //! If rows have moved to other shards, the writes in flight are decided first. Then the queues are
-//! filled anew. The first write that is refused for another reason, in doubt or unavailable ends
+//! filled again. The first write that is refused for another reason, in doubt or unavailable ends
 //! the load, once all writes in flight are decided.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -141,6 +141,12 @@ impl Hosts {
         self.agents.insert(host, Process::start("agent", &config, false));
     }
 
+    /// Starts the agent of a host from another executable.
+    pub(crate) fn start_agent_from(&mut self, host: u8, program: &Path) {
+        let config = self.path(&format!("data/sdw{host}/etc/agent.toml"));
+        self.agents.insert(host, Process::start_program(program, "agent", &config, false));
+    }
+
     /// Kills the agent of a host, and with it its instances.
     pub(crate) fn kill_host(&mut self, host: u8) {
         let pids = self.pids(host);

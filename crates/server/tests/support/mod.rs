@@ -143,7 +143,11 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn start(verb: &str, config: &Path, init: bool) -> Self {
-        let mut command = Command::new(BINARY);
+        Self::start_program(Path::new(BINARY), verb, config, init)
+    }
+
+    pub(crate) fn start_program(program: &Path, verb: &str, config: &Path, init: bool) -> Self {
+        let mut command = Command::new(program);
         command.arg(verb).arg("--config").arg(config);
         if init {
             command.arg("--init");

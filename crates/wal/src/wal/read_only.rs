@@ -24,7 +24,6 @@ use crate::verify::{VerifyOptions, VerifyReport, blocks, verify};
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Debug)]
 pub struct ReadOnlyWal {
     disk: PlainDisk,
 }
@@ -82,6 +81,12 @@ impl ReadOnlyWal {
             if decoded.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         decoded.and(report)
+    }
+}
+
+impl std::fmt::Debug for ReadOnlyWal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReadOnlyWal").finish_non_exhaustive()
     }
 }
 

@@ -1,0 +1,114 @@
+//! The release of a program: how a process reports it, and how a directory remembers it.
+//!
+//! The question and its answer never change, so that any two releases understand them. A release
+//! refuses a directory that a newer one has used. Patch releases share their formats.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::Path;
+
+use bytes::Bytes;
+use outrigger_cluster::{admin, agent, voters};
+use outrigger_wal::disk::plain;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::rpc::{RpcConnection, RpcError, RpcTarget};
+
+/// The request for the release, at the port of any process. The answer is a [`Release`] as JSON.
+pub(crate) const QUESTION: &[u8] = b"?release";
+/// The file that names the release which has used a directory last.
+const FILE_NAME: &str = "release";
+/// The version, in a form that `grep` finds in the executable.
+const STAMP: &str = concat!("outrigger release ", env!("CARGO_PKG_VERSION"));
+
+/// The release of a process.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Release {
+    /// `MAJOR.MINOR.PATCH`.
+    pub version: String,
+    /// The version of each protocol that it speaks, by name.
+    pub protocols: BTreeMap<String, u16>,
+}
+
+impl Release {
+    /// Returns the release of this program.
+    #[must_use]
+    pub fn own() -> Self {
+        let protocols = [
+            ("admin", admin::VERSION.into()),
+            ("agent", agent::VERSION.into()),
+            ("frames", outrigger_net::frame::FRAME_VERSION),
+            ("heartbeats", outrigger_net::heartbeat::HEARTBEAT_VERSION),
+            ("votes", voters::MESSAGE_VERSION.into()),
+        ];
+        let version = std::hint::black_box(STAMP).rsplit(' ').next().unwrap_or_default().to_owned();
+        Self { version, protocols: protocols.map(|(name, it)| (name.to_owned(), it)).into() }
+    }
+
+    /// Asks a process for its release.
+    ///
+    /// # Errors
+    /// The process cannot be reached, or does not know the question.
+    pub async fn ask(target: &RpcTarget) -> Result<Self, RpcError> {
+        let connection = RpcConnection::connect(target).await?;
+        let answer = connection.request(Bytes::from_static(QUESTION))?.wait().await?;
+        serde_json::from_slice(&answer).map_err(|_| RpcError("it names no release".to_owned()))
+    }
+}
+
+/// Returns the answer to [`QUESTION`].
+pub(crate) fn answer() -> Bytes {
+    serde_json::to_vec(&Release::own()).unwrap_or_default().into()
+}
+
+/// Refuses a directory that a newer release has used.
+pub(crate) fn check(dir: &Path) -> Result<(), Error> {
+    let (own, last) = (Release::own().version, last_version(dir));
+    if series(&last) <= series(&own) {
+        return Ok(());
+    }
+    Err(Error::Path {
+        path: dir.to_owned(),
+        cause: format!("was used by release {last}, and this program is the older release {own}"),
+        advice: "install the newer release again; nothing was changed",
+    })
+}
+
+/// Records that this release uses a locked directory. On a full disk, the next start does that.
+pub(crate) fn record(dir: &Path) {
+    let (own, new) = (Release::own().version, dir.join("release-new"));
+    let write = || {
+        let mut file = std::fs::File::create(&new)?;
+        writeln!(file, "{own}")?;
+        file.sync_all()?;
+        plain::replace(&new, &dir.join(FILE_NAME)).map_err(io::Error::other)
+    };
+    if last_version(dir) != own
+        && let Err(error) = write()
+    {
+        tracing::warn!(%error, dir = %dir.display(), "the release cannot be recorded, so a \
+            downgrade may not be refused; make room on the disk");
+    }
+}
+
+fn last_version(dir: &Path) -> String {
+    std::fs::read_to_string(dir.join(FILE_NAME)).unwrap_or_default().trim().to_owned()
+}
+
+/// Returns the major and the minor number.
+fn series(version: &str) -> Vec<u64> {
+    version.split('.').take(2).map_while(|number| number.parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_ordered_by_number_and_patches_do_not_count() {
+        assert!(series("0.9.7") < series("0.10.0"));
+        assert!(series("") < series("0.1.0"));
+        assert_eq!(series("1.2.3"), series("1.2.0"));
+    }
+}

@@ -1,0 +1,75 @@
+//! `outrigger version`: the release of this program, and of every process of a cluster.
+//!
+//! Each process is asked itself, so a program that is installed and not started yet does not show.
+
+use clap::Args;
+use outrigger_net::message::Role;
+use outrigger_node::error::{Error, Verdict};
+use outrigger_node::process;
+use outrigger_node::release::Release;
+use outrigger_node::rpc::{RpcError, RpcTarget};
+use outrigger_wal::InstanceId;
+
+use super::admin_client::AdminClient;
+use super::page::{Cell, Label, Page, Row};
+use super::state::replicas::CATALOG;
+
+const COLUMNS: &[Label] =
+    &[("Host", "host"), ("Process", "process"), ("Release", "release"), ("Speaks", "speaks")];
+
+#[derive(Debug, Args)]
+pub(super) struct Version {
+    #[command(flatten)]
+    client: AdminClient,
+}
+
+impl Version {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        let (mut page, mut rows) = (Page::default(), Vec::new());
+        rows.push(row("-", "this command", Ok(Release::own())));
+        let asked = process::runtime()?.block_on(self.ask_processes(&mut rows));
+        let is_complete = rows.iter().all(|row| !row.bad);
+        page.rows("processes", "", COLUMNS, rows).print(self.client.json)?;
+        asked.map_err(|error| Error::Partial(error.to_string()))?;
+        Ok(Verdict::good_if(is_complete))
+    }
+
+    async fn ask_processes(&self, rows: &mut Vec<Row>) -> Result<(), Error> {
+        let (state, limit) = (self.client.state().await?, self.client.timeouts.response());
+        let ask = |addresses: &[String], shard, instance| {
+            let (addresses, cluster) = (addresses.to_vec(), state.cluster);
+            let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
+            tokio::spawn(tokio::time::timeout(limit, async move { Release::ask(&target).await }))
+        };
+        let mut asked = Vec::new();
+        for host in state.hosts.iter().map(|at| &at.host) {
+            let agent = ask(&host.agent_addresses, CATALOG, InstanceId::default());
+            asked.push((&host.name, "agent".to_owned(), agent));
+            for it in state.instances.iter().filter(|it| it.row.host == host.name) {
+                let name = format!("dbid {}, content {}", it.dbid, it.row.shard);
+                asked.push((
+                    &host.name,
+                    name,
+                    ask(&it.row.addresses, it.row.shard, it.row.instance),
+                ));
+            }
+        }
+        for (host, name, answer) in asked {
+            let answer = answer.await.ok().and_then(Result::ok);
+            rows.push(row(host, &name, answer.unwrap_or(Err(RpcError("no answer".to_owned())))));
+        }
+        Ok(())
+    }
+}
+
+fn row(host: &str, process: &str, release: Result<Release, RpcError>) -> Row {
+    let is_unknown = release.is_err();
+    let (version, speaks) = match release {
+        Ok(Release { version, protocols }) => {
+            let speaks = protocols.iter().map(|(name, version)| format!("{name} {version}"));
+            (version.into(), speaks.collect::<Vec<_>>().join(", "))
+        }
+        Err(error) => (Cell::Missing("unknown"), error.to_string()),
+    };
+    Row::new([host.into(), process.into(), version, speaks.into()]).bad_if(is_unknown)
+}

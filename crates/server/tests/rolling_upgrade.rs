@@ -1,0 +1,84 @@
+//! Real processes of two releases in one cluster.
+//!
+//! `OUTRIGGER_PREVIOUS` names the program of an earlier commit; `.ci/soak` builds one. Without it,
+//! both programs have the same code. The earlier one is stamped as release 0.0.0 in either case.
+
+use crate::support::hosts::Hosts;
+use crate::support::runbook::situation;
+use crate::support::{BINARY, wait_until};
+
+const CURRENT: &str = env!("CARGO_PKG_VERSION");
+
+/// Returns how many processes of the cluster report the current release, once all of them answer.
+fn upgraded(cluster: &Hosts) -> usize {
+    wait_until(|| cluster.ask("version").code == Some(0));
+    let listed = cluster.ask("version --json").json().remove(0);
+    let processes = listed["processes"].as_array().unwrap();
+    processes.iter().skip(1).filter(|it| it["release"] == CURRENT).count()
+}
+
+#[test]
+fn two_releases_work_together_and_a_downgrade_is_refused() {
+    let standby = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
+    let mut cluster = Hosts::new((3, 3), &format!("{standby}\nfts_probe_timeout_ms = 10000"));
+    let previous = std::env::var("OUTRIGGER_PREVIOUS").unwrap_or_else(|_| BINARY.to_owned());
+    let stamp = r"s/(outrigger release )[0-9]\.[0-9]\.[0-9]/\10.0.0/g";
+    cluster.shell(&format!("LC_ALL=C sed -E '{stamp}' {previous} > old && chmod +x old")).ok();
+    for host in 1..=3 {
+        cluster.shell(&format!("ln old program{host}")).ok();
+        cluster.start_agent_from(host, &cluster.path(&format!("program{host}")));
+    }
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.write(50);
+    assert_eq!(upgraded(&cluster), 0);
+
+    // New instances under an old agent, then a new coordinator beside an old standby.
+    for (host, processes) in [(3, 2), (1, 5)] {
+        cluster.shell(&format!("ln -sf {BINARY} program{host}")).ok();
+        cluster.ask("recover -a").ok();
+        cluster.ask(&format!("restart --host sdw{host} -a")).ok();
+        assert_eq!(upgraded(&cluster), processes);
+        cluster.write(50);
+    }
+    // A failover from the old release to the new one, then a new agent.
+    cluster.kill_host(2);
+    cluster.write(50);
+    cluster.start_agent(2);
+    assert_eq!(upgraded(&cluster), 9);
+    cluster.ask("recover -a").ok();
+    cluster.assert_all_rows();
+
+    cluster.kill_host(2);
+    for (verb, file) in [("agent", "etc/agent.toml"), ("instance", "agent/instances/3.toml")] {
+        let error =
+            cluster.shell(&format!("timeout 60 ./old {verb} --config data/sdw2/{file}")).error(2);
+        assert!(error.contains(CURRENT) && error.contains("0.0.0"), "{error}");
+    }
+}
+
+#[test]
+fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
+    let mut cluster =
+        Hosts::cluster((3, 3), "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000");
+    let primary = |cluster: &Hosts| {
+        cluster.replicas(1).into_iter().find(|it| it["role"] == "primary").unwrap()["dbid"].clone()
+    };
+    let mut book = situation("Switch over or restart one content");
+    book.run(&mut cluster, "switchover");
+    assert_eq!(primary(&cluster), 6);
+    let pids =
+        |cluster: &Hosts| cluster.shell("cut -d' ' -f1 data/*/agent/instances/[36].pid").ok();
+    let before = pids(&cluster);
+    book.run(&mut cluster, "restart");
+    assert!(pids(&cluster).lines().zip(before.lines()).all(|(new, old)| new != old));
+    assert_eq!(primary(&cluster), 6, "a restart keeps the roles");
+    let mut book = situation("Upgrade the hosts");
+    book.run(&mut cluster, "restart");
+    book.run(&mut cluster, "version");
+    cluster.kill_host(2);
+    cluster.write(50);
+    cluster.expect_refusal("switchover --content 1 -a", "no running mirror in sync");
+    cluster.expect_refusal("restart --content 1 -a", "nothing was restarted");
+    cluster.expect_refusal("restart --host sdw9 -a", "has no instance");
+    cluster.assert_all_rows();
+}

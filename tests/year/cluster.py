@@ -1,0 +1,80 @@
+"""A cluster under TLS, and its administrator, who knows only the commands of the runbook."""
+
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from machines import Machine, shell, wait_until
+
+BOOK = Path(__file__).resolve().parents[2] / "docs/operations.md"
+
+
+def shape(line):
+    """Returns the verb and the options of a command, without their values."""
+    words = line.split(" #")[0].split()
+    return words[0], frozenset(word for word in words if re.match(r"--?[a-zA-Z]", word))
+
+
+class Cluster:
+    def __init__(self, program, random):
+        self.program, self.random = program, random
+        runbook = BOOK.read_text().split("\n## Commands\n")[0]
+        self.known = {shape(line) for line in re.findall(r"^outrigger (.*)", runbook, re.M)}
+        shell("""mkdir -p bin /run/netns; mount -t tmpfs none /run/netns
+            touch hosts; mount --bind hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf
+            ip link set lo up; ip link add switch address 02:00:00:00:00:01 up type bridge
+            ip addr add 10.77.255.1/16 dev switch""")
+        self.install()
+        self.machines = [Machine(number) for number in range(1, 5)]
+        self.publish()
+        shell("bin/outrigger cert tls --cluster cluster.toml --operator ann")
+        os.environ["OUTRIGGER_TLS"] = "tls/operator-ann"
+        for machine in self.machines:
+            machine.boot()
+        self.type("init cluster.toml -a")
+
+    def install(self):
+        shell(f"cp {self.program} bin/new; mv bin/new bin/outrigger")
+
+    def publish(self):
+        """Writes the names of all machines, and the cluster file."""
+        Path("hosts").write_text("".join(f"{it.address} {it.name}\n" for it in self.machines))
+        first, second, home = *self.machines[:2], Path.cwd()
+        os.environ["OUTRIGGER_COORDINATOR"] = f"{first.address}:7000,{second.address}:7000"
+        hosts = (f'[[host]]\nname = "{it.name}"\naddresses = ["{it.name}"]\n'
+                 f'agent = "{it.name}:7070"\n' for it in self.machines)
+        Path("cluster.toml").write_text(f"""name = "year"
+            segments_per_host = 1
+            segment_bytes = 1048576
+            retain_bytes = 8388608
+            coordinator = {{ host = "{first.name}", data_dir = "{first.disk}/coordinator" }}
+            standby = {{ host = "{second.name}", data_dir = "{second.disk}/standby" }}
+            data_dirs = ["{home}/{{host}}/primary"]
+            mirror_data_dirs = ["{home}/{{host}}/mirror"]\n""" + "".join(hosts))
+
+    def type(self, line, may_fail=False):
+        assert shape(line) in self.known, f"the runbook does not name `outrigger {line}`"
+        done = subprocess.run(["bin/outrigger", *line.split()], capture_output=True, text=True,
+                              timeout=300)
+        assert may_fail or done.returncode == 0, f"outrigger {line}: {done.stdout}{done.stderr}"
+        return done
+
+    def replicas(self, content):
+        contents = json.loads(self.type("state --json", may_fail=True).stdout)["contents"]
+        return next(it["copies"] for it in contents if it["content"] == content)
+
+    def catalog_machine(self, role):
+        host = next(it["host"] for it in self.replicas(-1) if it["role"] == role)
+        return next(it for it in self.machines if it.name == host)
+
+    def any_machine(self):
+        return self.random.choice(self.machines)
+
+    def recover(self):
+        """Ends a day. A replica may still leave after the first `recover`, so this repeats it."""
+        def is_healthy():
+            lines = "recover -a", "recover -r -a", "state -e"
+            return all(self.type(line, may_fail=True).returncode == 0 for line in lines)
+        wait_until("the cluster is healthy again", is_healthy)

@@ -1,0 +1,173 @@
+"""The events of a year. Each finds a healthy cluster under load, and `recover` follows it."""
+
+import contextlib
+import os
+import time
+from pathlib import Path
+from signal import SIGCONT, SIGHUP, SIGKILL, SIGSTOP, SIGTERM
+
+from machines import Machine, shell, wait_until
+
+DAYS = []
+day = DAYS.append
+
+
+def last_a_while(cluster):
+    time.sleep(cluster.random.uniform(0.2, 3))
+
+
+@contextlib.contextmanager
+def dropped(machine, packets=""):
+    machine.run('nft add table inet t; nft "add chain inet t c { type filter hook input priority 0; }"')
+    machine.run(f"nft add rule inet t c iif eth0 {packets} drop")
+    yield
+    machine.run("nft delete table inet t")
+
+
+@day
+def a_process_dies(cluster):
+    os.kill(cluster.random.choice(cluster.replicas(cluster.random.randrange(-1, 4)))["pid"], SIGKILL)
+    last_a_while(cluster)
+
+
+@day
+def a_host_reboots(cluster):
+    machine = cluster.any_machine()
+    machine.end_agent(SIGTERM)
+    last_a_while(cluster)
+    machine.boot()
+
+
+@day
+def several_hosts_crash(cluster):
+    machines = cluster.random.sample(cluster.machines, cluster.random.choice([2, 3, 4, 4]))
+    for machine in machines:
+        machine.power_off()
+    for machine in machines:
+        time.sleep(cluster.random.random())
+        machine.boot()
+
+
+@day
+def an_agent_restarts_without_its_small_files(cluster):
+    machine = cluster.any_machine()
+    shell(f"find {machine.disk} -ignore_readdir_race -regex '.*\\(/lock\\|[.]pid\\)' -delete")
+    machine.end_agent(SIGHUP)
+    machine.boot()
+
+
+@day
+def a_machine_is_replaced_in_place(cluster):
+    machine, standby = cluster.any_machine(), cluster.catalog_machine("mirror")
+    has_coordinator = machine is cluster.catalog_machine("primary")
+    machine.power_off()
+    if has_coordinator:
+        cluster.type(f"activate-standby --standby {standby.name}:7000 -a")
+    last_a_while(cluster)
+    machine.erase()
+    machine.boot()
+
+
+@day
+def a_host_is_replaced_by_another(cluster):
+    old, new = cluster.random.choice(cluster.machines[2:]), Machine(cluster.machines[-1].number + 1)
+    old.power_off()
+    cluster.machines.append(new)
+    cluster.publish()
+    cluster.type(f"cert tls --host {new.name}")
+    new.boot()
+    wait_until("its replicas are out", lambda: not any(
+        it["in_sync"] for at in range(4) for it in cluster.replicas(at) if it["host"] == old.name))
+    cluster.type(f"recover -p {new.name} --cluster cluster.toml -a")
+    cluster.type(f"remove-host {old.name} -a")
+    cluster.machines.remove(old)
+    old.discard()
+
+
+@day
+def the_standby_is_activated(cluster):
+    old, new = cluster.catalog_machine("primary"), cluster.catalog_machine("mirror")
+    old.power_off()
+    cluster.type(f"activate-standby --standby {new.name}:7000 -a")
+    last_a_while(cluster)
+    old.boot()
+
+
+@day
+def a_machine_is_restored_from_an_image(cluster):
+    machine = cluster.any_machine()
+    machine.signal_all(SIGSTOP)
+    shell(f"sync -f {machine.disk}; cp -a {machine.disk} image")
+    machine.signal_all(SIGCONT)
+    last_a_while(cluster)
+    cluster.recover()
+    machine.power_off()
+    machine.erase()
+    shell(f"cp -a image/. {machine.disk}; rm -r image")
+    machine.boot()
+
+
+@day
+def all_addresses_change(cluster):
+    cluster.type("stop -a")
+    subnet = cluster.random.randrange(1, 255)
+    for machine in cluster.machines:
+        machine.set_subnet(subnet)
+    cluster.publish()
+    cluster.type("start --cluster cluster.toml")
+
+
+@day
+def names_do_not_resolve(cluster):
+    Path("hosts").write_text("")
+    with dropped(cluster.any_machine()):
+        last_a_while(cluster)
+    machine = cluster.any_machine()
+    machine.power_off()
+    machine.boot()
+    cluster.recover()
+    cluster.publish()
+
+
+@day
+def a_firewall_closes_udp(cluster):
+    with dropped(cluster.any_machine(), "meta l4proto udp"):
+        last_a_while(cluster)
+        cluster.type(f"switchover --content {cluster.random.randrange(4)} -a")
+
+
+@day
+def a_disk_is_full(cluster):
+    machine = cluster.any_machine()
+    shell(f"cd {machine.disk}; fallocate -l 3G filler || cat /dev/zero > filler2 || true")
+    last_a_while(cluster)
+    if cluster.random.random() < 0.5:
+        machine.power_off()
+        machine.boot()
+        last_a_while(cluster)
+    shell(f"rm {machine.disk}/filler*")
+
+
+@day
+def a_disk_hangs(cluster):
+    disk = cluster.any_machine().disk
+    shell(f"fsfreeze -f {disk}; trap 'fsfreeze -u {disk}' EXIT; sleep {cluster.random.uniform(1, 5)}")
+
+
+@day
+def a_certificate_is_renewed(cluster):
+    cluster.type(f"cert tls --host {cluster.any_machine().name}")
+
+
+@day
+def a_host_is_maintained(cluster):
+    cluster.type(f"stop --host {cluster.random.choice(cluster.machines[2:]).name} -a")
+
+
+@day
+def the_program_is_replaced(cluster):
+    cluster.install()
+    machine = cluster.any_machine()
+    cluster.type(f"restart --host {machine.name} -a")
+    machine.end_agent(SIGHUP)
+    machine.boot()
