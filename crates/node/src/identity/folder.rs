@@ -16,6 +16,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 use super::ProcessKind;
+use super::expiry::{Expiry, Validity};
 use super::issue::{CertificateUse, Signer, private_key};
 use crate::error::Error;
 
@@ -44,10 +45,6 @@ pub(super) struct IdentityFiles {
 impl IdentityFolder {
     pub(super) fn new(path: &Path) -> Self {
         Self { path: path.to_owned() }
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.path
     }
 
     pub(super) fn stamp(&self) -> FileStamps {
@@ -96,6 +93,18 @@ impl IdentityFolder {
 }
 
 impl IdentityFiles {
+    /// Returns the end of the certificate, or of the authority that signed it if that is earlier.
+    pub(super) fn expiry(&self) -> Option<Expiry> {
+        let own = Validity::read(&self.certificate)?;
+        let roots = self.authority.iter().filter_map(|root| Some((Validity::read(root)?, root)));
+        let signers = roots.filter(|(root, _)| root.subject == own.issuer);
+        let (first, certificate) = match signers.max_by_key(|(root, _)| root.not_after) {
+            Some(signer) if signer.0.not_after < own.not_after => signer,
+            _ => (own, &self.certificate),
+        };
+        Some(Expiry { at: first.not_after, name: certificate_uri(certificate).unwrap_or_default() })
+    }
+
     /// Returns the credentials for this kind of process. The processes of a host sign their own
     /// certificates, valid for `life`.
     pub(super) fn credentials(
@@ -103,6 +112,13 @@ impl IdentityFiles {
         kind: ProcessKind,
         life: Duration,
     ) -> Result<Credentials, Error> {
+        let own = Validity::read(&self.certificate);
+        if own.is_some_and(|own| own.not_after < SystemTime::now())
+            && let Some(expiry) = self.expiry()
+        {
+            let cause = format!("{expiry}; {}", expiry.advice());
+            return Err(Error::Config { path: self.path, line: 0, cause });
+        }
         let Self { path, authority, revoked, certificate, key } = self;
         let name = certificate_uri(&certificate).map_err(|cause| unusable(&path, cause))?;
         let host = name.strip_prefix("outrigger:host:");

@@ -18,10 +18,12 @@
 //!
 //! # Layout
 //! - `folder`: the files
+//! - `expiry`: the date on which they end
 //! - `issue`: signing certificates
 //! - [`dev_ca`]: a development authority, for `outrigger cert` and the demo
 
 pub mod dev_ca;
+mod expiry;
 mod folder;
 mod issue;
 
@@ -33,7 +35,9 @@ use std::time::{Duration, SystemTime};
 
 use outrigger_net::transport::tls::{Credentials, Tls};
 use outrigger_wal::InstanceId;
+use parking_lot::Mutex;
 
+pub use self::expiry::{EXPIRY_WARNING, Expiry};
 use self::folder::{FileStamps, IdentityFolder};
 use crate::error::Error;
 
@@ -42,10 +46,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The validity of a certificate that a process signs for itself. It is renewed after half of this
 /// time.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// A warning is logged if the certificate of the authority or host expires within this time.
-const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 
 static PROCESS_TLS: OnceLock<Tls> = OnceLock::new();
+static PROCESS_EXPIRY: Mutex<Option<Expiry>> = Mutex::new(None);
 
 /// The kind of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,11 +72,13 @@ pub fn init(folder: Option<&Path>, kind: ProcessKind) -> Result<(), Error> {
     // ORDER: the stamps are taken before the files are read, so the next check notices a concurrent
     // change.
     let stamp = folder.stamp();
-    let credentials = folder.read()?.credentials(kind, CERTIFICATE_LIFETIME)?;
+    let files = folder.read()?;
+    *PROCESS_EXPIRY.lock() = files.expiry();
+    let credentials = files.credentials(kind, CERTIFICATE_LIFETIME)?;
     let tls = Tls::new(credentials).map_err(|error| folder.unusable(&error))?;
     if kind != ProcessKind::Command {
         tracing::info!(who = %tls.identity(), folder = %path.display(), "connections use TLS 1.3");
-        warn_before_expiry(&folder, kind);
+        warn_before_expiry();
         let renewer = CertificateRenewer::new(tls.clone(), folder, kind, stamp);
         thread::Builder::new().name("identity".to_owned()).spawn(|| renewer.run()).map_err(
             |cause| Error::System {
@@ -101,6 +106,11 @@ pub fn process_tls() -> Option<Tls> {
     PROCESS_TLS.get().cloned()
 }
 
+/// Returns when the identity of this process ends; `None` for plaintext. It follows a renewal.
+pub fn process_expiry() -> Option<Expiry> {
+    PROCESS_EXPIRY.lock().clone()
+}
+
 /// Checks whether a process may listen without a certificate: on loopback addresses, or if an
 /// administrator has allowed plaintext.
 ///
@@ -117,7 +127,8 @@ pub fn check_exposure(
     let exposed = listen.iter().find(|address| !is_loopback(address));
     match exposed {
         Some(address) if !plaintext => Err(Error::PlaintextExposed { address: address.clone() }),
-        _ => {
+        None => Ok(()),
+        Some(_) => {
             tracing::warn!(
                 listen = %listen.join(", "),
                 "connections are PLAINTEXT: everybody who can reach the port can read data and \
@@ -134,12 +145,9 @@ fn is_loopback(address: &str) -> bool {
 }
 
 /// Logs a warning if the certificates expire soon.
-fn warn_before_expiry(folder: &IdentityFolder, kind: ProcessKind) {
-    let ahead = folder.read().and_then(|found| found.credentials(kind, EXPIRY_WARNING * 2));
-    let held = ahead.map(|credentials| credentials.check(EXPIRY_WARNING));
-    if let Ok(Err(error)) = held {
-        tracing::warn!(%error, folder = %folder.path().display(), "a certificate of this host or \
-            its authority expires within 30 days; create a new one with `outrigger cert`");
+fn warn_before_expiry() {
+    if let Some(expiry) = process_expiry().filter(|expiry| expiry.is_near(SystemTime::now())) {
+        tracing::warn!("{expiry}; {}", expiry.advice());
     }
 }
 
@@ -166,7 +174,7 @@ impl CertificateRenewer {
             match self.renew_if_due() {
                 Some(Ok(())) => {
                     tracing::info!("new connections use a new certificate");
-                    warn_before_expiry(&self.folder, self.kind);
+                    warn_before_expiry();
                 }
                 Some(Err(error)) => {
                     tracing::error!(%error, "cannot renew the certificate; the old one remains \
@@ -187,8 +195,11 @@ impl CertificateRenewer {
             return None;
         }
         let renewed = self.folder.read().and_then(|found| {
+            let expiry = found.expiry();
             let credentials = found.credentials(self.kind, CERTIFICATE_LIFETIME)?;
-            self.tls.renew(credentials).map_err(|error| self.folder.unusable(&error))
+            self.tls.renew(credentials).map_err(|error| self.folder.unusable(&error))?;
+            *PROCESS_EXPIRY.lock() = expiry;
+            Ok(())
         });
         match renewed {
             Ok(()) => {
