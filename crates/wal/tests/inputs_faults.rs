@@ -77,6 +77,12 @@ fn crashed_log_on_a_full_disk_opens_once_space_is_freed() {
         put(&wal, &record(n, 50_000));
     }
     drop(wal);
+    // Recovery would use the room of an empty segment.
+    for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if fs::read(&path).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0)) {
+            fs::remove_file(path).unwrap();
+        }
+    }
     let filler = place.path().join("filler");
     // Fill the file system completely.
     let mut filling = fs::File::create(&filler).unwrap();

@@ -5,7 +5,7 @@
 //! commit for all of them. A row is acknowledged only after its commit.
 //!
 //! If rows have moved to other shards, the writes in flight are decided first. Then the queues are
-//! filled anew. The first write that is refused for another reason, in doubt or unavailable ends
+//! filled again. The first write that is refused for another reason, in doubt or unavailable ends
 //! the load, once all writes in flight are decided.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -22,7 +22,10 @@ use super::rows::Row;
 
 /// Limits of one write.
 const MAX_ROWS_PER_WRITE: usize = 4096;
+/// A log with the smallest segments accepts a batch of this size.
 const MAX_BYTES_PER_WRITE: usize = 256 << 10;
+/// Upper bound of what the log adds to the key and value of a row.
+const ROW_OVERHEAD_BYTES: usize = 40;
 /// Limit of the rows that are not acknowledged.
 const MAX_OPEN_BYTES: usize = 8 << 20;
 
@@ -163,7 +166,7 @@ impl<A: FnMut(Ack, Duration) -> Result<(), Error>> Loader<'_, A> {
         queue.is_writing = true;
         let mut bytes = 0_usize;
         let fits = |row: &&Row| {
-            bytes = bytes.saturating_add(row.key.len()).saturating_add(row.value.len());
+            bytes += row.key.len() + row.value.len() + ROW_OVERHEAD_BYTES;
             bytes <= MAX_BYTES_PER_WRITE
         };
         let count = queue.rows.iter().take(MAX_ROWS_PER_WRITE).take_while(fits).count().max(1);
