@@ -2,6 +2,7 @@
 //! a safety rule is disabled.
 
 use outrigger_replica::rules::{Rule, Rules};
+use outrigger_sim::shard_sim::{Plan, ShardSim};
 use outrigger_sim::suite::{coverage, run_seed, run_seeds};
 
 #[test]
@@ -52,4 +53,12 @@ fn committing_without_a_replica_before_its_removal_is_recorded_is_detected() {
 #[test]
 fn adding_a_replica_without_waiting_for_it_is_detected() {
     assert_detected(Rule::S4Wait, 30);
+}
+
+/// Seeds 19 and 27 lose the primary for good, while the voters disagree and the mirror restarts.
+#[test]
+fn a_group_keeps_its_commits_and_serves_again_while_its_members_change() {
+    for seed in 15..30 {
+        assert_eq!(ShardSim::new(Plan::group(seed)).run().violation, None, "seed {seed}");
+    }
 }

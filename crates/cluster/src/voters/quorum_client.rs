@@ -294,6 +294,7 @@ impl QuorumClient {
         self.goal = goal;
         self.retry_at = None;
         self.unreachable.clear();
+        self.silent_at.clear();
         match goal {
             Goal::Idle => {}
             Goal::Read | Goal::PollSilence => self.proposer.read(proposer_actions),
@@ -367,7 +368,10 @@ impl QuorumClient {
         self.goal = Goal::Idle;
         let QuorumRead { config, is_recorded: recorded } = quorum_read;
         let me = self.identity.instance;
-        if is_poll && self.may_take_over(&config) {
+        // A replica that has just started learns no configuration while the value is undecided. So
+        // it reports no silence, although only a takeover can decide the value of a lost primary.
+        let knows_no_primary = !recorded && self.primary_silence.is_none();
+        if (is_poll || knows_no_primary) && self.may_take_over(&config) {
             out.push(Action::Event(Event::TakeoverStarted { from: config.primary }));
             return self.take_over(proposer_actions);
         }
@@ -498,7 +502,6 @@ impl QuorumClient {
             let pause = u64::from(limit).min(MAX_POLL_PAUSE_MILLIS).saturating_mul(1000);
             let jitter = u64::try_from(self.next_random() >> 64).unwrap_or_default() % pause.max(1);
             self.next_poll = self.now.plus(pause.saturating_add(jitter));
-            self.silent_at.clear();
             self.pursue(Goal::PollSilence, proposer_actions);
         }
     }

@@ -130,6 +130,7 @@ impl ConfigStore {
     /// Notes a configuration that the voters of a group have recorded. A group has no catalog.
     pub(crate) fn record_voted(&mut self, config: ShardConfig) {
         self.epoch = config.epoch.number;
+        self.history.retain(|(_, known)| *known != config);
         self.history.push((self.epoch, config.clone()));
         self.config = config;
     }

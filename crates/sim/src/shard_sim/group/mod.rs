@@ -75,6 +75,7 @@ impl ShardSim {
     pub(super) fn form_group(&mut self, plan: GroupPlan) {
         let voters = voters::VoterList::new((0..plan.nodes).map(|node| vec![first_address(node)]));
         let first = RegisterValue { config: self.config().clone(), voters };
+        self.config_store.record_voted(first.config.clone());
         for node in 0..plan.nodes {
             match Acceptor::create(CLUSTER, VoterId(node as u64), first.clone()) {
                 Ok(vote) => self.group.nodes.push(GroupNode::new(first_address(node), vote)),
