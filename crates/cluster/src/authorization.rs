@@ -21,7 +21,7 @@ pub enum Principal {
     Instance,
     /// A client that reads and writes rows.
     Client,
-    /// The agent of a host. It answers requests and sends none.
+    /// The agent of a host. It answers requests, and reads the votes of other agents.
     Agent,
 }
 
@@ -98,6 +98,8 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::Stop { .. }
             | Request::AddReplicas { .. }
             | Request::DropReplicas { .. }
+            | Request::RemoveHost { .. }
+            | Request::SetVote { .. }
             | Request::History { .. }
             | Request::Set { .. }
             | Request::Expand(_)
@@ -105,6 +107,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::Restore { .. } => operator,
         },
         Command::Agent(ask) => match ask {
+            AgentRequest::ReadVoter => !client,
             // The coordinator sends these, and so does a standby that is being activated.
             AgentRequest::SetDesiredStates { .. }
             | AgentRequest::CheckDataDirs

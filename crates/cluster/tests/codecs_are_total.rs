@@ -4,9 +4,9 @@
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{
-    Answer, ClusterSpec, ClusterState, HostState, InstanceCondition, InstanceState, LossPolicy,
-    RecoverMode, Registration, ReplicaRole, ReplicaState, Request, ShardCondition, ShardLocation,
-    ShardState,
+    Answer, Caveat, CaveatKind, ClusterSpec, ClusterState, HostState, InstanceCondition,
+    InstanceState, LossPolicy, RecoverMode, Registration, ReplicaRole, ReplicaState, Request,
+    ShardCondition, ShardLocation, ShardState, VoteState, VoteStatus,
 };
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::state::SegmentStatus;
@@ -332,10 +332,22 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
     (ids, vec(a_shard(), 0..4), vec(host, 0..4), vec(row, 0..4), settings).prop_map(
         |(ids, shards, hosts, instances, settings)| {
             let (cluster, coordinator_epoch, up, expanding) = ids;
+            let vote = |at: &HostState| VoteState {
+                host: at.host.name.clone(),
+                status: if at.agent_connected { VoteStatus::Voting } else { VoteStatus::Lost },
+            };
+            let caveat = |at: &InstanceState| Caveat {
+                kind: CaveatKind::EpochConflict,
+                dbid: at.dbid,
+                since_micros: coordinator_epoch,
+                text: at.health_text.clone(),
+            };
             ClusterState {
                 cluster: ClusterId(cluster),
                 coordinator_epoch,
                 run_state: up,
+                votes: hosts.iter().map(vote).collect(),
+                caveats: instances.iter().map(caveat).collect(),
                 shards,
                 hosts,
                 instances,

@@ -252,13 +252,26 @@ fn a_host_whose_primary_does_not_switch_over_is_not_stopped() {
 }
 
 #[test]
-fn a_host_stop_continues_after_its_requester_disconnects() {
+fn a_host_stop_that_has_failed_does_not_come_true_later() {
     let mut fleet = Fleet::with_cluster(4, 4, true);
     fleet.begin(&stop_host("sdw1"));
     fleet.world.step(Input::Closed(OPERATOR));
     fleet.run(3_000);
-    assert!(!fleet.running(dbid_of(0, false)));
-    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert!(fleet.running(dbid_of(0, false)));
+    assert_eq!(fleet.history("host sdw1 is not stopped"), 1);
+}
+
+#[test]
+fn a_stop_that_has_failed_does_not_come_true_later() {
+    let mut fleet = Fleet::with_cluster(2, 2, true);
+    // Without a majority the catalog commits nothing, and the command gives up.
+    fleet.applies = false;
+    fleet.begin(&Request::Stop { host: None });
+    fleet.world.step(Input::Closed(OPERATOR));
+    fleet.applies = true;
+    fleet.settle();
+    assert!(fleet.up().is_running());
+    assert!(fleet.running(dbid_of(0, false)) && fleet.running(Dbid(1)));
 }
 
 // Rebalance.

@@ -211,6 +211,7 @@ fn sample_replies() -> Vec<VoterReply> {
         voter: VoterId(2),
         op: 77,
         primary_silence_millis: 12,
+        missed_epoch: Some(7),
         reply,
     };
     replies.into_iter().map(say).collect()

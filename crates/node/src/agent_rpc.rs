@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_cluster::voters::Acceptor;
 use outrigger_net::message::Role;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::error::Error;
@@ -21,6 +23,18 @@ pub async fn connect(addresses: &[String], cluster: ClusterId) -> Result<RpcConn
         role: Role::Operator,
     };
     RpcConnection::connect(&target).await
+}
+
+/// Returns the voters of those of these agents that have one, and answer within `max_wait`.
+pub async fn read_voters(agents: Vec<Vec<String>>, max_wait: Duration) -> Vec<Acceptor> {
+    let read = |addresses: Vec<String>| async move {
+        match ask_agent(&addresses, &AgentRequest::ReadVoter, max_wait).await {
+            Ok(AgentResponse::Voted { body }) => Acceptor::decode(&body).ok(),
+            _ => None,
+        }
+    };
+    let asked: JoinSet<_> = agents.into_iter().map(read).collect();
+    asked.join_all().await.into_iter().flatten().collect()
 }
 
 /// Sends one request to an agent and waits at most `max_wait` for the response.

@@ -315,6 +315,7 @@ impl VoterTask {
             Event::NoMajority { answered, voters, .. } => {
                 tracing::warn!(answered, voters, "too few voters answer; waiting for a majority");
             }
+            Event::OutdatedVoters { text } => tracing::warn!(%text, "no coordinator can start"),
             Event::Deposed { text, .. } => (self.on_event)(VoterEvent::Deposed(text)),
             Event::TakeoverStarted { from } => {
                 tracing::warn!(%from, "a majority does not hear the primary; taking over");

@@ -23,6 +23,15 @@ impl VoterHost {
         self.file.acceptor()
     }
 
+    pub(crate) fn has_failed(&self) -> bool {
+        self.file.has_failed()
+    }
+
+    /// Adopts what other voters have accepted and promised. Returns whether any of it was new.
+    pub(crate) fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
+        self.file.catch_up(others)
+    }
+
     /// Handles one request. The state that the reply describes is durable when this returns.
     pub(crate) fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, Error> {
         let mut reply = self.file.handle(request)?;

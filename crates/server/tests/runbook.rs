@@ -377,6 +377,48 @@ fn a_standby_can_be_forced_without_a_voter_majority() {
 }
 
 #[test]
+fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
+    let mut cluster = Hosts::cluster((6, 4), &mirrored());
+    cluster.write_cluster_file("cluster6.toml", 6, &mirrored());
+    let mut lost = situation("The coordinator has lost its majority");
+    cluster.kill_host(4);
+    cluster.kill_host(2);
+    cluster.wait_for_state("-e", "2 of 4 agents vote");
+    cluster.expect_refusal("votes --take sdw2", "activate-standby --force");
+    lost.run(&mut cluster, "votes");
+    lost.run(&mut cluster, "activate-standby");
+    wait_until(|| cluster.ask("votes").out.contains("2 of 4"));
+    lost.run(&mut cluster, "votes --take");
+    lost.run(&mut cluster, "remove-standby");
+    lost.run(&mut cluster, "state -e");
+    for content in 0..4 {
+        let has_reported = || cluster.replicas(content).iter().any(|it| it["in_touch"] == true);
+        wait_until(has_reported);
+        lost.run(&mut cluster, &format!("promote --content {content}"));
+    }
+    cluster.write(20);
+    cluster.expect_refusal("remove-host sdw2 -a", "recover -p");
+    lost.run(&mut cluster, "recover -p");
+
+    let mut gone = situation("Remove a host");
+    gone.run(&mut cluster, "remove-host sdw2");
+    gone.run(&mut cluster, "remove-host sdw4");
+    cluster.ask("recover -r -a").ok();
+    cluster.wait_in_sync();
+
+    let mut votes = situation("Give and take votes");
+    let shown = votes.run(&mut cluster, "votes --give sdw5,sdw6 --take sdw3");
+    assert!(shown.contains("3 of 3") && !shown.contains("sdw3"), "{shown}");
+    // Most voters have new ids now. A lost catalog is rebuilt with them all the same.
+    cluster.kill_host(1);
+    std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
+    cluster.start_agent(1);
+    wait_until(|| cluster.ask("rebuild-catalog --agent sdw1:7070 -a").code != Some(2));
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
+
+#[test]
 fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
     let mut cluster = Hosts::cluster((4, 4), &mirrored());
     // The mirror of shard 1 misses some writes; then its primary is lost with its disk.

@@ -66,3 +66,13 @@ fn an_agent_that_restarts_instances_by_itself_is_detected() {
 fn a_failover_before_every_replica_has_reported_is_detected() {
     assert_detected(Bug::FailoverUnproved, 300);
 }
+
+#[test]
+fn an_agent_that_trusts_its_image_is_detected() {
+    let mut plans = (0..500).map(ClusterPlan::swarm).filter(|plan| plan.has_restored_voter);
+    let goes_wrong = |mut plan: ClusterPlan| {
+        plan.bug = Some(Bug::TrustImage);
+        run_cluster(plan, false).violation.is_some()
+    };
+    assert!(plans.any(goes_wrong));
+}

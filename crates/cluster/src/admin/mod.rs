@@ -11,8 +11,12 @@
 //!
 //! # Layout
 //! - `state`: the state of a cluster
+//! - `votes`: its voters
+//! - `caveat`: what the coordinator cannot prove about its replicas
 
+mod caveat;
 mod state;
+mod votes;
 
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
@@ -26,11 +30,13 @@ use crate::catalog::tables::{
     Dbid, HistoryEntry, Host, Instance, MAX_INSTANCES, MAX_ROW_TEXT_BYTES,
 };
 use crate::denial::{Denial, put_denial, take_denial};
+pub use caveat::{Caveat, CaveatKind};
 pub use state::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
     ShardCondition, ShardState,
 };
 use state::{put_shard, put_state, take_shard, take_state};
+pub use votes::{VoteCount, VoteState, VoteStatus};
 
 /// The version of the encoding.
 pub const VERSION: u8 = 1;
@@ -100,6 +106,18 @@ pub enum Request {
     DropReplicas {
         /// The instances.
         dbids: Vec<Dbid>,
+    },
+    /// Remove a host that has no replicas, with its vote.
+    RemoveHost {
+        /// Its name.
+        host: String,
+    },
+    /// Give a host a vote that stays there, or take its vote for good.
+    SetVote {
+        /// Its name.
+        host: String,
+        /// Whether it should vote.
+        votes: bool,
     },
     /// Return the history, newest entry last.
     History {
@@ -304,6 +322,15 @@ impl Request {
                 put.u8(12);
                 put.list(rows::INSTANCES, MAX_INSTANCES, dbids, |put, dbid| put.u16(dbid.0));
             }
+            Self::RemoveHost { host } => {
+                put.u8(30);
+                put.text(NAME, MAX_ROW_TEXT_BYTES, host);
+            }
+            Self::SetVote { host, votes } => {
+                put.u8(31);
+                put.text(NAME, MAX_ROW_TEXT_BYTES, host);
+                put.flag(*votes);
+            }
             Self::History { limit } => {
                 put.u8(13);
                 put.u32(*limit);
@@ -383,6 +410,8 @@ impl Request {
             12 => Self::DropReplicas {
                 dbids: take.list(rows::INSTANCES, MAX_INSTANCES, 2, |take| take.u16().map(Dbid))?,
             },
+            30 => Self::RemoveHost { host: take.text(NAME, MAX_ROW_TEXT_BYTES)? },
+            31 => Self::SetVote { host: take.text(NAME, MAX_ROW_TEXT_BYTES)?, votes: take.flag()? },
             13 => Self::History { limit: take.u32()? },
             14 => {
                 let (key, value) = rows::take_setting(&mut take)?;

@@ -5,6 +5,8 @@ use outrigger_net::frame::MAX_REPLICAS;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
+use super::caveat::{Caveat, put_caveats, take_caveats};
+use super::votes::{VoteState, put_votes, take_votes};
 use super::{MAX_TEXT_BYTES, SHARDS, pairs};
 use crate::agent::{ProcessState, put_process, take_process};
 use crate::catalog::rows::{self, HOST_BYTES, HOSTS, INSTANCE_BYTES, INSTANCES};
@@ -29,6 +31,10 @@ pub struct ClusterState {
     pub shards: Vec<ShardState>,
     /// Its hosts.
     pub hosts: Vec<HostState>,
+    /// Its voters; empty for a coordinator without agents. [`Self::vote_count`] counts them.
+    pub votes: Vec<VoteState>,
+    /// What the coordinator cannot prove about its replicas.
+    pub caveats: Vec<Caveat>,
     /// Its instances.
     pub instances: Vec<InstanceState>,
     /// The settings that were changed, by name.
@@ -163,6 +169,8 @@ pub(super) fn put_state(put: &mut FieldWriter, state: &ClusterState) {
         rows::put_host(put, &host.host);
         put.flag(host.agent_connected);
     });
+    put_votes(put, &state.votes);
+    put_caveats(put, &state.caveats);
     put.list(INSTANCES, MAX_INSTANCES, &state.instances, put_instance);
     rows::put_settings(put, pairs(&state.settings));
     put.option(state.expansion_progress, |put, (moved, planned)| {
@@ -180,6 +188,8 @@ pub(super) fn take_state(take: &mut FieldReader<'_>) -> Result<ClusterState, Cod
         hosts: take.list(HOSTS, MAX_HOSTS, HOST_BYTES, |take| {
             Ok(HostState { host: rows::take_host(take)?, agent_connected: take.flag()? })
         })?,
+        votes: take_votes(take)?,
+        caveats: take_caveats(take)?,
         instances: take.list(INSTANCES, MAX_INSTANCES, INSTANCE_BYTES, take_instance)?,
         settings: rows::take_settings(take)?,
         expansion_progress: take.option(|take| Ok((take.u32()?, take.u32()?)))?,

@@ -138,6 +138,7 @@ pub(super) fn encode_request(request: &AgentRequest) -> Result<Bytes, CodecError
             put_body(&mut put, body);
         }
         AgentRequest::Inspect => put.u8(8),
+        AgentRequest::ReadVoter => put.u8(20),
         AgentRequest::Forget { cluster, coordinator_epoch, dbid } => {
             put.u8(9);
             put.u128(cluster.0);
@@ -165,6 +166,7 @@ pub(super) fn decode_request(bytes: &[u8]) -> Result<AgentRequest, CodecError> {
         6 => AgentRequest::CreateVoter { body: take_body(&mut take)? },
         7 => AgentRequest::Vote { body: take_body(&mut take)? },
         8 => AgentRequest::Inspect,
+        20 => AgentRequest::ReadVoter,
         9 => AgentRequest::Forget {
             cluster: take.cluster()?,
             coordinator_epoch: take.u64()?,

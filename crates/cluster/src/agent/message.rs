@@ -51,11 +51,14 @@ pub enum AgentRequest {
     },
     /// Check the data directories of stopped instances, as far as a quick look allows.
     CheckDataDirs,
-    /// Create this host's voter (S8). Only the creation of a cluster sends this.
+    /// Create this host's voter (S8), unless it has one.
     CreateVoter {
         /// The initial state of the voter.
         body: Bytes,
     },
+    /// Return the state of this host's voter in [`AgentResponse::Voted`]; empty if it has none that
+    /// works. Nothing changes.
+    ReadVoter,
     /// Pass a message to this host's voter.
     Vote {
         /// The message.

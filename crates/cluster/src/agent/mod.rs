@@ -382,7 +382,9 @@ impl Agent {
                 }
             }
             AgentRequest::Watch { known_generation: seen } => self.watchers.push((op, seen)),
-            AgentRequest::CreateVoter { .. } | AgentRequest::Vote { .. } => {
+            AgentRequest::CreateVoter { .. }
+            | AgentRequest::ReadVoter
+            | AgentRequest::Vote { .. } => {
                 // The driver handles these requests itself, since it has the voter's file.
                 let text = "this agent has no voter".to_owned();
                 out.push(Action::Respond { op, response: AgentResponse::Denied(text.into()) });

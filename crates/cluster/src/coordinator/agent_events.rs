@@ -17,6 +17,7 @@ impl Coordinator {
         connected: bool,
         out: &mut Vec<Action>,
     ) {
+        self.votes.forget(host);
         let instances = self.agents.set_connected(host, connected, self.now);
         if connected || self.catalog.epoch().is_none() {
             return;
@@ -56,9 +57,9 @@ impl Coordinator {
                 }
                 self.settle_start(out);
             }
-            // The voter client and the catalog recovery send the requests for these, not the
-            // coordinator.
-            AgentResponse::Voted { .. } | AgentResponse::Inventory { .. } => {}
+            AgentResponse::Voted { body } => self.voter_read(host, &body, out),
+            // Only the recovery of a catalog asks for this.
+            AgentResponse::Inventory { .. } => {}
         }
     }
 

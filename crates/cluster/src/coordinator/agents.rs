@@ -175,6 +175,12 @@ impl Agents {
         self.hosts.get(host).is_some_and(|agent| agent.connected)
     }
 
+    /// Returns whether an agent has accepted its current specifications.
+    pub(super) fn has_accepted_specs(&self, host: &str) -> bool {
+        let sent = self.hosts.get(host).and_then(|agent| agent.sent.as_ref());
+        sent.is_some_and(|sent| sent.confirmed)
+    }
+
     /// Returns the last status of an instance, also if its agent is disconnected now.
     pub(super) fn last_status(&self, dbid: Dbid, row: &Instance) -> Option<&InstanceStatus> {
         self.hosts.get(&row.host)?.statuses.as_ref()?.get(&dbid)
@@ -234,6 +240,7 @@ impl Agents {
     /// Keeps connections to the agents at these addresses.
     pub(super) fn connect(&mut self, agents: Vec<(String, Vec<String>)>, out: &mut Vec<Action>) {
         if agents != self.addresses {
+            self.hosts.retain(|host, _| agents.iter().any(|(name, _)| name == host));
             self.addresses.clone_from(&agents);
             out.push(Action::ConnectAgents { agents });
         }

@@ -177,6 +177,7 @@ impl Coordinator {
         if matches!(pending, PendingRecord::Promote { .. } | PendingRecord::FailOver { .. }) {
             self.counters.promotions = self.counters.promotions.saturating_add(1);
         }
+        self.note_uncompared(shard, &config, out);
         let ShardConfig { version, epoch, primary, .. } = config;
         out.push(Action::Event(Event::ConfigRecorded { shard, version, epoch, primary }));
     }

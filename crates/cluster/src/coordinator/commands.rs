@@ -67,6 +67,8 @@ impl Coordinator {
             Request::Stop { host } => self.stop(requester, host, out),
             Request::AddReplicas { hosts, rows } => self.add_replicas(requester, hosts, rows, out),
             Request::DropReplicas { dbids } => self.drop_replicas(requester, &dbids, out),
+            Request::RemoveHost { host } => self.remove_host(requester, &host, out),
+            Request::SetVote { host, votes } => self.set_vote(requester, (&host, votes), out),
             Request::History { limit } => {
                 let limit = usize::try_from(limit).unwrap_or(usize::MAX);
                 let rows = self.catalog.read(|state| {
@@ -88,8 +90,9 @@ impl Coordinator {
                 Err(text) => self.deny(requester, text, out),
             },
             Request::Activate { .. } => {
-                let text =
-                    "this is the acting coordinator; only a standby can be activated".to_owned();
+                let text = "this is the acting coordinator; use --force only if a majority of its \
+                            voters is lost for good"
+                    .to_owned();
                 self.deny(requester, text, out);
             }
             Request::Restore { body } => {

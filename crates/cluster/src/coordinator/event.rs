@@ -12,6 +12,7 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 use crate::agent::{AgentRequest, AgentResponse};
 use crate::catalog::{PartitionMap, Ticket};
 use crate::detect::Health;
+use crate::voters::{RegisterValue, VoterChange};
 
 /// An event for the coordinator.
 #[derive(Clone, Debug)]
@@ -38,8 +39,8 @@ pub enum Input {
         /// The reason, as text.
         text: String,
     },
-    /// The voters of the catalog have changed: the addresses of their agents.
-    Voters(Vec<Vec<String>>),
+    /// The voters have recorded a value, which names them.
+    Voters(RegisterValue),
     /// The voters have recorded a configuration of the catalog.
     ///
     /// A serving coordinator changes no shard before it has received the configuration of its own
@@ -167,6 +168,8 @@ pub enum Action {
         /// The new configuration.
         new: ShardConfig,
     },
+    /// Ask the voters to change their list. [`Input::Voters`] brings the result.
+    ChangeVoters(VoterChange),
     /// Report an event to administrators.
     Event(Event),
 }

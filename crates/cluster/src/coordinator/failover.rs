@@ -55,6 +55,7 @@ impl Coordinator {
             self.counters.evaluations = self.counters.evaluations.saturating_add(1);
             self.primary_changes.expire(shard, &self.catalog, self.now);
             self.execute(shard, &decision, out);
+            self.note_below_floor(shard, &decision, out);
             self.primary_changes.set_decision(shard, decision);
         }
     }

@@ -33,6 +33,10 @@ impl Coordinator {
             self.refuse(link, &envelope, RefusalReason::NotReady, text, out);
             return;
         }
+        let sender = match &message {
+            Message::Hello { from, .. } => *from,
+            _ => self.connections.peer(link).map(|peer| peer.instance).unwrap_or_default(),
+        };
         let taken = match self.connections.peer(link) {
             None => self.handle_hello(link, envelope, message, out),
             Some(peer) => fence(&self.catalog, &peer, &envelope)
@@ -50,6 +54,7 @@ impl Coordinator {
                 if reason != RefusalReason::EpochConflict {
                     self.verification.contradict();
                 }
+                self.note_contradiction(sender, &envelope, out);
                 out.push(Action::Event(Event::Alarm { kind, text: text.clone() }));
             }
             self.refuse(link, &envelope, reason, text, out);
@@ -102,6 +107,7 @@ impl Coordinator {
         let peer = Peer { role, shard, instance: from, session };
         fence(&self.catalog, &peer, &envelope)?;
         if role == Role::Instance {
+            self.caveats.admitted(from);
             // Only the newest connection of an instance counts.
             let older: Vec<_> = self.connections.to(shard, from).collect();
             older.into_iter().for_each(|link| self.close_link(link, out));

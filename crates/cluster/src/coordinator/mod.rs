@@ -23,6 +23,8 @@
 //!   the specifications
 //! - `replica_reports`: the progress that replicas report
 //! - `verification`: whether the catalog may lack changes (S8)
+//! - `caveats`: what cannot be proved about replicas
+//! - `votes`: the voters of the agents; `vote_placement` decides which of them vote
 //! - `detection`: the health of instances
 //! - `primary_changes`: failover decisions, and the changes of primary that were started
 //! - `pending_records`, `change_batches`: changes on their way through the catalog
@@ -38,11 +40,13 @@
 //! - `failover`, `forced_promotion`, `rebalance`: changes of primary
 //! - `replica_recovery`, `replica_changes`: readmission, addition and removal of replicas
 //! - `cluster_creation`, `expansion`, `lifecycle`: creation, expansion, start and stop of a cluster
+//! - `host_changes`: removal of hosts; votes that are given and taken
 //! - `status`: the state of the cluster for administrators
 
 mod agent_events;
 mod agents;
 mod catalog_writes;
+mod caveats;
 mod change_batches;
 mod cluster_creation;
 mod commands;
@@ -53,6 +57,7 @@ mod expansion;
 mod failover;
 mod forced_promotion;
 mod handshake;
+mod host_changes;
 mod instance_specs;
 mod lifecycle;
 mod messages;
@@ -72,6 +77,8 @@ mod status;
 mod step_down_requests;
 mod switchover_queue;
 mod verification;
+mod vote_placement;
+mod votes;
 
 use std::sync::Arc;
 
@@ -83,6 +90,7 @@ use crate::settings;
 pub use event::{Action, AlarmKind, Event, Input};
 
 use agents::Agents;
+use caveats::Caveats;
 use change_batches::ChangeBatches;
 use connections::Connections;
 use detection::Detection;
@@ -97,6 +105,7 @@ use start_check::StartCheck;
 use step_down_requests::StepDownRequests;
 use switchover_queue::SwitchoverQueue;
 use verification::Verification;
+use votes::Votes;
 
 /// The shard of the catalog.
 pub const CATALOG: ShardId = ShardId(-1);
@@ -173,6 +182,8 @@ pub struct Coordinator {
     agents: Agents,
     reports: ReplicaReports,
     verification: Verification,
+    caveats: Caveats,
+    votes: Votes,
     detection: Detection,
     primary_changes: PrimaryChanges,
     records: PendingRecords,
@@ -209,6 +220,8 @@ impl Coordinator {
             agents: Agents::default(),
             reports: ReplicaReports::default(),
             verification: Verification::new(),
+            caveats: Caveats::default(),
+            votes: Votes::default(),
             detection: Detection::new(identity.cluster, DetectOptions::default(), now),
             primary_changes: PrimaryChanges::default(),
             records: PendingRecords::new(options.max_pending),
@@ -250,6 +263,8 @@ impl Coordinator {
         // The order of these two does not matter: both follow what the catalog has applied.
         self.settle_standby(out);
         self.settle_agents(out);
+        // ORDER: an agent gets a voter only after it has accepted its specifications.
+        self.settle_votes(out);
         // ORDER: the catalog may have applied more meanwhile. The answer to a compare-and-swap
         // contains the new configuration, so it comes before the updates, which then omit it.
         self.take_outcomes(out);
@@ -268,12 +283,7 @@ impl Coordinator {
             Input::Closed(link) => self.link_closed(link, out),
             Input::Applied | Input::Tick => {}
             Input::AppendFailed { ticket, text } => self.append_failed(ticket, &text, out),
-            Input::Voters(voters) => {
-                if self.catalog.voters() != voters {
-                    self.catalog.set_voters(voters);
-                    self.agents.invalidate_specs();
-                }
-            }
+            Input::Voters(value) => self.voters_recorded(value, out),
             Input::CatalogConfig { config } => {
                 if self.catalog.set_own_config(config) {
                     self.standby.config_recorded();
@@ -316,6 +326,7 @@ impl Coordinator {
             self.agents.deadline(),
             self.primary_changes.deadline(now),
             self.verification.deadline(now),
+            self.votes.deadline(now),
             self.step_downs.deadline(),
             self.switchovers.deadline(now),
             self.recovery.deadline(rejoin_micros, now),
@@ -350,6 +361,8 @@ impl Coordinator {
         self.agents.disconnect(self.now, out);
         self.reports = ReplicaReports::default();
         self.verification.restart();
+        self.caveats = self.catalog.read(Caveats::new);
+        self.votes.restart();
         self.primary_changes = PrimaryChanges::default();
         self.recovery = RecoverySchedule::default();
         self.switchovers = SwitchoverQueue::default();

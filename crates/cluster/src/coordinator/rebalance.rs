@@ -12,7 +12,7 @@ use super::switchover_queue::{
     Conditions, ShardStatus, SwitchoverStep, can_switch_over, preferred_primary,
 };
 use crate::catalog::Change;
-use crate::catalog::tables::DesiredState;
+use crate::catalog::tables::{Dbid, DesiredState};
 use crate::failover::PrimaryChange;
 
 impl Coordinator {
@@ -108,6 +108,10 @@ impl Coordinator {
     /// Stops the host that was to be stopped after its switchovers.
     fn settle_host_stop(&mut self, out: &mut Vec<Action>) {
         let Some((host, requester)) = self.switchovers.take_evacuated_host() else { return };
+        if self.connections.peer(requester.link).is_none() {
+            let text = format!("host {host} is not stopped, because the command has ended");
+            return self.add_history(Dbid(0), text, out);
+        }
         // The cluster may have changed since the request, so this is checked again.
         let (can, changes) = self.catalog.read(|state| {
             let rows = state.instances.iter().filter(|(_, row)| row.host == host);

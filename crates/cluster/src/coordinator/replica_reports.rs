@@ -64,6 +64,8 @@ impl ReplicaReports {
         let ReportedProgress { epoch, durable, .. } = progress;
         let report = DurableReport { instance, epoch, durable };
         let Some(mut register) = self.register(shard, catalog) else { return true };
+        let recorded =
+            catalog.read(|state| Some(state.shards.get(&shard)?.register.durable_floor(instance)));
         if let Err(refused) = register.report(&report) {
             tracing::debug!(%shard, %instance, %refused, "ignored a report of an instance");
             return false;
@@ -71,6 +73,10 @@ impl ReplicaReports {
         self.set_progress(shard, instance, progress);
         if register.config().is_some_and(|config| config.primary == instance) {
             self.log_growth.entry(shard).or_default().measure(now, durable);
+        }
+        // An idle cluster writes nothing to its catalog.
+        if recorded == Some(register.durable_floor(instance)) {
+            return true;
         }
         let kept = self.unrecorded.entry((shard, instance)).or_insert(report);
         *kept = kept.merge(report);

@@ -36,6 +36,8 @@ impl Coordinator {
                 run_state: state.run_state.clone(),
                 shards: own.into_iter().chain(others).collect(),
                 hosts: hosts.collect(),
+                votes: self.vote_states(state),
+                caveats: self.caveats.list(state),
                 instances: rows.map(|(dbid, row)| self.instance_state(state, *dbid, row)).collect(),
                 settings: state.settings.iter().map(|(key, at)| (key.clone(), *at)).collect(),
                 expansion_progress: state.move_progress().map(|moves| (moves.moved, moves.planned)),

@@ -86,7 +86,35 @@ impl Acceptor {
             },
         };
         let (cluster, voter, op) = (self.cluster, self.id, request.op);
-        (next, VoterReply { cluster, voter, op, primary_silence_millis: 0, reply })
+        (
+            next,
+            VoterReply { cluster, voter, op, primary_silence_millis: 0, missed_epoch: None, reply },
+        )
+    }
+
+    /// Returns the state with what other voters have accepted and promised. A voter that was put
+    /// back from an image regains by this what it has forgotten.
+    ///
+    /// Any voter may do this at any time: it equals the late arrival of the others' requests.
+    #[must_use]
+    pub fn caught_up(&self, others: &[Self], rules: Rules) -> Self {
+        let others = || others.iter().filter(|other| other.cluster == self.cluster);
+        // ORDER: values come first, because a promise refuses the values below it.
+        let accepted = others()
+            .fold(self.clone(), |own, other| own.accept(&other.accepted, rules).0.unwrap_or(own));
+        others().fold(accepted, |own, other| own.prepare(other.promised).0.unwrap_or(own))
+    }
+
+    /// Returns the addresses of the other voters that this one knows.
+    pub fn other_voters(&self) -> impl Iterator<Item = &[String]> {
+        let voters = &self.accepted.voters;
+        voters.voter_ids().filter(|voter| *voter != self.id).filter_map(|id| voters.addresses(id))
+    }
+
+    /// Returns [`VoterReply::missed_epoch`] for a host that has worked under this epoch.
+    #[must_use]
+    pub fn missed_epoch(&self, followed: u64) -> Option<u64> {
+        (followed > self.accepted.config.epoch.number).then_some(followed)
     }
 
     fn prepare(&self, epoch: Epoch) -> (Option<Self>, PaxosReply) {

@@ -139,6 +139,12 @@ pub enum Event {
         /// The voters that have not replied.
         missing: Vec<VoterId>,
     },
+    /// The voters that reply have missed a coordinator, so nothing can start. The client keeps
+    /// asking.
+    OutdatedVoters {
+        /// The situation as text for people, with the next step.
+        text: String,
+    },
     /// A voter has promised a higher or foreign epoch. This process takes a new epoch if it is
     /// still the primary.
     Preempted {

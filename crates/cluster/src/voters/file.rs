@@ -77,6 +77,26 @@ impl VoterFile {
         Ok(reply)
     }
 
+    /// Adopts what other voters have accepted and promised. Returns whether any of it was new.
+    ///
+    /// # Errors
+    /// An I/O error, as for [`Self::handle`].
+    pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
+        let next = self.acceptor.caught_up(others, self.rules);
+        let is_new = next != self.acceptor;
+        if is_new {
+            save(&mut self.file, &next)?;
+            self.acceptor = next;
+        }
+        Ok(is_new)
+    }
+
+    /// Returns whether a write has failed, so that the voter no longer answers.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.file.check_writable().is_err()
+    }
+
     /// Returns the current state.
     #[must_use]
     pub const fn acceptor(&self) -> &Acceptor {

@@ -20,6 +20,9 @@ pub const MESSAGE_VERSION: u8 = 2;
 /// Maximum length of a reply's text, in bytes; longer texts are truncated.
 pub const MAX_TEXT_BYTES: usize = 1024;
 const TEXT: &str = "a text";
+/// Bit in the kind of a reply: a missed epoch follows. A release that does not know the bit cannot
+/// read the reply, and so does not count the vote.
+const HAS_MISSED_EPOCH: u8 = 0x80;
 
 /// A request from a candidate to one voter.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -66,6 +69,9 @@ pub struct VoterReply {
     /// How long the voter has not heard the primary of its newest value, in milliseconds. It counts
     /// a candidate that asks for promises like the primary.
     pub primary_silence_millis: u32,
+    /// The epoch of a coordinator that the voter's host has worked under, if the voter holds only
+    /// older values. It was away meanwhile, or was put back from an image.
+    pub missed_epoch: Option<u64>,
     /// The result.
     pub reply: PaxosReply,
 }
@@ -199,13 +205,20 @@ impl VoterReply {
     /// Fails if the configuration has too many replicas or addresses, or an address is too long.
     pub fn encode(&self) -> Result<Bytes, CodecError> {
         let mut put = FieldWriter::versioned(MESSAGE_VERSION);
-        put.u8(match &self.reply {
+        let kind = match &self.reply {
             PaxosReply::Current { .. } => 1,
             PaxosReply::Promised { .. } => 2,
             PaxosReply::Accepted { .. } => 3,
             PaxosReply::Rejected { .. } => 4,
             PaxosReply::Misdirected { .. } => 5,
-        });
+        };
+        match self.missed_epoch {
+            None => put.u8(kind),
+            Some(epoch) => {
+                put.u8(kind | HAS_MISSED_EPOCH);
+                put.u64(epoch);
+            }
+        }
         put.u128(self.cluster.0);
         put.u64(self.voter.0);
         put.u64(self.op);
@@ -240,11 +253,12 @@ impl VoterReply {
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut take = FieldReader::versioned(bytes, MESSAGE_VERSION)?;
         let kind = take.u8()?;
+        let missed_epoch = (kind & HAS_MISSED_EPOCH != 0).then(|| take.u64()).transpose()?;
         let cluster = take.cluster()?;
         let voter = VoterId(take.u64()?);
         let op = take.u64()?;
         let primary_silence_millis = take.u32()?;
-        let reply = match kind {
+        let reply = match kind & !HAS_MISSED_EPOCH {
             1 => PaxosReply::Current {
                 promised: take.epoch()?,
                 newest: RegisterValue::take(&mut take)?,
@@ -266,7 +280,7 @@ impl VoterReply {
             found => return Err(CodecError::UnknownKind { found }),
         };
         take.expect_end()?;
-        Ok(Self { cluster, voter, op, primary_silence_millis, reply })
+        Ok(Self { cluster, voter, op, primary_silence_millis, missed_epoch, reply })
     }
 }
 

@@ -56,6 +56,8 @@ pub struct PaxosProposer {
     /// The highest epoch number seen.
     highest_epoch: u64,
     highest_version: ConfigVersion,
+    /// The highest epoch that a voter has missed. No older value is the newest one.
+    missed_epoch: u64,
     outcome: Option<ElectionOutcome>,
     /// Number of voters that suffice until a majority holds a forced value.
     forced_quorum: Option<usize>,
@@ -79,6 +81,7 @@ impl PaxosProposer {
             stage: Stage::Idle,
             highest_epoch: 0,
             highest_version: ConfigVersion(0),
+            missed_epoch: 0,
             outcome: None,
             forced_quorum: None,
             watch_op: None,
@@ -204,7 +207,10 @@ impl PaxosProposer {
     /// Resends the current request, with the same id, to the voters that have not replied.
     pub fn resend(&self, out: &mut Vec<ProposerAction>) {
         let Some(question) = self.stage.request() else { return };
-        for voter in self.missing() {
+        // A voter may have received the missed epoch since its reply.
+        let asks_all = self.missed_epoch().is_some();
+        let voters = self.voter_ids().into_iter();
+        for voter in voters.filter(|voter| asks_all || !self.stage.has_reply_from(*voter)) {
             out.push(ProposerAction::Send(self.request_for(voter, self.op, question.clone())));
         }
     }
@@ -229,7 +235,7 @@ impl PaxosProposer {
 
     /// Handles a voter's reply.
     pub fn receive(&mut self, voter_reply: VoterReply, out: &mut Vec<ProposerAction>) {
-        let VoterReply { cluster, voter, op, reply, .. } = voter_reply;
+        let VoterReply { cluster, voter, op, missed_epoch, reply, .. } = voter_reply;
         let known = self.voter_ids();
         match reply {
             PaxosReply::Misdirected { newest: Some(newest), .. } => {
@@ -243,6 +249,8 @@ impl PaxosProposer {
             _ if cluster != self.identity.cluster || !known.contains(&voter) => return,
             _ => {}
         }
+        self.missed_epoch = self.missed_epoch.max(missed_epoch.unwrap_or(0));
+        self.highest_epoch = self.highest_epoch.max(self.missed_epoch);
         if Some(op) == self.watch_op {
             self.check_watch_reply(&reply, out);
             return;
@@ -313,7 +321,8 @@ impl PaxosProposer {
                 let (purpose, newest) = (*purpose, newest(replies).cloned());
                 // A forced round waits for every voter first.
                 let short = purpose.is_forced() && stop_waiting && answered > 0;
-                if all || (enough && !purpose.is_forced()) || short {
+                let goes_on = if purpose.is_forced() { all || short } else { enough };
+                if goes_on {
                     self.prepare(purpose, newest, !enough, out);
                 }
             }
@@ -537,6 +546,18 @@ impl PaxosProposer {
     fn has_majority(&self) -> bool {
         let has_replied = |voter| self.stage.has_reply_from(voter);
         self.deciding_value().is_some_and(|value| value.voters.is_quorum(has_replied, self.rules))
+            && self.missed_epoch().is_none()
+    }
+
+    /// S8: returns an epoch that was recorded, although the voters that replied hold only older
+    /// values. They are no majority then, however many they are.
+    #[must_use]
+    pub fn missed_epoch(&self) -> Option<u64> {
+        let (Stage::Reading { replies, .. } | Stage::Preparing { replies, .. }) = &self.stage
+        else {
+            return None;
+        };
+        (newest(replies)?.config.epoch.number < self.missed_epoch).then_some(self.missed_epoch)
     }
 
     /// Returns the newest list of voters that is known, recorded or not.
@@ -619,7 +640,7 @@ impl PaxosProposer {
     /// Returns whether some voters have not replied to the current request.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
-        !self.is_idle() && self.missing().next().is_some()
+        !self.is_idle() && (self.missing().next().is_some() || self.missed_epoch().is_some())
     }
 
     /// Returns the number of voters that replied to the current request.

@@ -473,13 +473,17 @@ impl QuorumClient {
         }
         let missing: Vec<VoterId> = self.proposer.missing().collect();
         let (answered, voters) = (self.proposer.answered(), self.voters().len());
+        let outdated = self.proposer.missed_epoch().map(text::outdated);
         if let Goal::Activate { op, force, .. } = self.goal {
             self.goal = Goal::Idle;
             self.retry_at = None;
             self.proposer.stop();
             let missing = missing.iter().map(|voter| self.describe(*voter)).collect::<Vec<_>>();
-            let text = text::no_majority(answered, voters, &missing, force);
+            let text =
+                outdated.unwrap_or_else(|| text::no_majority(answered, voters, &missing, force));
             deny(op, text.into(), out);
+        } else if let Some(text) = outdated {
+            out.push(Action::Event(Event::OutdatedVoters { text }));
         } else {
             out.push(Action::Event(Event::NoMajority { answered, voters, missing }));
         }

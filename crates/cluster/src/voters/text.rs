@@ -49,6 +49,14 @@ pub(super) fn preempted(by: Epoch) -> String {
     )
 }
 
+pub(super) fn outdated(missed_epoch: u64) -> String {
+    format!(
+        "a host has worked under a coordinator of epoch {missed_epoch}, which the voters that \
+         answer do not know, as after a restore from an image; start the other agents, or use \
+         `outrigger activate-standby --force` if they are lost for good"
+    )
+}
+
 pub(super) fn no_majority(
     answered: usize,
     voters: usize,

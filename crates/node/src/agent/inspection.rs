@@ -6,7 +6,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use outrigger_cluster::agent::{ControlState, DataDirState, InstanceSpec};
+use outrigger_cluster::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_replica::control::ControlFile;
 use outrigger_replica::runtime::Replica;
@@ -20,6 +20,19 @@ const MAX_ATTEMPTS: usize = 5;
 
 pub(super) fn inspect(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, DataDirState)> {
     specs.iter().map(|(dbid, spec)| (*dbid, inspect_dir(Path::new(&spec.data_dir)))).collect()
+}
+
+/// S0: returns the highest epoch of a coordinator that the agent or one of its instances has worked
+/// under. The agent's own directory may have been put back from an image.
+pub(super) fn followed_epoch(agent: &AgentState) -> u64 {
+    let data = agent.specs.values().filter(|spec| spec.shard.0 >= 0);
+    let epochs = data.map(|spec| match inspect_dir(Path::new(&spec.data_dir)) {
+        DataDirState::Replica(control) if control.identity.cluster == agent.cluster => {
+            control.coordinator_epoch
+        }
+        _ => 0,
+    });
+    epochs.fold(agent.coordinator_epoch, u64::max)
 }
 
 fn inspect_dir(dir: &Path) -> DataDirState {

@@ -10,24 +10,25 @@
 //! - `instance_config`: their configuration files
 //! - `inspection`: reads their control files
 //! - `listener`: the connections to the agent
+//! - `voter`: its vote
 
 mod children;
 mod inspection;
 mod instance_config;
 mod listener;
+mod voter;
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::agent::{Action, Agent, AgentRequest, AgentResponse, AgentState, Input};
+use outrigger_cluster::agent::{Action, Agent, AgentRequest, AgentState, Input};
 use outrigger_cluster::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
-use outrigger_cluster::voters::{self, Acceptor, VoterFile};
-use outrigger_replica::rules::Rules;
+use outrigger_cluster::voters::Acceptor;
 use outrigger_wal::disk::lock::DirLock;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use self::children::ChildProcesses;
 use self::listener::AgentListener;
+use self::voter::AgentVoter;
 use crate::application::OnListening;
 use crate::config::AgentConfig;
 use crate::data_dir;
@@ -35,13 +36,14 @@ use crate::error::{Error, Verdict};
 use crate::identity::{self, ProcessKind};
 use crate::process::exit_result;
 use crate::signals::{Signals, Stop};
-use crate::voter_host::VoterHost;
 
 /// A watch request is answered after this time even if nothing has changed.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) enum AgentEvent {
     Agent(Input),
+    /// The other voters that answered after the start.
+    OtherVoters(Vec<Acceptor>),
 }
 
 /// Runs an agent until it is told to stop. With `die_with_agent` its instances are killed when it
@@ -65,7 +67,7 @@ pub fn run(
     let failed = |error| Error::Catalog { dir: dir.clone(), error };
     let slots = Box::new(FileSlots::new(dir, "agent"));
     let (memory_file, body) = DualSlotFile::open(slots, FileKind::Agent).map_err(failed)?;
-    let memory = match body {
+    let mut memory = match body {
         None => AgentState::default(),
         Some(body) => Agent::decode_state(&body).map_err(|cause| {
             failed(outrigger_cluster::Error::Malformed { place: memory_file.location(), cause })
@@ -73,17 +75,10 @@ pub fn run(
     };
     let (events, queue) = unbounded_channel();
     let children = ChildProcesses::new(config, die_with_agent, events.clone());
-    let slots = Box::new(FileSlots::new(dir, "voter"));
-    let voter = match VoterFile::open(slots, Rules::all()) {
-        Ok(voter) => Some(VoterHost::new(voter)),
-        Err(error) => {
-            tracing::info!(%error, "this agent is not a voter");
-            None
-        }
-    };
+    let voter = AgentVoter::open(dir, events.clone());
+    memory.coordinator_epoch = inspection::followed_epoch(&memory);
     let agent = Agent::new(memory);
-    let mut agent_loop =
-        AgentLoop { agent, memory_file, children, listener: None, dir: dir.clone(), voter };
+    let mut agent_loop = AgentLoop { agent, memory_file, children, listener: None, voter };
     runtime.block_on(async {
         let listener = AgentListener::open(&config.listen, events).await?;
         on_listening(listener.local_addr());
@@ -100,8 +95,7 @@ struct AgentLoop {
     memory_file: DualSlotFile,
     children: ChildProcesses,
     listener: Option<AgentListener>,
-    dir: PathBuf,
-    voter: Option<VoterHost>,
+    voter: AgentVoter,
 }
 
 impl AgentLoop {
@@ -128,11 +122,12 @@ impl AgentLoop {
                 biased;
                 stop = signals.next() => return Ok(stop),
                 heard = queue.recv() => match heard {
-                    Some(AgentEvent::Agent(Input::Request { op, request: AgentRequest::Vote { body } })) => {
-                        self.vote(op, &body);
-                    }
-                    Some(AgentEvent::Agent(Input::Request { op, request: AgentRequest::CreateVoter { body } })) => {
-                        self.create_voter(op, &body);
+                    Some(AgentEvent::Agent(Input::Request { op, request }))
+                        if AgentVoter::handles(&request) => out.extend(self.ask_voter(op, request)),
+                    Some(AgentEvent::OtherVoters(others)) => {
+                        for (op, request) in self.voter.catch_up(&others) {
+                            out.extend(self.ask_voter(op, request));
+                        }
                     }
                     Some(AgentEvent::Agent(event)) => {
                         let event = self.children.on_event(event);
@@ -194,54 +189,9 @@ impl AgentLoop {
         Ok(())
     }
 
-    fn answer(&self, op: u64, say: &AgentResponse) {
-        if let Some(listener) = &self.listener {
-            listener.respond(op, say);
-        }
-    }
-
-    /// Answers a proposer. The voter's state is durable before the answer is sent.
-    fn vote(&mut self, op: u64, body: &[u8]) {
-        let say = match (voters::VoterRequest::decode(body), &mut self.voter) {
-            (Ok(ask), Some(voter)) => match voter.handle(&ask) {
-                Ok(say) => say.encode().map(|body| AgentResponse::Voted { body }),
-                Err(error) => {
-                    tracing::error!(%error, "the voter of this agent failed and no longer votes; \
-                                             restart the agent");
-                    Ok(AgentResponse::Denied((error.to_string()).into()))
-                }
-            },
-            (Ok(_), None) => {
-                let text = "this agent is not a voter: it was never made one, or its file is lost"
-                    .to_owned();
-                Ok(AgentResponse::Denied(text.into()))
-            }
-            (Err(error), _) => Ok(AgentResponse::Denied((error.to_string()).into())),
-        };
-        match say {
-            Ok(say) => self.answer(op, &say),
-            Err(error) => self.answer(op, &AgentResponse::Denied((error.to_string()).into())),
-        }
-    }
-
-    /// Makes this agent a voter of a new cluster.
-    fn create_voter(&mut self, op: u64, body: &[u8]) {
-        let say = match Acceptor::decode(body) {
-            // An earlier attempt already made it a voter.
-            Ok(_) if self.voter.is_some() => AgentResponse::Accepted { number: 0 },
-            Ok(voter) => {
-                let slots = Box::new(FileSlots::new(&self.dir, "voter"));
-                match VoterFile::create(slots, voter, Rules::all()) {
-                    Ok(file) => {
-                        self.voter = Some(VoterHost::new(file));
-                        AgentResponse::Accepted { number: 0 }
-                    }
-                    Err(error) => AgentResponse::Denied((error.to_string()).into()),
-                }
-            }
-            Err(error) => AgentResponse::Denied((error.to_string()).into()),
-        };
-        self.answer(op, &say);
+    fn ask_voter(&mut self, op: u64, request: AgentRequest) -> Option<Action> {
+        let response = self.voter.handle(op, request, self.agent.state())?;
+        Some(Action::Respond { op, response })
     }
 
     fn save(&mut self, memory: &AgentState) -> Result<(), Error> {

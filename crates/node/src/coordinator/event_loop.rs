@@ -16,7 +16,6 @@ use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
     Action, Coordinator, CoordinatorIdentity as Whose, Event as Happened, Input,
 };
-use outrigger_cluster::voters::RegisterValue;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::transport::ConnectionId;
@@ -30,7 +29,6 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use super::agent_connections::AgentConnections;
 use super::metrics::{self, ClusterMetrics};
 use super::partition_maps::MapRequests;
-use super::voter_placement::VoterPlacement;
 use crate::heartbeat_prober::HeartbeatProber;
 use crate::partition_map_writer::MapRequest;
 use crate::routing_table::RoutingTablePublisher;
@@ -48,8 +46,6 @@ pub(super) enum LoopEvent {
     Message(ConnectionHandle, Envelope, Message),
     /// A connection has ended.
     Disconnected(ConnectionId),
-    /// The voters have recorded a value, with their own list.
-    VotersRecorded(RegisterValue),
     /// The voters say that this process is no replica of the catalog; the text says what to do.
     NotACatalogReplica(String),
     /// An activation has ended: who asked for it, and the answer.
@@ -99,7 +95,6 @@ pub(super) struct EventLoop {
     /// The routing table that the router reads.
     pub(super) routes: RoutingTablePublisher,
     pub(super) voter_client: Option<Arc<VoterClient>>,
-    pub(super) voter_placement: Option<VoterPlacement>,
     pub(super) metrics: ClusterMetrics,
     pub(super) primary_silence: PrimarySilence,
     pub(super) agents: AgentConnections,
@@ -169,16 +164,11 @@ impl EventLoop {
         }
     }
 
-    /// Checks the placement of the votes, and reports metrics.
+    /// Reports metrics.
     fn watch_cluster(&mut self) {
         let is_serving = self.coordinator.serving().is_some();
         if is_serving && self.metrics.take_due() {
             metrics::report(&self.coordinator.cluster_state());
-        }
-        if let Some(placement) = self.voter_placement.as_mut().filter(|_| is_serving)
-            && placement.is_due()
-        {
-            placement.check(&self.coordinator.cluster_state());
         }
     }
 
@@ -198,6 +188,14 @@ impl EventLoop {
                             let body = answer.encode().unwrap_or_default();
                             return connection
                                 .send(&envelope, &Message::Response { op: *op, body });
+                        }
+                        // A coordinator whose majority is lost for good is forced like a standby.
+                        // The end of its epoch must not close this connection.
+                        if Request::decode(body) == Ok(Request::Activate { force: true })
+                            && self.voter_client.is_some()
+                        {
+                            self.connections.remove(&link);
+                            self.standby_clients.insert(link);
                         }
                     }
                     _ => {}
@@ -221,13 +219,6 @@ impl EventLoop {
             LoopEvent::Activated(connection, envelope, op, answer) => {
                 let body = answer.encode().unwrap_or_default();
                 connection.send(&envelope, &Message::Response { op, body });
-            }
-            LoopEvent::VotersRecorded(value) => {
-                let addresses = value.voters.iter().map(|(_, addresses)| addresses.to_vec());
-                self.step_coordinator(Input::Voters(addresses.collect()));
-                if let Some(placement) = &mut self.voter_placement {
-                    placement.set_value(value);
-                }
             }
             LoopEvent::PartitionMap(request) => {
                 let input = self.map_requests.insert(request);
@@ -359,6 +350,12 @@ impl EventLoop {
             Action::SwapCatalogConfig { seen, new } => {
                 if let Some(voting) = &self.voter_client {
                     voting.swap_as_operator(seen, new);
+                }
+            }
+            Action::ChangeVoters(change) => {
+                if let Some(voting) = &self.voter_client {
+                    tracing::warn!(?change, "changing the voters");
+                    voting.change_voters(change);
                 }
             }
             Action::ConnectAgents { agents } => self.agents.set_agents(agents),

@@ -12,7 +12,6 @@
 //! - `agent_connections`: the connections to the hosts
 //! - `partition_maps`: the service's requests to replace the partition map
 //! - `routes`: the routing table for its router
-//! - `voter_placement`: votes that follow the hosts
 //! - `metrics`: the state of each replica, for monitoring
 
 mod agent_connections;
@@ -21,7 +20,6 @@ mod local_register;
 mod metrics;
 mod partition_maps;
 mod routes;
-mod voter_placement;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +46,6 @@ use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
 use self::local_register::LocalRegister;
 use self::metrics::ClusterMetrics;
 use self::partition_maps::MapRequests;
-use self::voter_placement::VoterPlacement;
 use crate::application::{ClientRouter, OnListening, StartRouter};
 use crate::client_port::ClientPort;
 use crate::config::CoordinatorConfig;
@@ -124,9 +121,6 @@ pub fn run(
         // If the queue is closed, the process is ending.
         drop(tell.send(LoopEvent::Coordinator(event)));
     })?;
-    let placement =
-        |client: &Arc<VoterClient>| VoterPlacement::new(Arc::clone(client), coordinator_identity);
-    let voter_placement = voter_client.as_ref().map(placement);
     let mut event_loop = EventLoop {
         coordinator,
         replica: catalog_replica.clone(),
@@ -141,7 +135,6 @@ pub fn run(
         identity: coordinator_identity,
         routes,
         voter_client,
-        voter_placement,
         metrics: ClusterMetrics::new(),
         primary_silence: PrimarySilence::default(),
         prober,
@@ -250,7 +243,7 @@ fn open(
                 let event = match event {
                     VoterEvent::Recorded(value) => {
                         let config = value.config.clone();
-                        drop(voter_events.send(LoopEvent::VotersRecorded(value)));
+                        drop(voter_events.send(LoopEvent::Coordinator(Input::Voters(value))));
                         LoopEvent::Coordinator(Input::CatalogConfig { config })
                     }
                     VoterEvent::Deposed(text) => {

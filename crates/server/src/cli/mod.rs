@@ -22,11 +22,13 @@ mod promote;
 mod rebuild;
 mod rebuild_catalog;
 mod recover;
+mod remove_host;
 mod settings;
 mod standby;
 mod state;
 mod store;
 mod time;
+mod votes;
 mod wal;
 
 use std::path::PathBuf;
@@ -97,6 +99,10 @@ enum Verb {
     MoveMirrors(mirrors::MoveMirrors),
     /// Add hosts, with their primaries and mirrors
     Expand(expand::Expand),
+    /// Remove a host that has no instances any more, with its vote
+    RemoveHost(remove_host::RemoveHost),
+    /// Show which agents vote, and give or take votes
+    Votes(votes::Votes),
     /// Create a standby coordinator on another host
     InitStandby(standby::InitStandby),
     /// Remove the standby coordinator and its data
@@ -166,6 +172,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::AddMirrors(add) => add.run(),
         Verb::MoveMirrors(moves) => moves.run(),
         Verb::Expand(expand) => expand.run(),
+        Verb::RemoveHost(remove) => remove.run(),
+        Verb::Votes(votes) => votes.run(),
         Verb::InitStandby(init) => init.run(),
         Verb::RemoveStandby(remove) => remove.run(),
         Verb::ActivateStandby(activate) => activate.run(),

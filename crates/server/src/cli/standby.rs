@@ -48,7 +48,7 @@ pub(super) struct RemoveStandby {
 
 #[derive(Debug, Args)]
 pub(super) struct ActivateStandby {
-    /// Address of the standby
+    /// Address of the standby; with --force also of a coordinator that has lost its majority
     #[arg(long, value_name = "HOST:PORT")]
     standby: String,
     /// Activate it even if it may lack changes; the possible loss is reported
@@ -204,7 +204,7 @@ impl ActivateStandby {
     async fn activate(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let mut plan = Page::default();
-        plan.line(format!("the standby at {} becomes the coordinator", self.standby));
+        plan.line(format!("the process at {} becomes the coordinator", self.standby));
         if self.force {
             plan.line(
                 "changes that the old coordinator recorded and the standby has not \

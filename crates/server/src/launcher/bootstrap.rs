@@ -17,7 +17,7 @@ use outrigger_cluster::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_cluster::{Denial, DenialReason};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_node::admin_rpc;
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{ask_agent, read_voters};
 use outrigger_node::config::{self, ClusterConfig};
 use outrigger_node::error::Error;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
@@ -197,9 +197,16 @@ impl ClusterCreation<'_> {
     async fn claim_agents(&self) -> Result<(), Error> {
         let voters = VoterList::new(self.voters());
         let first = RegisterValue { config: self.initial_catalog_config()?, voters };
+        // S8: once anybody has voted, an agent without a vote may have lost it. It must not come
+        // back under its first id; the coordinator gives it a new one.
+        let found = read_voters(self.voters(), REQUEST_TIMEOUT).await;
+        let has_voted = found.iter().any(|voter| voter.promised() != first.config.epoch);
         for (host, seat) in self.config.hosts.iter().zip(first.voters.voter_ids()) {
             let ask = AgentRequest::Claim { cluster: self.cluster, host: host.name().to_owned() };
             expect_accepted(&host.agent, ask_agent(&host.agent, &ask, REQUEST_TIMEOUT).await?)?;
+            if has_voted {
+                continue;
+            }
             let voter = self.create_voter_request(&first, seat)?;
             expect_accepted(&host.agent, ask_agent(&host.agent, &voter, REQUEST_TIMEOUT).await?)?;
         }

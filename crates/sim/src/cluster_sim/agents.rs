@@ -15,13 +15,12 @@ use outrigger_cluster::agent::{
 };
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
 use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::voters::{self, RegisterValue, VoterFile, VoterId, VoterList};
+use outrigger_cluster::voters::VoterFile;
 use outrigger_cluster::{Denial, DenialReason, coordinator};
 use outrigger_wal::Micros;
 
 use super::ClusterSim;
 use super::event::{AgentClient, CoordinatorInput, Event, NodeInput};
-use super::lost_voters::host_of;
 use super::plan::Bug;
 use super::replica_store::ReplicaStore;
 use crate::checker::Shadow;
@@ -41,15 +40,15 @@ pub(super) struct Host {
     pub(super) is_paused: bool,
     inbox: VecDeque<(AgentClient, AgentRequest)>,
     /// The state that the agent has saved.
-    agent_state: Bytes,
+    pub(super) agent_state: Bytes,
     pub(super) voter_slots: MemorySlots,
-    voter: Option<VoterFile>,
-    /// How often its voter was lost.
-    pub(super) voter_generation: u64,
+    pub(super) voter: Option<VoterFile>,
+    /// Whether its voter still asks the others, after a start.
+    pub(super) is_catching_up: bool,
     /// When its voter last heard the coordinator, or a candidate.
-    coordinator_heard: Micros,
+    pub(super) coordinator_heard: Micros,
     /// The highest coordinator epoch that the agent has obeyed.
-    highest_obeyed_epoch: u64,
+    pub(super) highest_obeyed_epoch: u64,
     /// Unanswered requests: id, client and coordinator epoch.
     pending_requests: Vec<(u64, AgentClient, u64)>,
     last_op: u64,
@@ -80,7 +79,7 @@ impl Host {
             agent_state: memory,
             voter_slots,
             voter: None,
-            voter_generation: 0,
+            is_catching_up: false,
             coordinator_heard: Micros(0),
             highest_obeyed_epoch: 0,
             pending_requests: Vec::new(),
@@ -91,31 +90,14 @@ impl Host {
     pub(super) fn agent_address(&self) -> String {
         format!("{}:1", self.name)
     }
-
-    /// Returns whether its agent can vote.
-    pub(super) const fn can_vote(&self) -> bool {
-        self.voter.is_some()
-    }
-
-    pub(super) fn accepted_value(&self) -> Option<&RegisterValue> {
-        self.voter.as_ref().map(|voter| voter.acceptor().accepted())
-    }
-
-    pub(super) fn set_voter(&mut self, slots: MemorySlots, voter: VoterFile) {
-        (self.voter_slots, self.voter) = (slots, Some(voter));
-    }
 }
 
 impl ClusterSim {
-    pub(super) fn voter_list(&self) -> VoterList {
-        VoterList::new(self.hosts.iter().map(|host| vec![host.agent_address()]))
-    }
-
     pub(super) fn start_agent(&mut self, host: usize) {
         if self.hosts[host].agent.is_some() || !self.hosts[host].is_up {
             return;
         }
-        let memory = match Agent::decode_state(&self.hosts[host].agent_state) {
+        let mut memory = match Agent::decode_state(&self.hosts[host].agent_state) {
             Ok(memory) => memory,
             Err(error) => {
                 return self.record_violation(format!(
@@ -123,6 +105,7 @@ impl ClusterSim {
                 ));
             }
         };
+        memory.coordinator_epoch = memory.coordinator_epoch.max(self.instances_epoch(host));
         let found: Vec<_> = self
             .nodes_on(host)
             .into_iter()
@@ -138,6 +121,7 @@ impl ClusterSim {
         this.pending_requests.clear();
         // An agent whose voter file is lost does not vote.
         this.voter = VoterFile::open(Box::new(slots), rules).ok();
+        this.is_catching_up = true;
         let mut agent = Agent::new(memory);
         let mut out = Vec::new();
         agent.start(&found, &mut out);
@@ -145,6 +129,8 @@ impl ClusterSim {
         let life = this.life;
         self.trace(|| format!("the agent of h{host} starts"));
         self.mix_into_hash(7, host, life);
+        let micros = self.network.delay();
+        self.schedule_in(micros, Event::VoterCatchUp { host, life });
         self.perform_agent_actions(host, out);
         self.schedule_in(1_000_000, Event::AgentTick { host, life });
     }
@@ -470,7 +456,7 @@ impl ClusterSim {
             return;
         }
         if let AgentClient::Coordinator { at, .. } = from
-            && !self.can_reach(self.nodes[at].host, host)
+            && !self.can_reach_agent(self.nodes[at].host, host)
         {
             let micros = self.network.rng.range(10_000..40_000);
             return self.schedule_in(
@@ -503,7 +489,10 @@ impl ClusterSim {
             }
         }
         this.pending_requests.push((op, from, epoch));
-        self.step_agent(host, Input::Request { op, request });
+        match self.answer_for_voter(host, &request) {
+            Some(response) => self.send_agent_response(host, op, response),
+            None => self.step_agent(host, Input::Request { op, request }),
+        }
     }
 
     fn send_agent_response(&mut self, host: usize, op: u64, response: AgentResponse) {
@@ -581,7 +570,7 @@ impl ClusterSim {
         for host in 0..self.hosts.len() {
             let name = self.hosts[host].name.clone();
             let here = self.nodes[at].host;
-            let passes = self.can_reach(here, host) && self.can_reach(host, here);
+            let passes = self.can_reach_agent(here, host) && self.can_reach(host, here);
             let alive = self.hosts[host].agent.is_some();
             let agent = self.hosts[host].life;
             let conn = self.new_id();
@@ -623,98 +612,6 @@ impl ClusterSim {
                     self.send_to_agent(at, &name, AgentRequest::Watch { known_generation: 0 });
                 }
             }
-        }
-    }
-
-    // Votes.
-
-    pub(super) fn send_voter_request(&mut self, from: usize, request: voters::VoterRequest) {
-        let life = self.nodes[from].replica.life;
-        for micros in self.message_delays() {
-            self.schedule_in(
-                micros,
-                Event::VoterRequest { from, life, request: Box::new(request.clone()) },
-            );
-        }
-    }
-
-    pub(super) fn deliver_voter_request(
-        &mut self,
-        from: usize,
-        life: Life,
-        request: &voters::VoterRequest,
-    ) {
-        let host = host_of(request.voter);
-        let here = self.nodes[from].host;
-        if host >= self.hosts.len() || !self.can_reach(here, host) {
-            // Without an answer, the coordinator learns after a timeout that the voter is
-            // unreachable.
-            let micros = self.network.rng.range(300_000..1_200_000);
-            return self.schedule_in(
-                micros,
-                Event::VoterUnreachable { to: from, life, voter: request.voter },
-            );
-        }
-        if self.hosts[host].is_paused {
-            return self.schedule_in(
-                50_000,
-                Event::VoterRequest { from, life, request: Box::new(request.clone()) },
-            );
-        }
-        let Some(voter) = self.hosts[host].voter.as_mut() else {
-            let delay = self.network.delay();
-            return self.schedule_in(
-                delay,
-                Event::VoterUnreachable { to: from, life, voter: request.voter },
-            );
-        };
-        match voter.handle(request) {
-            Ok(mut response) => {
-                let is_candidate = matches!(request.request, voters::PaxosRequest::Prepare { .. });
-                if is_candidate || request.from == voter.acceptor().accepted().config.primary {
-                    self.hosts[host].coordinator_heard = self.now;
-                }
-                let silence = self.now.since(self.hosts[host].coordinator_heard) / 1_000;
-                response.primary_silence_millis = u32::try_from(silence).unwrap_or(u32::MAX);
-                if request.request != voters::PaxosRequest::Read {
-                    self.trace(|| {
-                        format!("h{host} votes: {:?} -> {:?}", request.request, response.reply)
-                    });
-                }
-                for micros in self.message_delays() {
-                    self.schedule_in(
-                        micros,
-                        Event::VoterReply { to: from, life, reply: Box::new(response.clone()) },
-                    );
-                }
-            }
-            Err(error) => self.record_violation(format!("the voter of h{host}: {error}")),
-        }
-    }
-
-    pub(super) fn deliver_voter_reply(
-        &mut self,
-        to: usize,
-        life: Life,
-        response: voters::VoterReply,
-    ) {
-        let host = host_of(response.voter);
-        if self.is_alive(to, life) && self.can_reach(host, self.nodes[to].host) {
-            self.deliver(
-                to,
-                NodeInput::Coordinator(CoordinatorInput::Quorum(voters::Input::Reply(response))),
-            );
-        }
-    }
-
-    pub(super) fn on_voter_unreachable(&mut self, to: usize, life: Life, runtime: VoterId) {
-        if self.is_alive(to, life) {
-            self.deliver(
-                to,
-                NodeInput::Coordinator(CoordinatorInput::Quorum(voters::Input::Unreachable(
-                    runtime,
-                ))),
-            );
         }
     }
 

@@ -7,12 +7,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outrigger_cluster::agent::AgentRequest;
+use outrigger_cluster::agent::{Agent, AgentRequest};
 use outrigger_cluster::coordinator::{
     self, AlarmKind, Coordinator, CoordinatorIdentity, CoordinatorOptions,
 };
 use outrigger_cluster::register::Initiator;
-use outrigger_cluster::voters::{self, QuorumClient, QuorumOptions};
+use outrigger_cluster::voters::{self, QuorumClient, QuorumOptions, RegisterValue, VoterList};
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::Input;
 use outrigger_wal::{Epoch, Micros};
@@ -46,7 +46,10 @@ impl ClusterSim {
         let Some(store) = node.replica.store.as_catalog() else { return };
         let catalog = store.catalog.clone();
         let rules = self.plan.rules();
-        let list = self.voter_list();
+        // Like its process, it knows the addresses in its order, but not the ids.
+        let agent = Agent::decode_state(&self.hosts[node.host].agent_state).unwrap_or_default();
+        let voters = agent.specs.get(&node.dbid).map(|it| it.voters.clone()).unwrap_or_default();
+        let list = VoterList::new(voters.clone());
         let options = QuorumOptions {
             takeover_millis: self.plan.takeover_millis,
             watch_millis: if self.plan.takeover_millis.is_some() { 100 } else { 1_000 },
@@ -59,7 +62,6 @@ impl ClusterSim {
             log: id.log,
             segment_bytes: id.segment_bytes,
         };
-        let voters = self.hosts.iter().map(|host| vec![host.agent_address()]).collect();
         let coordinator =
             Coordinator::new(identity, catalog, seed, CoordinatorOptions::default(), now)
                 .with_voters(voters);
@@ -174,6 +176,16 @@ impl ClusterSim {
             voters::Action::Send(ask) => self.send_voter_request(at, ask),
             voters::Action::Recorded { config } => {
                 self.on_catalog_config(&config);
+                if let Some(CoordinatorRuntime { quorum, .. }) = &self.nodes[at].runtime {
+                    let voters = quorum.recorded_voters().unwrap_or(quorum.voters()).clone();
+                    if voters.is_changing() {
+                        self.counts.count_row(62);
+                    }
+                    let value = RegisterValue { config: config.clone(), voters };
+                    waiting.push_back(CoordinatorInput::Coordinator(coordinator::Input::Voters(
+                        value,
+                    )));
+                }
                 let coordinator_epoch = config.epoch.number;
                 let mut own = config.clone();
                 let forced = self.nodes[at].runtime.as_ref().is_some_and(|seat| seat.was_forced);
@@ -276,6 +288,9 @@ impl ClusterSim {
                 let swap = voters::Input::Swap { seen, new, by };
                 waiting.push_back(CoordinatorInput::Quorum(swap));
             }
+            coordinator::Action::ChangeVoters(change) => {
+                waiting.push_back(CoordinatorInput::Quorum(voters::Input::ChangeVoters(change)));
+            }
             coordinator::Action::AskAgent { host, request: ask } => {
                 self.send_agent_command(at, &host, ask)
             }
@@ -287,7 +302,9 @@ impl ClusterSim {
     }
 
     fn send_agent_command(&mut self, at: usize, host: &str, ask: AgentRequest) {
-        if self.faults.chance(self.plan.late_command_per_mille) && !self.healed {
+        // No request outlives a start of its agent in reality. This one would revive a lost voter.
+        let may_be_late = !matches!(ask, AgentRequest::CreateVoter { .. });
+        if may_be_late && self.faults.chance(self.plan.late_command_per_mille) && !self.healed {
             self.counts.count("late orders to agents");
             if let Some(host) = self.hosts.iter().position(|known| known.name == host) {
                 let micros = self.faults.range(1_000..5_000_000);

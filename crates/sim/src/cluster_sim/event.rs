@@ -82,15 +82,22 @@ pub(super) enum Event {
     },
     /// A request reaches a voter.
     VoterRequest {
+        host: usize,
         from: usize,
         life: Life,
         request: Box<VoterRequest>,
     },
     /// The reply of a voter arrives.
     VoterReply {
+        host: usize,
         to: usize,
         life: Life,
         reply: Box<VoterReply>,
+    },
+    /// The other voters answer one that has started.
+    VoterCatchUp {
+        host: usize,
+        life: Life,
     },
     /// A voter is unreachable.
     VoterUnreachable {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 /// The rows: their number and what is counted.
-pub const FAULT_TABLE: [(u8, &str); 18] = [
+pub const FAULT_TABLE: [(u8, &str); 23] = [
     (42, "a replaced primary appends a write"),
     (43, "a promotion arrives after a later one was recorded"),
     (44, "two coordinators run at once, or one was replaced"),
@@ -29,6 +29,11 @@ pub const FAULT_TABLE: [(u8, &str); 18] = [
     (57, "mirrors disconnect and reconnect under load"),
     (58, "a host is stopped normally and started again under load"),
     (59, "an invalid request is refused"),
+    (60, "all hosts lose power at once"),
+    (61, "an agent is put back from an image that lacks votes"),
+    (62, "the list of voters changes"),
+    (63, "a replica is put back from an image that lacks log"),
+    (64, "one channel to a host is closed, and the others work"),
 ];
 
 /// The event counters of a run.

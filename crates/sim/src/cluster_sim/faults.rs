@@ -26,9 +26,10 @@ impl ClusterSim {
         self.inject_process_faults();
         self.inject_network_faults();
         self.inject_disk_faults();
+        self.inject_images();
         let faults = self.plan.faults;
         // Two lost voters at a time may be a majority.
-        if self.faults.chance(faults.lose_voter_file) && self.lost_voter.is_none() {
+        if self.faults.chance(faults.lose_voter_file) && self.are_votes_settled() {
             let host = self.random_host();
             self.lose_voter_file(host);
         }
@@ -71,6 +72,13 @@ impl ClusterSim {
             let host = self.random_host();
             let micros = self.faults.range(100_000..5_000_000);
             self.cut_power(host, micros);
+        }
+        if self.faults.chance(faults.reboot_all) {
+            self.counts.count_row(60);
+            for host in 0..self.hosts.len() {
+                let micros = self.faults.range(100_000..3_000_000);
+                self.cut_power(host, micros);
+            }
         }
         if self.faults.chance(faults.both_replicas) {
             let groups: Vec<usize> = self.data_groups().collect();
@@ -121,6 +129,17 @@ impl ClusterSim {
                     self.block_direction(other, host, micros);
                 }
             }
+        }
+        if self.faults.chance(faults.close_channel) {
+            let host = self.random_host();
+            let until = self.now.plus(self.faults.range(500_000..8_000_000));
+            let closed = if self.faults.chance(600) {
+                &mut self.datagrams_closed
+            } else {
+                &mut self.agent_ports_closed
+            };
+            closed.insert(host, until);
+            self.counts.count_row(64);
         }
         if self.faults.chance(faults.flap) {
             let (a, b) = self.random_host_pair();
@@ -184,7 +203,7 @@ impl ClusterSim {
         self.nodes[at].disk_hangs_since = None;
     }
 
-    fn random_host(&mut self) -> usize {
+    pub(super) fn random_host(&mut self) -> usize {
         usize::try_from(self.faults.below(self.hosts.len() as u64)).unwrap_or(0)
     }
 
@@ -192,7 +211,7 @@ impl ClusterSim {
         usize::try_from(self.faults.below(self.nodes.len() as u64)).unwrap_or(0)
     }
 
-    fn random_data_node(&mut self) -> usize {
+    pub(super) fn random_data_node(&mut self) -> usize {
         let data = self.nodes.len() as u64 - 2;
         2 + usize::try_from(self.faults.below(data)).unwrap_or(0)
     }
@@ -221,7 +240,7 @@ impl ClusterSim {
     }
 
     /// Cuts the power of a host and everything on it.
-    fn cut_power(&mut self, host: usize, micros: u64) {
+    pub(super) fn cut_power(&mut self, host: usize, micros: u64) {
         if !self.hosts[host].is_up {
             return;
         }
@@ -260,7 +279,7 @@ impl ClusterSim {
         self.schedule_in(micros, Event::Resume { at });
     }
 
-    fn block_direction(&mut self, from: usize, to: usize, micros: u64) {
+    pub(super) fn block_direction(&mut self, from: usize, to: usize, micros: u64) {
         *self.blocked_directions.entry((from, to)).or_insert(0) += 1;
         self.trace(|| format!("partition from h{from} to h{to} for {micros} us"));
         self.update_blocked();
@@ -339,8 +358,7 @@ impl ClusterSim {
         for slot in 0..2 {
             self.hosts[host].voter_slots.set(slot, None);
         }
-        self.hosts[host].voter_generation += 1;
-        self.lost_voter = Some(host);
+        self.images.forget_agent();
         self.kill_agent(host);
     }
 
@@ -349,6 +367,8 @@ impl ClusterSim {
         self.healed = true;
         self.trace(|| "all faults end".to_owned());
         self.blocked_directions.clear();
+        self.datagrams_closed.clear();
+        self.agent_ports_closed.clear();
         self.update_blocked();
         self.network.conditions.slow_per_mille = 0;
         let now = self.now;

@@ -20,6 +20,7 @@ use super::agents::Host;
 use super::coordinator_links::CoordinatorLink;
 use super::event::Event;
 use super::fault_table::Counts;
+use super::images::Images;
 use super::operator::Operator;
 use super::replica_node::ReplicaNode;
 use super::replica_store::ReplicaStore;
@@ -62,7 +63,9 @@ impl ClusterSim {
             executed_rebuilds: BTreeMap::new(),
             has_lost_catalog_records: false,
             is_log_tail_unread: false,
-            lost_voter: None,
+            datagrams_closed: BTreeMap::new(),
+            agent_ports_closed: BTreeMap::new(),
+            images: Images::default(),
             last_id: 0,
             faults: rng.fork("faults"),
             counts: Counts::default(),
@@ -187,7 +190,7 @@ impl ClusterSim {
 
     fn create_hosts(&mut self) -> Result<(), String> {
         let Some(config) = self.groups[0].config.clone() else { return Ok(()) };
-        let voters = VoterList::new((0..self.plan.hosts).map(|host| vec![format!("h{host}:1")]));
+        let voters = VoterList::new((0..self.plan.voters).map(|host| vec![format!("h{host}:1")]));
         let first = RegisterValue { config, voters };
         for host in 0..self.plan.hosts {
             let orders = self.groups[0].members.iter().filter(|at| self.nodes[**at].host == host);
@@ -203,10 +206,12 @@ impl ClusterSim {
             let memory = Agent::encode_state(&memory).map_err(|error| error.to_string())?;
             let slots = MemorySlots::default();
             let seat = VoterId(u64::try_from(host).map_err(|error| error.to_string())?);
-            let voter = Acceptor::create(CLUSTER, seat, first.clone())
-                .map_err(|error| error.to_string())?;
-            VoterFile::create(Box::new(slots.clone()), voter, self.plan.rules())
-                .map_err(|error| error.to_string())?;
+            if host < self.plan.voters {
+                let voter = Acceptor::create(CLUSTER, seat, first.clone())
+                    .map_err(|error| error.to_string())?;
+                VoterFile::create(Box::new(slots.clone()), voter, self.plan.rules())
+                    .map_err(|error| error.to_string())?;
+            }
             self.hosts.push(Host::new(host, memory, slots));
         }
         Ok(())
@@ -226,7 +231,7 @@ impl ClusterSim {
             desired_state: DesiredState::Up,
             run: 1,
             coordinators: coordinators.map(|at| self.nodes[*at].address.clone()).collect(),
-            voters: (0..self.plan.hosts).map(|host| vec![format!("h{host}:1")]).collect(),
+            voters: (0..self.plan.voters).map(|host| vec![format!("h{host}:1")]).collect(),
             source: Vec::new(),
             max_rate_bytes: 0,
             settings: Vec::new(),

@@ -13,8 +13,9 @@
 //! - `actions`: executes the actions of replica cores
 //! - `coordinator_links`: connections between instances and the coordinator
 //! - `coordinator_runtime`: the quorum client and the coordinator above the catalog
-//! - `agents`: agents, voters, and the start and end of processes
-//! - `lost_voters`: voters that are replaced
+//! - `agents`: agents, and the start and end of processes
+//! - `votes`: their voters
+//! - `images`: agents and replicas that are put back from images
 //! - `heartbeats`: heartbeats
 //! - `writes`: clients
 //! - `operator`: the administrator
@@ -30,13 +31,14 @@ mod event;
 mod fault_table;
 mod faults;
 mod heartbeats;
+mod images;
 mod initial_state;
-mod lost_voters;
 mod operator;
 mod plan;
 mod replica_node;
 mod replica_store;
 mod run;
+mod votes;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,8 +103,11 @@ pub struct ClusterSim {
     has_lost_catalog_records: bool,
     /// The last records of that coordinator's log have not been examined yet.
     is_log_tail_unread: bool,
-    /// The host whose voter was lost, until it is replaced.
-    lost_voter: Option<usize>,
+    /// Until when no datagram reaches a host.
+    datagrams_closed: BTreeMap<usize, Micros>,
+    /// Until when no coordinator reaches the agent of a host.
+    agent_ports_closed: BTreeMap<usize, Micros>,
+    images: images::Images,
     last_id: u64,
     rng: Rng,
     faults: Rng,
@@ -206,10 +211,13 @@ impl ClusterSim {
             Event::CoordinatorLinkCheck { at, life } => self.update_coordinator_link(at, life),
             Event::CoordinatorDeadline { at, life } => self.on_coordinator_deadline(at, life),
             Event::AgentConnectionCheck { at, life } => self.update_agent_connections(at, life),
-            Event::VoterRequest { from, life, request: ask } => {
-                self.deliver_voter_request(from, life, &ask)
+            Event::VoterRequest { host, from, life, request: ask } => {
+                self.deliver_voter_request(host, from, life, &ask)
             }
-            Event::VoterReply { to, life, reply: say } => self.deliver_voter_reply(to, life, *say),
+            Event::VoterReply { host, to, life, reply: say } => {
+                self.deliver_voter_reply(host, to, life, *say)
+            }
+            Event::VoterCatchUp { host, life } => self.catch_up_voter(host, life),
             Event::VoterUnreachable { to, life, voter: seat } => {
                 self.on_voter_unreachable(to, life, seat)
             }
@@ -503,6 +511,11 @@ impl ClusterSim {
         !self.blocked_directions.contains_key(&(from, to))
             && self.hosts[from].is_up
             && self.hosts[to].is_up
+    }
+
+    /// Returns whether messages pass from a host to the agent of another.
+    fn can_reach_agent(&self, from: usize, to: usize) -> bool {
+        self.can_reach(from, to) && self.agent_ports_closed.get(&to).is_none_or(|at| *at < self.now)
     }
 
     /// Returns the delay of each arriving instance of a datagram: none if it is lost, two if it is

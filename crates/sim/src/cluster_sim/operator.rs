@@ -43,12 +43,17 @@ pub(super) struct Operator {
     no_coordinator_since: Option<Micros>,
     /// When it last recovered replicas.
     last_recovery: Micros,
+    /// The only host whose vote it takes.
+    host_without_vote: Option<String>,
 }
 
 impl ClusterSim {
     pub(super) fn run_operator(&mut self) {
         let micros = self.faults.range(150_000..450_000);
         self.schedule_in(micros, Event::OperatorCheck);
+        if self.plan.is_unattended && self.groups[1].commits > 0 {
+            return;
+        }
         let Some(at) = self.serving_coordinator() else {
             let since = *self.operator.no_coordinator_since.get_or_insert(self.now);
             let timeout =
@@ -59,7 +64,6 @@ impl ClusterSim {
             return;
         };
         self.operator.no_coordinator_since = None;
-        self.replace_lost_voter(at);
         let Some(store) = self.nodes[at].replica.store.as_catalog() else { return };
         let run_state = store.catalog.read(|state| state.run_state.clone());
         match run_state {
@@ -114,6 +118,15 @@ impl ClusterSim {
         if self.faults.chance(faults.admin_requests / 2) {
             let request = self.invalid_request();
             self.send_admin_request(&request, RequestKind::Invalid);
+        }
+        if self.faults.chance(faults.move_vote) {
+            let host = format!("h{}", self.faults.below(self.hosts.len() as u64));
+            // With fewer than three voters, an activation would need force.
+            let votes = self.hosts.len() < 4 || self.faults.chance(400);
+            if votes || self.operator.host_without_vote.get_or_insert_with(|| host.clone()) == &host
+            {
+                self.send_admin_request(&Request::SetVote { host, votes }, RequestKind::Other);
+            }
         }
         if self.faults.chance(faults.activate_standby) {
             self.activate_random(false);

@@ -24,16 +24,19 @@ pub enum Bug {
     ForgetForce,
     /// A restarted instance does not tell the coordinator which version it has accepted.
     ForgetVersion,
+    /// An agent that was put back from an image votes with what the image holds.
+    TrustImage,
 }
 
 impl Bug {
     /// All defects.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::FailoverUnproved,
         Self::ObeyLower,
         Self::RunAgain,
         Self::ForgetForce,
         Self::ForgetVersion,
+        Self::TrustImage,
     ];
 }
 
@@ -83,6 +86,14 @@ pub struct ClusterFaults {
     pub force_activation: u32,
     /// Accepts a loss while a replica with all commits is unavailable (S10).
     pub accept_loss: u32,
+    /// Cuts the power of all hosts.
+    pub reboot_all: u32,
+    /// Takes the image of an agent or a replica, or puts it back.
+    pub image: u32,
+    /// Gives a host a vote, or takes it.
+    pub move_vote: u32,
+    /// Closes one channel to a host: its datagrams, or the port of its agent.
+    pub close_channel: u32,
 }
 
 /// The parameters of one run.
@@ -92,6 +103,12 @@ pub struct ClusterPlan {
     pub seed: u64,
     /// The number of hosts.
     pub hosts: usize,
+    /// The number of hosts that vote at first.
+    pub voters: usize,
+    /// Whether the operator leaves once the cluster is created.
+    pub is_unattended: bool,
+    /// Whether the run plays the scenario of an old coordinator that meets a restored voter.
+    pub has_restored_voter: bool,
     /// How long faults are injected, in simulated microseconds.
     pub fault_micros: u64,
     /// The fault rates.
@@ -160,10 +177,17 @@ impl ClusterPlan {
             activate_standby: 0,
             force_activation: 0,
             accept_loss: 0,
+            reboot_all: 0,
+            image: 0,
+            move_vote: 0,
+            close_channel: 0,
         };
         Self {
             seed,
             hosts: 3,
+            voters: 3,
+            is_unattended: false,
+            has_restored_voter: false,
             fault_micros: 3_000_000,
             faults,
             crash_open_per_mille: 0,
@@ -197,6 +221,7 @@ impl ClusterPlan {
         let rng = &mut Rng::new(seed).fork("whole");
         let mut plan = Self::quiet(seed);
         plan.hosts = if rng.chance(500) { 3 } else { 4 };
+        plan.voters = plan.hosts;
         plan.fault_micros = rng.range(8_000_000..22_000_000);
         plan.clients = usize::try_from(rng.range(1..3)).unwrap_or(1);
         plan.think_micros = 2_000..rng.range(15_000..90_000);
@@ -225,7 +250,7 @@ impl ClusterPlan {
             admin_requests: some(600, 10..60),
             activate_standby: some(400, 3..20),
             force_activation: some(300, 200..900),
-            accept_loss: 0,
+            ..ClusterFaults::default()
         };
         plan.crash_open_per_mille = some(350, 20..200);
         plan.datagram_loss_per_mille = some(500, 10..200);
@@ -260,7 +285,34 @@ impl ClusterPlan {
         if rng.chance(400) {
             plan.takeover_millis = u32::try_from(rng.range(200..2_000)).ok();
         }
+        plan.draw_operations(rng);
         plan
+    }
+
+    /// Draws the days of a year in operation: reboots, images, votes that move, closed channels.
+    fn draw_operations(&mut self, rng: &mut Rng) {
+        let mut some = |per_mille: u32, range: Range<u64>| {
+            let drawn = u32::try_from(rng.range(range)).unwrap_or(0);
+            if rng.chance(per_mille) { drawn } else { 0 }
+        };
+        self.faults.reboot_all = some(200, 3..12);
+        self.faults.image = some(300, 50..300);
+        self.faults.move_vote = some(300, 100..500);
+        self.faults.close_channel = some(300, 5..30);
+        if rng.chance(500) {
+            self.voters = 3;
+        }
+        if rng.chance(40) {
+            // Nobody helps the cluster back after its reboots.
+            self.faults = ClusterFaults { reboot_all: 15, power: 10, ..ClusterFaults::default() };
+            self.auto_rejoin_millis = Some(100);
+            self.is_unattended = true;
+        } else if rng.chance(40) {
+            self.faults = ClusterFaults::default();
+            (self.hosts, self.voters, self.takeover_millis) = (3, 3, Some(300));
+            self.fault_micros = 16_000_000;
+            self.has_restored_voter = true;
+        }
     }
 
     /// Returns the enabled safety rules.

@@ -193,6 +193,13 @@ impl ClusterSim {
         if let Some(shard) = state.shards.iter().find(|shard| shard.note != "ok") {
             return Some(format!("shard {}: {}", shard.shard, shard.note));
         }
+        let votes = state.vote_count();
+        if votes.voting < votes.voters {
+            return Some(votes.to_string());
+        }
+        if let Some(caveat) = state.caveats.first() {
+            return Some(caveat.text.clone());
+        }
         for instance in &state.instances {
             let (dbid, row) = (instance.dbid, &instance.row);
             if !matches!(instance.process, Some(ProcessState::Running { .. })) {

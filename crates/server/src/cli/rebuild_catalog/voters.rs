@@ -8,13 +8,13 @@ use std::time::Duration;
 use outrigger_cluster::agent;
 use outrigger_cluster::catalog_recovery::{CatalogRecoveryPlan, QuorumState};
 use outrigger_cluster::voters::{
-    CatalogReplacement, Ineligibility, PaxosProposer, PaxosReply, PaxosRequest, ProposerAction,
-    ProposerIdentity, VoterList, VoterReply, VoterRequest,
+    Acceptor, CatalogReplacement, Ineligibility, PaxosProposer, ProposerAction, ProposerIdentity,
+    RegisterValue, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{ask_agent, read_voters};
 use outrigger_node::error::Error;
 use outrigger_replica::rules::Rules;
-use outrigger_wal::{ClusterId, InstanceId};
+use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 
 use super::super::admin_client::AdminClient;
@@ -32,32 +32,26 @@ pub(super) async fn read(
     cluster: ClusterId,
     voters: &[Vec<String>],
 ) -> Result<QuorumState, Error> {
-    let from = InstanceId::default();
-    let list = VoterList::new(voters.iter().cloned());
-    let asks = list.voter_ids().map(|voter| VoterRequest {
-        cluster,
-        voter,
-        from,
-        op: 1,
-        request: PaxosRequest::Read,
-    });
-    let said = ask_all(client, &list, asks.collect()).await;
-    let mut newest = None;
-    let (mut promised, mut answered) = (0, 0);
-    for say in said {
-        if let PaxosReply::Current { promised: epoch, newest: held } = say.reply {
-            answered += 1;
-            promised = epoch.number.max(promised);
-            let name = |config: &outrigger_net::shard_config::ShardConfig| {
-                (config.epoch.number, config.version)
-            };
-            if newest.as_ref().is_none_or(|newest| name(newest) < name(&held.config)) {
-                newest = Some(held.config);
-            }
-        }
-    }
-    let newest = newest.ok_or_else(|| refusal("no voter answered; start the agents"))?;
+    let (RegisterValue { config: newest, voters }, found) = survey(client, cluster, voters).await?;
+    let promised = found.iter().map(|voter| voter.promised().number).max().unwrap_or_default();
+    let answered = voters.iter().filter(|(id, _)| found.iter().any(|it| it.id() == *id)).count();
     Ok(QuorumState { newest, promised, answered, voters: voters.len() })
+}
+
+/// Returns the newest value of the voters at these addresses, and those voters. Only the value
+/// tells their ids, because votes move.
+async fn survey(
+    client: &AdminClient,
+    cluster: ClusterId,
+    voters: &[Vec<String>],
+) -> Result<(RegisterValue, Vec<Acceptor>), Error> {
+    let time_limit = client.timeouts.response().min(VOTE_TIMEOUT);
+    let mut found = read_voters(voters.to_vec(), time_limit).await;
+    found.retain(|voter| voter.cluster() == cluster);
+    let values = found.iter().map(Acceptor::accepted);
+    let newest = values.max_by_key(|value| (value.config.epoch.number, value.config.version));
+    let newest = newest.cloned().ok_or_else(|| refusal("no voter answered; start the agents"))?;
+    Ok((newest, found))
 }
 
 /// Has the voters record the new coordinator as the only replica of the catalog. Returns its epoch.
@@ -72,7 +66,7 @@ pub(super) async fn replace(
 ) -> Result<u64, Error> {
     let coordinator = plan.coordinator.instance;
     let whose = ProposerIdentity { cluster: plan.cluster, instance: coordinator };
-    let voters = VoterList::new(plan.voters.iter().cloned());
+    let voters = survey(client, plan.cluster, &plan.voters).await?.0.voters;
     let first_op = u64::try_from(outrigger_node::data_dir::random()? >> 64).unwrap_or_default();
     let mut proposer = PaxosProposer::new(whose, voters, first_op, Rules::all());
     let replacement = CatalogReplacement {

@@ -22,7 +22,7 @@ mod without_agents;
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterState, Request};
+use outrigger_cluster::admin::{CaveatKind, ClusterState, Request};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::{InstanceId, ShardId};
@@ -148,13 +148,23 @@ impl Recover {
             let request = Request::RecoverReplicas { shards, mode, max_rate_bytes };
             self.client.execute(&request).await?;
         }
-        let ends = follow(&self.client, &plan.instances_to_follow(), self.progress_mode()).await?;
+        let mut ends =
+            follow(&self.client, &plan.instances_to_follow(), self.progress_mode()).await?;
+        let caveats = self.client.state().await?.caveats;
+        for caveat in caveats.iter().filter(|caveat| caveat.kind != CaveatKind::NotCompared) {
+            for end in ends.iter_mut().filter(|end| end.dbid == Some(caveat.dbid.0)) {
+                end.failed = Some(caveat.text.clone());
+            }
+        }
         // ORDER: the new replica is in sync before the old one is removed.
         let dbids = plan.replaced(&ends);
         if !dbids.is_empty() {
             self.client.execute(&Request::DropReplicas { dbids }).await?;
         }
         let (mut page, wrong) = result_page(&ends);
+        for caveat in caveats {
+            page.remark("caveats", format!("warning: {}; see `outrigger state -e`", caveat.text));
+        }
         wait_until_removed(&self.client, &plan.replaced(&ends), &mut page).await?;
         page.print(self.client.json)?;
         Ok(Verdict::good_if(!wrong))

@@ -108,6 +108,8 @@ pub(in crate::cli) fn healthy() -> ClusterState {
         run_state: ClusterRunState::Running,
         shards: [-1, 0, 1].map(shard).into(),
         hosts: vec![host("sdw1", 1), host("sdw2", 2)],
+        votes: Vec::new(),
+        caveats: Vec::new(),
         settings: vec![("mirroring".to_owned(), 2)],
         expansion_progress: None,
         instances,

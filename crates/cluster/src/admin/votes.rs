@@ -1,0 +1,100 @@
+//! The voters in the state of a cluster, and their encoding.
+
+use std::fmt;
+
+use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+
+use super::{ClusterState, NAME};
+use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
+use crate::voters::MAX_VOTERS;
+
+const VOTERS: &str = "the number of voters";
+
+/// The state of a voter.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct VoteState {
+    /// Its host; the address of its agent if the catalog has no such host.
+    pub host: String,
+    /// Whether it votes.
+    pub status: VoteStatus,
+}
+
+/// Whether a voter votes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum VoteStatus {
+    /// It votes.
+    Voting,
+    /// Its agent is not connected.
+    Unreachable,
+    /// Its agent runs, but has lost the vote or cannot write it.
+    Lost,
+}
+
+/// The number of votes. As text, it also says what follows from it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct VoteCount {
+    /// The voters that vote.
+    pub voting: usize,
+    /// All voters.
+    pub voters: usize,
+}
+
+impl VoteCount {
+    /// Returns how many more votes may be lost; `None` if there is no majority.
+    #[must_use]
+    pub const fn spare(self) -> Option<usize> {
+        self.voting.checked_sub(self.voters / 2 + 1)
+    }
+}
+
+impl FromIterator<VoteStatus> for VoteCount {
+    fn from_iter<T: IntoIterator<Item = VoteStatus>>(votes: T) -> Self {
+        votes.into_iter().fold(Self { voting: 0, voters: 0 }, |count, status| Self {
+            voting: count.voting + usize::from(status == VoteStatus::Voting),
+            voters: count.voters + 1,
+        })
+    }
+}
+
+impl fmt::Display for VoteCount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} agents vote; ", self.voting, self.voters)?;
+        match self.spare() {
+            None => f.write_str("that is no majority, so failovers may stand still"),
+            Some(0) => f.write_str("one more lost stops all failovers"),
+            Some(spare) => write!(f, "{spare} more may be lost"),
+        }
+    }
+}
+
+impl ClusterState {
+    /// Counts the votes.
+    #[must_use]
+    pub fn vote_count(&self) -> VoteCount {
+        self.votes.iter().map(|vote| vote.status).collect()
+    }
+}
+
+pub(super) fn put_votes(put: &mut FieldWriter, votes: &[VoteState]) {
+    put.list(VOTERS, 2 * MAX_VOTERS, votes, |put, vote| {
+        put.text(NAME, MAX_ROW_TEXT_BYTES, &vote.host);
+        put.u8(match vote.status {
+            VoteStatus::Voting => 1,
+            VoteStatus::Unreachable => 2,
+            VoteStatus::Lost => 3,
+        });
+    });
+}
+
+pub(super) fn take_votes(take: &mut FieldReader<'_>) -> Result<Vec<VoteState>, CodecError> {
+    take.list(VOTERS, 2 * MAX_VOTERS, 3, |take| {
+        let host = take.text(NAME, MAX_ROW_TEXT_BYTES)?;
+        let status = match take.u8()? {
+            1 => VoteStatus::Voting,
+            2 => VoteStatus::Unreachable,
+            3 => VoteStatus::Lost,
+            _ => return Err(CodecError::Malformed { what: "an unknown status of a vote" }),
+        };
+        Ok(VoteState { host, status })
+    })
+}

@@ -1,0 +1,155 @@
+//! What the coordinator cannot prove about a replica, or has found to contradict its catalog.
+//!
+//! Each caveat enters the history once, and shows in the state while it holds. None decides
+//! anything: S0, S6 and S8 are enforced elsewhere.
+
+use std::collections::BTreeMap;
+
+use outrigger_net::message::Envelope;
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_wal::{Epoch, InstanceId, ShardId};
+
+use super::Coordinator;
+use super::event::Action;
+use crate::admin::{Caveat, CaveatKind};
+use crate::catalog::CatalogState;
+use crate::failover::Decision;
+
+/// The caveats of this epoch.
+#[derive(Debug, Default)]
+pub(super) struct Caveats {
+    found: BTreeMap<InstanceId, Caveat>,
+    /// The replicas that were in sync when the coordinator began, and have not connected since,
+    /// with the epoch of their shard at that time.
+    unheard: BTreeMap<InstanceId, Epoch>,
+}
+
+impl Caveats {
+    pub(super) fn new(state: &CatalogState) -> Self {
+        let configs = state.shards.values().filter_map(|shard| shard.register.config());
+        let begun = configs.filter(|config| config.epoch.number > 0);
+        let unheard = begun.flat_map(|config| config.in_sync_set().map(|at| (at, config.epoch)));
+        Self { found: BTreeMap::new(), unheard: unheard.collect() }
+    }
+
+    /// Records that an instance has passed the fence, so it contradicts the catalog no more.
+    pub(super) fn admitted(&mut self, instance: InstanceId) {
+        self.unheard.remove(&instance);
+        self.clear(instance, CaveatKind::EpochConflict);
+        self.clear(instance, CaveatKind::AheadOfCatalog);
+    }
+
+    fn clear(&mut self, instance: InstanceId, kind: CaveatKind) {
+        if self.has(instance, kind) {
+            self.found.remove(&instance);
+        }
+    }
+
+    /// Returns the caveats of the replicas that still exist.
+    pub(super) fn list(&self, state: &CatalogState) -> Vec<Caveat> {
+        let found = self.found.iter().filter(|(at, _)| state.shard_of(**at).is_some());
+        found.map(|(_, caveat)| caveat.clone()).collect()
+    }
+
+    fn has(&self, instance: InstanceId, kind: CaveatKind) -> bool {
+        self.found.get(&instance).is_some_and(|caveat| caveat.kind == kind)
+    }
+}
+
+impl Coordinator {
+    /// Notes an instance that was refused because it knows what the catalog does not.
+    pub(super) fn note_contradiction(
+        &mut self,
+        instance: InstanceId,
+        envelope: &Envelope,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(config) = self.catalog.config(envelope.shard) else { return };
+        self.caveats.unheard.remove(&instance);
+        let (own, recorded) = (envelope.epoch, config.epoch);
+        let (kind, text) = if own.number == recorded.number && own != recorded {
+            let text = format!(
+                "is in epoch {own}, but {recorded} is recorded: two epochs have one number, and \
+                 each may have commits that the other lacks"
+            );
+            (CaveatKind::EpochConflict, text)
+        } else {
+            let text = format!(
+                "knows coordinator epoch {} and configuration {}, but this catalog has {} and {}: \
+                 the catalog lacks changes",
+                envelope.coordinator_epoch,
+                envelope.version.0,
+                self.catalog.epoch_number(),
+                config.version.0
+            );
+            (CaveatKind::AheadOfCatalog, text)
+        };
+        self.add_caveat((envelope.shard, instance), kind, &text, out);
+    }
+
+    /// Notes the replicas that a recorded configuration leaves behind unheard.
+    pub(super) fn note_uncompared(
+        &mut self,
+        shard: ShardId,
+        config: &ShardConfig,
+        out: &mut Vec<Action>,
+    ) {
+        for replica in &config.replicas {
+            let (instance, kind) = (replica.instance, CaveatKind::NotCompared);
+            if replica.in_sync {
+                self.caveats.clear(instance, kind);
+            } else if self.caveats.unheard.remove(&instance).is_some_and(|at| at != config.epoch) {
+                let primary = self.catalog.dbid_of(config.primary);
+                let text = format!(
+                    "was absent when dbid {primary} began to serve, so their logs were not \
+                     compared; if dbid {primary} was put back from an image, it may lack commits \
+                     that are newer than the last record of the previous coordinator"
+                );
+                self.add_caveat((shard, instance), kind, &text, out);
+            }
+        }
+    }
+
+    /// Notes the replicas that cannot end a double fault because they went back in time.
+    pub(super) fn note_below_floor(
+        &mut self,
+        shard: ShardId,
+        decision: &Decision,
+        out: &mut Vec<Action>,
+    ) {
+        let kind = CaveatKind::BelowFloor;
+        match (decision, self.primary_changes.decision(shard)) {
+            (Decision::DoubleFault { replicas }, _) => {
+                for replica in replicas.iter().filter(|it| it.in_sync && it.below_floor) {
+                    let text = format!(
+                        "went back in time, as after a restore from an image: its log ends at {}, \
+                         before commits that it has acknowledged; it does not serve",
+                        replica.durable.unwrap_or_default()
+                    );
+                    self.add_caveat((shard, replica.instance), kind, &text, out);
+                }
+            }
+            (_, Some(Decision::DoubleFault { replicas })) => {
+                replicas.iter().for_each(|replica| self.caveats.clear(replica.instance, kind));
+            }
+            _ => {}
+        }
+    }
+
+    fn add_caveat(
+        &mut self,
+        (shard, instance): (ShardId, InstanceId),
+        kind: CaveatKind,
+        text: &str,
+        out: &mut Vec<Action>,
+    ) {
+        if self.caveats.has(instance, kind) {
+            return;
+        }
+        let dbid = self.catalog.dbid_of(instance);
+        let text = format!("dbid {dbid} of content {shard} {text}");
+        self.add_history(dbid, text.clone(), out);
+        let since_micros = self.options.utc_micros.saturating_add(self.now.0);
+        self.caveats.found.insert(instance, Caveat { kind, dbid, since_micros, text });
+    }
+}

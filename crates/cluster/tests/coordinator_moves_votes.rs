@@ -1,0 +1,155 @@
+//! Votes follow the hosts, are given and taken, and leave with a removed host.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use outrigger_cluster::admin::Request;
+use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_cluster::coordinator::{Action, Input};
+use outrigger_cluster::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+
+use crate::support::CLUSTER;
+use crate::support::fleet::{Fleet, dbid_of, host, loss_in, own};
+
+/// A cluster with one pair on sdw1 and sdw2. These two and cdw vote at first.
+struct Cluster {
+    fleet: Fleet,
+    value: RegisterValue,
+    /// The voter file of each host.
+    files: BTreeMap<String, Bytes>,
+    seen: usize,
+}
+
+impl Cluster {
+    fn new(hosts: usize) -> Self {
+        let names = ["cdw", "sdw1", "sdw2"];
+        let voters = VoterList::new(names.map(|name| host(name).agent_addresses));
+        let value = RegisterValue { config: own(), voters };
+        let file = |id| Acceptor::create(CLUSTER, VoterId(id), value.clone()).unwrap().encode();
+        let files =
+            names.into_iter().zip(0..).map(|(at, id)| (at.to_owned(), file(id).unwrap())).collect();
+        let mut cluster =
+            Self { fleet: Fleet::with_cluster(1, hosts - 1, true), value, files, seen: 0 };
+        cluster.record(cluster.value.voters.clone());
+        cluster.voters();
+        cluster
+    }
+
+    fn record(&mut self, voters: VoterList) {
+        self.value.voters = voters;
+        self.fleet.world.step(Input::Voters(self.value.clone()));
+    }
+
+    /// Lets the votes settle, and returns their hosts.
+    fn voters(&mut self) -> String {
+        for _ in 0..140 {
+            self.fleet.run(50);
+            let mut proposed = None;
+            while let Some(action) = self.fleet.world.out.get(self.seen).cloned() {
+                self.seen += 1;
+                match action {
+                    Action::AskAgent { host, request } => self.ask_agent(host, request),
+                    Action::ChangeVoters(change) => proposed = proposed.or(Some(change)),
+                    _ => {}
+                }
+            }
+            if let Some(change) = proposed {
+                let joint = self.value.voters.change(change).unwrap();
+                self.record(joint.clone());
+                self.record(joint.iter().map(|(id, at)| (id, at.to_vec())).collect());
+            }
+        }
+        let hosts: Vec<_> = self.fleet.state().votes.into_iter().map(|vote| vote.host).collect();
+        hosts.join(" ")
+    }
+
+    fn ask_agent(&mut self, host: String, request: AgentRequest) {
+        match request {
+            AgentRequest::CreateVoter { body } => {
+                self.files.entry(host).or_insert(body);
+            }
+            AgentRequest::ReadVoter if self.fleet.hosts.get(&host) == Some(&true) => {
+                let body = self.files.get(&host).cloned().unwrap_or_default();
+                let response = AgentResponse::Voted { body };
+                self.fleet.world.step(Input::AgentResponse { host, response });
+            }
+            _ => {}
+        }
+    }
+
+    fn count(&mut self) -> String {
+        self.fleet.state().vote_count().to_string()
+    }
+}
+
+fn vote(host: &str, votes: bool) -> Request {
+    Request::SetVote { host: host.to_owned(), votes }
+}
+
+#[test]
+fn hosts_can_be_lost_one_after_the_other() {
+    let mut cluster = Cluster::new(4);
+    assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
+    cluster.fleet.lose_host("sdw2");
+    assert_eq!(cluster.voters(), "cdw sdw1 sdw3");
+    assert_eq!(cluster.fleet.history("the voters are now cdw, sdw1, sdw3"), 1);
+    cluster.fleet.lose_host("sdw1");
+    assert_eq!(cluster.count(), "2 of 3 agents vote; one more lost stops all failovers");
+}
+
+#[test]
+fn the_list_grows_with_the_cluster_up_to_five() {
+    assert_eq!(Cluster::new(7).count(), "5 of 5 agents vote; 2 more may be lost");
+}
+
+#[test]
+fn an_agent_that_has_lost_its_vote_never_returns_under_its_old_id() {
+    let mut cluster = Cluster::new(3);
+    cluster.files.remove("sdw2");
+    assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
+    assert_eq!(cluster.value.voters.addresses(VoterId(2)), None);
+    assert!(cluster.count().starts_with("3 of 3"));
+}
+
+#[test]
+fn a_vote_that_was_taken_or_given_stays_so() {
+    let mut cluster = Cluster::new(4);
+    cluster.fleet.done(&vote("sdw1", false));
+    assert_eq!(cluster.voters(), "cdw sdw2 sdw3");
+    cluster.fleet.lose_host("sdw3");
+    assert_eq!(cluster.voters(), "cdw sdw2 sdw3");
+    cluster.fleet.done(&vote("sdw1", true));
+    assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
+    cluster.fleet.restore_host("sdw3");
+    cluster.fleet.lose_host("sdw1");
+    assert_eq!(cluster.voters(), "cdw sdw1 sdw2");
+}
+
+#[test]
+fn no_vote_changes_without_a_majority_unless_the_coordinator_was_forced() {
+    let mut cluster = Cluster::new(3);
+    cluster.fleet.lose_host("sdw2");
+    assert!(cluster.fleet.denied(&vote("sdw1", false)).contains("no majority would be left"));
+    cluster.fleet.lose_host("sdw1");
+    assert!(cluster.fleet.denied(&vote("sdw1", false)).contains("activate-standby --force"));
+    cluster.value.config.accepted_loss = Some(loss_in(3));
+    cluster.record(cluster.value.voters.clone());
+    cluster.fleet.denied(&vote("cdw", false));
+    cluster.fleet.done(&vote("sdw1", false));
+    cluster.fleet.done(&vote("sdw2", false));
+    assert_eq!(cluster.voters(), "cdw");
+}
+
+#[test]
+fn a_host_is_removed_with_its_vote_once_it_has_no_replica() {
+    let mut cluster = Cluster::new(3);
+    let remove = Request::RemoveHost { host: "sdw2".to_owned() };
+    cluster.fleet.lose_host("sdw2");
+    assert!(cluster.fleet.denied(&remove).contains("still has dbid 11"));
+    cluster.fleet.done(&Request::DropReplicas { dbids: vec![dbid_of(0, true)] });
+    cluster.voters();
+    cluster.fleet.done(&remove);
+    assert_eq!(cluster.voters(), "cdw sdw1");
+    let state = cluster.fleet.state();
+    assert_eq!((state.hosts.len(), state.instances.len()), (2, 2));
+}

@@ -1,0 +1,89 @@
+//! Replicas that are put back from images, and what the coordinator says about them.
+//!
+//! This lost acknowledged rows. All hosts lost power, a mirror was put back, and its primary never
+//! returned. The durable floors were in the coordinator's memory only, so the mirror was promoted.
+
+use outrigger_cluster::admin::CaveatKind;
+use outrigger_cluster::catalog::tables::Dbid;
+use outrigger_net::message::{Envelope, Role, SessionId};
+use outrigger_replica::core::LinkId;
+use outrigger_wal::{Epoch, ShardId};
+
+use crate::support::fleet::{Fleet, dbid_of, instance_of};
+use crate::support::{CLUSTER, hello};
+
+const WRITTEN: u64 = 40_960;
+
+fn caveats(fleet: &mut Fleet) -> Vec<(Dbid, CaveatKind)> {
+    fleet.state().caveats.iter().map(|caveat| (caveat.dbid, caveat.kind)).collect()
+}
+
+/// Returns a pair after a power failure. Only the mirror is back, with this much log.
+fn after_power_failure(mirror_lsn: u64) -> Fleet {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.fake(0, false).durable = WRITTEN;
+    fleet.fake(0, true).durable = WRITTEN;
+    fleet.run(2_000);
+    fleet.fake(0, false).silent = true;
+    fleet.fake(0, true).durable = mirror_lsn;
+    fleet.restart(4, false);
+    fleet.settle();
+    fleet
+}
+
+#[test]
+fn an_old_image_of_a_mirror_is_not_promoted_after_a_restart_of_everything() {
+    let mut fleet = after_power_failure(4_096);
+    assert_eq!(fleet.primary(0), instance_of(0, false));
+    assert_eq!(caveats(&mut fleet), [(dbid_of(0, true), CaveatKind::BelowFloor)]);
+    assert_eq!(fleet.history("went back in time"), 1);
+    fleet.fake(0, false).silent = false;
+    fleet.settle();
+    assert_eq!(caveats(&mut fleet), []);
+}
+
+#[test]
+fn a_promotion_that_only_the_recorded_floor_vouches_for_is_said() {
+    let mut fleet = after_power_failure(WRITTEN);
+    assert_eq!(fleet.primary(0), instance_of(0, true));
+    assert_eq!(caveats(&mut fleet), [(dbid_of(0, false), CaveatKind::NotCompared)]);
+    assert_eq!(fleet.history("were not compared"), 1);
+}
+
+#[test]
+fn an_ordinary_failover_has_no_caveat() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.restart(4, false);
+    fleet.settle();
+    fleet.kill(dbid_of(0, false));
+    fleet.settle();
+    assert_eq!((fleet.primary(0), caveats(&mut fleet)), (instance_of(0, true), Vec::new()));
+}
+
+#[test]
+fn floors_are_recorded_only_while_they_move() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let end = fleet.world.log.end();
+    fleet.settle();
+    assert_eq!(fleet.world.log.end(), end);
+}
+
+#[test]
+fn two_epochs_with_one_number_show_in_the_state_until_the_replica_is_replaced() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let config = fleet.config(0);
+    let mut connect = |link, epoch| {
+        let (shard, version, session) = (ShardId(0), config.version, SessionId(link));
+        let envelope =
+            Envelope { cluster: CLUSTER, shard, epoch, version, session, coordinator_epoch: 3 };
+        fleet.world.frame(LinkId(link), envelope, hello(Role::Instance, instance_of(0, true)));
+        fleet.carry_out();
+        caveats(&mut fleet)
+    };
+    for link in [501, 502] {
+        let found = connect(link, Epoch { nonce: 99, ..config.epoch });
+        assert_eq!(found, [(dbid_of(0, true), CaveatKind::EpochConflict)]);
+    }
+    assert_eq!(connect(503, config.epoch), []);
+    assert_eq!(fleet.history("two epochs have one number"), 1);
+}

@@ -1,0 +1,132 @@
+//! A voter that is put back from an image.
+//!
+//! This lost acknowledged rows. Voters 1 and 2 activated the standby. Voter 2 was put back, and
+//! formed a majority with voter 0 for the old coordinator, which then commanded with its old
+//! catalog.
+
+use outrigger_cluster::voters::{
+    Acceptor, PaxosProposer, PaxosRequest, ProposerAction, ProposerIdentity, RegisterValue,
+    VoterId, VoterList, VoterRequest,
+};
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::rules::Rules;
+use outrigger_wal::{ClusterId, InstanceId};
+
+use crate::support::{A, B, CLUSTER, epoch, pair};
+
+/// The voters, and the epoch of a coordinator that the host of each has worked under.
+struct Voters([(Acceptor, u64); 3]);
+
+fn first_value() -> RegisterValue {
+    RegisterValue { config: pair(), voters: VoterList::new(vec![Vec::new(); 3]) }
+}
+
+fn image(id: u64) -> Acceptor {
+    Acceptor::create(CLUSTER, VoterId(id), first_value()).unwrap()
+}
+
+fn candidate(instance: InstanceId) -> PaxosProposer {
+    let identity = ProposerIdentity { cluster: CLUSTER, instance };
+    PaxosProposer::new(identity, first_value().voters, 0, Rules::all())
+}
+
+impl Voters {
+    /// Returns the voters after the activation of B, with voter 2 put back.
+    fn restored() -> Self {
+        let mut voters = Self([0, 1, 2].map(|id| (image(id), 0)));
+        let activated = voters.run(&mut candidate(B), &[1, 2], |b, out| b.activate(7, false, out));
+        assert_eq!(activated.unwrap().epoch.number, 2);
+        voters.0[2].0 = image(2);
+        voters
+    }
+
+    /// Runs a round with the voters that are up. Returns what it records.
+    fn run(
+        &mut self,
+        proposer: &mut PaxosProposer,
+        up: &[u64],
+        begin: impl FnOnce(&mut PaxosProposer, &mut Vec<ProposerAction>),
+    ) -> Option<ShardConfig> {
+        let mut actions = Vec::new();
+        begin(proposer, &mut actions);
+        while !actions.is_empty() {
+            for action in std::mem::take(&mut actions) {
+                let ProposerAction::Send(request) = action else { continue };
+                if up.contains(&request.voter.0) {
+                    let (voter, followed) = &mut self.0[usize::try_from(request.voter.0).unwrap()];
+                    let (next, mut reply) = voter.step(&request, Rules::all());
+                    *voter = next.unwrap_or_else(|| voter.clone());
+                    reply.missed_epoch = voter.missed_epoch(*followed);
+                    proposer.receive(reply, &mut actions);
+                }
+            }
+            if actions.is_empty() {
+                proposer.stop_waiting(&mut actions);
+            }
+        }
+        proposer.recorded().cloned()
+    }
+
+    fn start_old_coordinator(&mut self, up: &[u64]) -> Option<ShardConfig> {
+        self.run(&mut candidate(A), up, |a, out| a.start(epoch(2), out))
+    }
+
+    fn catch_up(&mut self) {
+        let others = [self.0[0].0.clone(), self.0[1].0.clone()];
+        self.0[2].0 = self.0[2].0.caught_up(&others, Rules::all());
+    }
+}
+
+#[test]
+fn a_voter_that_has_asked_the_others_refuses_the_old_coordinator() {
+    assert!(Voters::restored().start_old_coordinator(&[0, 2]).is_some(), "it votes twice");
+    let mut voters = Voters::restored();
+    voters.catch_up();
+    assert_eq!(voters.start_old_coordinator(&[0, 2]), None);
+}
+
+#[test]
+fn voters_are_no_majority_while_they_lack_an_epoch_that_a_host_has_worked_under() {
+    let mut voters = Voters::restored();
+    voters.0[2].1 = 2;
+    assert_eq!(voters.start_old_coordinator(&[0, 2]), None);
+    voters.0[1] = (image(1), 2);
+    assert_eq!(voters.start_old_coordinator(&[0, 1, 2]), None, "not even all of them");
+    assert_eq!(voters.0[0].0, image(0), "nothing was promised");
+}
+
+#[test]
+fn a_voter_that_has_missed_an_epoch_counts_beside_one_that_has_it() {
+    let mut voters = Voters::restored();
+    voters.0[2].1 = 2;
+    let mut b = candidate(B);
+    assert_eq!(voters.run(&mut b, &[0, 2], |b, out| b.start(epoch(3), out)), None);
+    // Voter 0 receives the value after its reply, and is asked again.
+    voters.0[0].0 = image(0).caught_up(std::slice::from_ref(&voters.0[1].0), Rules::all());
+    let started = voters.run(&mut b, &[0, 2], |b, out| b.resend(out)).unwrap();
+    assert_eq!((started.primary, started.accepted_loss), (B, None));
+}
+
+#[test]
+fn force_passes_a_missed_epoch_and_records_the_loss() {
+    let mut voters = Voters::restored();
+    voters.0[2].1 = 5_000_000;
+    let forced = voters.run(&mut candidate(A), &[0, 2], |a, out| a.activate(9, true, out)).unwrap();
+    assert!(forced.epoch.number > 5_000_000 && forced.accepted_loss.is_some(), "{forced:?}");
+}
+
+#[test]
+fn catching_up_regains_promises_and_breaks_none() {
+    let rules = Rules::all();
+    let promise = |voter: Acceptor| {
+        let request = PaxosRequest::Prepare { epoch: epoch(9) };
+        let (cluster, id) = (voter.cluster(), voter.id());
+        voter.step(&VoterRequest { cluster, voter: id, from: A, op: 1, request }, rules).0.unwrap()
+    };
+    let others = [promise(image(0)), Voters::restored().0[1].0.clone()];
+    let regained = image(2).caught_up(&others, rules);
+    assert_eq!((regained.promised(), regained.accepted()), (epoch(9), others[1].accepted()));
+    assert_eq!(promise(image(2)).caught_up(&others, rules), promise(image(2)));
+    let stranger = promise(Acceptor::create(ClusterId(99), VoterId(0), first_value()).unwrap());
+    assert_eq!(image(2).caught_up(&[stranger], rules), image(2));
+}

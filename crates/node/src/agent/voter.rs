@@ -1,0 +1,121 @@
+//! The voter of an agent.
+//!
+//! An agent cannot tell whether it was put back from an image. So at each start it asks the other
+//! voters, and adopts what they hold. Requests for its vote wait until then.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use outrigger_cluster::Error;
+use outrigger_cluster::agent::{AgentRequest, AgentResponse, AgentState};
+use outrigger_cluster::dual_slot_file::FileSlots;
+use outrigger_cluster::voters::{Acceptor, VoterFile, VoterRequest};
+use outrigger_replica::rules::Rules;
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::AgentEvent;
+use crate::agent_rpc::read_voters;
+use crate::voter_host::VoterHost;
+
+/// How long the other voters are waited for. A host that is down must not stop the rest.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct AgentVoter {
+    dir: PathBuf,
+    voter: Option<VoterHost>,
+    /// The requests for a vote, while the other voters are asked.
+    waiting: Option<Vec<(u64, AgentRequest)>>,
+}
+
+impl AgentVoter {
+    /// Opens the voter, if there is one. [`AgentEvent::OtherVoters`] follows then.
+    pub(super) fn open(dir: &Path, events: UnboundedSender<AgentEvent>) -> Self {
+        let file = VoterFile::open(Box::new(FileSlots::new(dir, "voter")), Rules::all());
+        match &file {
+            Ok(file) => {
+                let others = file.acceptor().other_voters().map(<[String]>::to_vec).collect();
+                tokio::spawn(async move {
+                    let others = read_voters(others, CATCH_UP_TIMEOUT).await;
+                    // If the queue is closed, the process is ending.
+                    drop(events.send(AgentEvent::OtherVoters(others)));
+                });
+            }
+            Err(Error::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
+            Err(error) => tracing::error!(%error, "this agent cannot vote; it gets a new vote \
+                                                   once these files are removed"),
+        }
+        let waiting = file.is_ok().then(Vec::new);
+        Self { dir: dir.to_owned(), voter: file.ok().map(VoterHost::new), waiting }
+    }
+
+    /// Returns whether a request is for the voter.
+    pub(super) const fn handles(request: &AgentRequest) -> bool {
+        matches!(
+            request,
+            AgentRequest::Vote { .. } | AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter
+        )
+    }
+
+    /// Adopts what the other voters hold. Returns the requests that have waited.
+    pub(super) fn catch_up(&mut self, others: &[Acceptor]) -> Vec<(u64, AgentRequest)> {
+        match self.voter.as_mut().map(|voter| voter.catch_up(others)) {
+            Some(Ok(true)) => tracing::warn!(
+                "this agent was away or was put back from an image; its vote has adopted what \
+                 the other voters hold"
+            ),
+            Some(Err(error)) => log_failure(&error),
+            _ => tracing::info!(answered = others.len(), "asked the other voters; nothing is new"),
+        }
+        self.waiting.take().unwrap_or_default()
+    }
+
+    /// Answers a request, unless it must wait. The voter's state is durable when this returns.
+    pub(super) fn handle(
+        &mut self,
+        op: u64,
+        request: AgentRequest,
+        agent: &AgentState,
+    ) -> Option<AgentResponse> {
+        let response = match (&request, &mut self.waiting) {
+            (AgentRequest::Vote { .. }, Some(waiting)) => {
+                waiting.push((op, request));
+                return None;
+            }
+            (AgentRequest::Vote { body }, None) => self.vote(body, agent),
+            (AgentRequest::CreateVoter { body }, _) => self.create(body, agent),
+            _ => self.read(),
+        };
+        Some(response.unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into())))
+    }
+
+    fn vote(&mut self, body: &[u8], agent: &AgentState) -> Response {
+        let voter = self.voter.as_mut().ok_or("this agent has no vote")?;
+        let mut reply = voter.handle(&VoterRequest::decode(body)?).inspect_err(log_failure)?;
+        reply.missed_epoch = voter.acceptor().missed_epoch(agent.coordinator_epoch);
+        Ok(AgentResponse::Voted { body: reply.encode()? })
+    }
+
+    fn create(&mut self, body: &[u8], agent: &AgentState) -> Response {
+        let acceptor = Acceptor::decode(body)?;
+        if acceptor.cluster() != agent.cluster {
+            return Err("this agent gets no vote of a cluster that has not claimed it".into());
+        }
+        if self.voter.is_none() {
+            let slots = Box::new(FileSlots::new(&self.dir, "voter"));
+            self.voter = Some(VoterHost::new(VoterFile::create(slots, acceptor, Rules::all())?));
+        }
+        Ok(AgentResponse::Accepted { number: 0 })
+    }
+
+    fn read(&self) -> Response {
+        let voter = self.voter.as_ref().filter(|voter| !voter.has_failed());
+        let body = voter.map(|voter| voter.acceptor().encode()).transpose()?;
+        Ok(AgentResponse::Voted { body: body.unwrap_or_default() })
+    }
+}
+
+type Response = Result<AgentResponse, Box<dyn std::error::Error>>;
+
+fn log_failure(error: &Error) {
+    tracing::error!(%error, "this agent no longer votes; restart it");
+}

@@ -1,0 +1,42 @@
+//! `outrigger remove-host`: removes a host from the catalog and from the voters.
+
+use clap::Args;
+use outrigger_cluster::admin::{ClusterState, Request};
+use outrigger_node::error::{Error, Verdict};
+use outrigger_node::process;
+
+use super::admin_client::{AdminClient, Confirm};
+use super::page::Page;
+use super::votes::wait_for_voters;
+
+#[derive(Debug, Args)]
+pub(super) struct RemoveHost {
+    /// Name of the host
+    host: String,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    client: AdminClient,
+}
+
+impl RemoveHost {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        let Self { host, confirm, client } = self;
+        let mut plan = Page::default();
+        plan.line(format!(
+            "the cluster forgets host {host}; empty its directories before the machine is used \
+             again, and delete it from the cluster file"
+        ));
+        confirm.plan(&plan, client.json, "Remove the host?")?;
+        process::runtime()?.block_on(async {
+            let text = client.execute(&Request::RemoveHost { host }).await?;
+            let state = wait_for_voters(&client, are_voters_hosts).await?;
+            client.print_done(&format!("{text}; {}", state.vote_count()))?;
+            Ok(Verdict::Good)
+        })
+    }
+}
+
+fn are_voters_hosts(state: &ClusterState) -> bool {
+    state.votes.iter().all(|vote| state.hosts.iter().any(|at| at.host.name == vote.host))
+}

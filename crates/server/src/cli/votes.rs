@@ -1,0 +1,88 @@
+//! `outrigger votes`: the agents that decide which process is the coordinator.
+
+use std::time::Duration;
+
+use clap::Args;
+use outrigger_cluster::admin::{ClusterState, Request, VoteState, VoteStatus};
+use outrigger_node::error::{Error, Verdict};
+use outrigger_node::process;
+use tokio::time::{Instant, sleep};
+
+use super::admin_client::AdminClient;
+use super::page::{Label, Page, Row};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const COLUMNS: &[Label] = &[("Host", "host"), ("Vote", "vote")];
+
+#[derive(Debug, Args)]
+pub(super) struct Votes {
+    /// Give these hosts a vote, which stays there also while they are down
+    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
+    give: Vec<String>,
+    /// Take the votes of these hosts, until they are given again
+    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
+    take: Vec<String>,
+    #[command(flatten)]
+    client: AdminClient,
+}
+
+impl Votes {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        let client = &self.client;
+        let state = process::runtime()?.block_on(async {
+            let given = self.give.iter().map(|host| (host, true));
+            for (host, votes) in given.chain(self.take.iter().map(|host| (host, false))) {
+                client.execute(&Request::SetVote { host: host.clone(), votes }).await?;
+                let has_vote = |state: &ClusterState| state.votes.iter().any(|at| at.host == *host);
+                wait_for_voters(client, |state| has_vote(state) == votes).await?;
+            }
+            client.state().await
+        })?;
+        let row = |vote: &VoteState| {
+            Row::new([vote.host.as_str().into(), status_text(vote.status).into()])
+                .bad_if(vote.status != VoteStatus::Voting)
+        };
+        let count = state.vote_count();
+        let mut page = Page::default();
+        page.rows("votes", "", COLUMNS, state.votes.iter().map(row).collect());
+        match count.voters {
+            0 => page.remark("notes", "this coordinator runs without voters"),
+            _ => page.remark("notes", count.to_string()),
+        };
+        page.print(client.json)?;
+        Ok(Verdict::good_if(count.voting == count.voters))
+    }
+}
+
+/// Waits until the list of voters has followed a recorded request.
+///
+/// # Errors
+/// It has not within the time limit, or the coordinator does not answer.
+pub(super) async fn wait_for_voters(
+    client: &AdminClient,
+    is_done: impl Fn(&ClusterState) -> bool,
+) -> Result<ClusterState, Error> {
+    let until = Instant::now() + client.timeouts.stall();
+    loop {
+        let state = client.state().await?;
+        if is_done(&state) {
+            return Ok(state);
+        }
+        if Instant::now() >= until {
+            return Err(Error::Partial(format!(
+                "the request is recorded, and the voters change as soon as a majority agrees ({}); \
+                 see `outrigger votes`",
+                state.vote_count()
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(super) const fn status_text(status: VoteStatus) -> &'static str {
+    match status {
+        VoteStatus::Voting => "votes",
+        VoteStatus::Unreachable => "its agent is not connected",
+        VoteStatus::Lost => "its agent has lost the vote",
+    }
+}

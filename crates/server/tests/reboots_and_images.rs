@@ -1,0 +1,82 @@
+//! Real processes: hosts that are rebooted, replaced in place, or put back from images.
+
+use crate::support::hosts::Hosts;
+use crate::support::wait_until;
+
+const KEYS: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000\n\
+                    standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
+const COORDINATOR: u16 = 1;
+const STANDBY: u16 = 8;
+
+fn wait_for_standby(cluster: &Hosts) {
+    cluster.wait_for_state("-f", "streaming");
+    wait_until(|| cluster.replicas(-1).iter().filter(|it| it["in_sync"] == true).count() == 2);
+}
+
+#[test]
+fn everything_comes_back_without_a_person() {
+    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    (1..=3).for_each(|host| cluster.kill_host(host));
+    (1..=3).for_each(|host| cluster.start_agent(host));
+    cluster.write(20);
+    wait_for_standby(&cluster);
+    cluster.kill(STANDBY);
+    cluster.kill(COORDINATOR);
+    cluster.write(20);
+    wait_for_standby(&cluster);
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vote_back() {
+    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    // The catalog has recycled the start of its log, as it does after minutes under load.
+    wait_until(|| {
+        cluster.ask(&format!("config {}", "--set switchover_ms=1000 ".repeat(50))).ok();
+        !cluster.path("data/sdw1/coordinator/wal/0000000000000000.seg").exists()
+    });
+    cluster.kill_host(2);
+    cluster.wait_for_state("-e", "2 of 3 agents vote; one more lost stops all failovers");
+    cluster.write(20);
+    cluster.shell("cd data/sdw2 && rm -r agent primary mirror standby").ok();
+    cluster.start_agent(2);
+    cluster.ask("recover -a").ok();
+    cluster.ask("recover -r -a").ok();
+    cluster.wait_in_sync();
+    // This needs the new standby, the new vote and a new mirror.
+    cluster.kill_host(1);
+    cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
+
+/// The old coordinator once commanded again in this situation, and acknowledged rows were lost.
+#[test]
+fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {
+    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    cluster.shell("mkdir image && cp data/sdw3/agent/agent-? data/sdw3/agent/voter-? image").ok();
+    let restore = |cluster: &mut Hosts| {
+        cluster.kill_host(3);
+        cluster.shell("cp image/* data/sdw3/agent").ok();
+        cluster.start_agent(3);
+    };
+    cluster.kill_host(1);
+    cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
+    cluster.write(50);
+    cluster.kill_host(2);
+    // Only the instances of the host know of the activation.
+    restore(&mut cluster);
+    cluster.start_agent(1);
+    let log = cluster.path("data/sdw1/agent/instances/1.log");
+    wait_until(|| std::fs::read_to_string(&log).unwrap().contains("no coordinator can start"));
+    // Now only the agent of sdw2 can tell it, because no coordinator runs.
+    cluster.kill_host(1);
+    cluster.shell("mv data/sdw2/standby away").ok();
+    cluster.start_agent(2);
+    restore(&mut cluster);
+    wait_until(|| cluster.shell("cmp image/voter-0 data/sdw3/agent/voter-0").code == Some(1));
+    cluster.shell("mv -T away data/sdw2/standby").ok();
+    cluster.start_agent(1);
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
