@@ -91,9 +91,10 @@ impl RequestDispatcher {
         self: &Arc<Self>,
         replica: &Replica,
         store: Arc<dyn StateStore>,
-        repairs: RepairQueue,
+        repairs: impl Into<Option<RepairQueue>>,
         bytes_per_second: u64,
     ) -> Result<BackupThread, Error> {
+        let repairs = repairs.into();
         let identity = replica.identity();
         let backup_source = ReplicaBackupSource::new(replica.clone(), store);
         let seed = crate::data_dir::random()?;
@@ -106,7 +107,7 @@ impl RequestDispatcher {
         let thread_stopping = Arc::clone(&stopping);
         let thread = std::thread::Builder::new()
             .name("backup".to_owned())
-            .spawn(move || serve(source, backup_source, &repairs, &queue, &thread_stopping))
+            .spawn(move || serve(source, backup_source, repairs.as_ref(), &queue, &thread_stopping))
             .map_err(|cause| Error::System {
                 what: "the backup thread cannot be started",
                 cause,
@@ -156,7 +157,7 @@ impl RequestHandler for RequestDispatcher {
 fn serve(
     mut source: BackupServer,
     mut backup_source: ReplicaBackupSource,
-    repairs: &RepairQueue,
+    repairs: Option<&RepairQueue>,
     queue: &Receiver<QueuedRequest>,
     stopping: &AtomicBool,
 ) {
@@ -175,10 +176,12 @@ fn serve(
                 let response = match compare::protocol::CompareRequest::decode(body) {
                     Ok(ask) => {
                         let response = compare_server.answer(now(), &mut backup_source, &ask);
-                        response
-                            .unreadable()
-                            .into_iter()
-                            .for_each(|bad| repairs.check_block(bad.at));
+                        if let Some(repairs) = repairs {
+                            response
+                                .unreadable()
+                                .into_iter()
+                                .for_each(|bad| repairs.check_block(bad.at));
+                        }
                         response
                     }
                     Err(error) => {

@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 use outrigger_replica::control::ControlError;
+use outrigger_replica::runtime::Replica;
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
@@ -38,6 +39,10 @@ pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<I
     let marker_id = fs::read_to_string(dir.join(INIT_MARKER)).ok();
     let marker_id: Option<InstanceId> = marker_id.and_then(|text| text.trim().parse().ok());
     if marker_id.is_some() && has_control_file(dir)? {
+        return Ok(None);
+    }
+    // An agent repeats `--init` at each start until the replica is in sync.
+    if Replica::read_identity(dir).is_ok_and(|found| Some(found.instance) == wanted) {
         return Ok(None);
     }
     if let (Some(wanted), Some(marker_id)) = (wanted, marker_id)

@@ -20,6 +20,7 @@ use super::recovery_schedule::{MAX_FULL_REBUILDS, NextStep};
 use super::registration::no_shard;
 use super::replica_changes::set_replicas;
 use super::served_catalog::ServedCatalog;
+use super::standby::standby_recovery;
 use super::{CATALOG, Coordinator};
 use crate::admin::RecoverMode;
 use crate::agent::{ExitCause, ProcessState};
@@ -59,6 +60,7 @@ impl Coordinator {
                     self.readmission_changes(state, (*shard, config), how, &mut changes);
                 }
             }
+            changes.extend(standby_recovery(&self.catalog, &self.agents, state));
             changes
         });
         let text = if changes.is_empty() {

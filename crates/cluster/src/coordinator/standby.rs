@@ -118,6 +118,20 @@ pub(super) fn can_add_standby(
     Ok(())
 }
 
+/// Returns the change that starts a standby that is not in sync. If its directory is empty, as on a
+/// replaced machine, it is created again.
+pub(super) fn standby_recovery(
+    catalog: &ServedCatalog,
+    agents: &Agents,
+    state: &CatalogState,
+) -> Option<Change> {
+    let replica = catalog.own_config()?.replicas.iter().find(|replica| !replica.in_sync)?;
+    let (dbid, row) = state.row_of(replica.instance)?;
+    let run = agents.last_status(dbid, row).map_or(row.run, |seen| seen.run.max(row.run));
+    let row = Instance { run, ..row.clone() };
+    (row.desired_state == DesiredState::Up).then(|| reissue(dbid, &row, DesiredState::New))
+}
+
 /// Returns the next step for a replica of the catalog.
 fn next_step(
     catalog: &ServedCatalog,

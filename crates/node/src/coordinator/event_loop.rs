@@ -20,8 +20,10 @@ use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalRe
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::transport::ConnectionId;
 use outrigger_replica::core::LinkId;
+use outrigger_replica::rebuild::protocol::is_request as is_backup_request;
 use outrigger_replica::runtime::{
-    ConnectionHandle, ConnectionHandler, Replica, Status, StreamState, StreamStatus,
+    ConnectionHandle, ConnectionHandler, Replica, RequestHandler as _, Status, StreamState,
+    StreamStatus,
 };
 use outrigger_wal::Micros;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
@@ -29,6 +31,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use super::agent_connections::AgentConnections;
 use super::metrics::{self, ClusterMetrics};
 use super::partition_maps::MapRequests;
+use crate::backup_service::RequestDispatcher;
 use crate::heartbeat_prober::HeartbeatProber;
 use crate::partition_map_writer::MapRequest;
 use crate::routing_table::RoutingTablePublisher;
@@ -83,6 +86,7 @@ fn is_relevant(message: &Message, who: Option<&PeerIdentity>) -> bool {
 pub(super) struct EventLoop {
     pub(super) coordinator: Coordinator,
     pub(super) replica: Replica,
+    pub(super) backups: Arc<RequestDispatcher>,
     pub(super) started: Instant,
     pub(super) connections: BTreeMap<LinkId, ConnectionHandle>,
     /// Administrators who connected while this process was not the coordinator.
@@ -183,6 +187,14 @@ impl EventLoop {
                 let link = LinkId(connection.id().0);
                 match &message {
                     Message::Hello { role, .. } => drop(self.client_roles.insert(link, *role)),
+                    Message::Request { op, body } if is_backup_request(body) => {
+                        let role = self.client_roles.get(&link).copied().unwrap_or(Role::Client);
+                        return self.backups.request(
+                            &connection.client(envelope, role),
+                            *op,
+                            body.clone(),
+                        );
+                    }
                     Message::Request { op, body } => {
                         if let Some(answer) = self.answer_directly(link, &connection, body) {
                             let body = answer.encode().unwrap_or_default();

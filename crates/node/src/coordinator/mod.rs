@@ -8,6 +8,7 @@
 //!
 //! # Layout
 //! - `event_loop`: steps the coordinator and carries out its actions
+//! - `base_backup`: the state of the catalog for a new standby
 //! - `local_register`: the configuration store of a catalog without voters
 //! - `agent_connections`: the connections to the hosts
 //! - `partition_maps`: the service's requests to replace the partition map
@@ -15,6 +16,7 @@
 //! - `metrics`: the state of each replica, for monitoring
 
 mod agent_connections;
+mod base_backup;
 mod event_loop;
 mod local_register;
 mod metrics;
@@ -47,6 +49,7 @@ use self::local_register::LocalRegister;
 use self::metrics::ClusterMetrics;
 use self::partition_maps::MapRequests;
 use crate::application::{ClientRouter, OnListening, StartRouter};
+use crate::backup_service::RequestDispatcher;
 use crate::client_port::ClientPort;
 use crate::config::CoordinatorConfig;
 use crate::data_dir;
@@ -70,6 +73,9 @@ const SEND_WINDOW_BYTES: u64 = 2 << 20;
 /// the same queue.
 const RECEIVE_WINDOW_BYTES: u32 = 64 << 10;
 
+/// Recent log that the catalog retains beyond what its standby needs: some 500 records.
+const RETAIN_BYTES: u64 = 2 << 20;
+
 /// Connections that clients cannot take, because each instance needs one.
 const RESERVED_CONNECTIONS: usize = 256;
 
@@ -89,6 +95,7 @@ pub fn run(
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
+    base_backup::settle_interrupted(dir)?;
     if begin == StartMode::Init {
         create(config)?;
     }
@@ -121,7 +128,11 @@ pub fn run(
         // If the queue is closed, the process is ending.
         drop(tell.send(LoopEvent::Coordinator(event)));
     })?;
+    let backups = RequestDispatcher::new(Arc::new(base_backup::NoRows));
+    let store = Arc::clone(&catalog) as Arc<dyn StateStore>;
+    let backup_thread = backups.start_backups(&catalog_replica, store, None, 0)?;
     let mut event_loop = EventLoop {
+        backups,
         coordinator,
         replica: catalog_replica.clone(),
         started,
@@ -139,6 +150,7 @@ pub fn run(
         primary_silence: PrimarySilence::default(),
         prober,
     };
+    let mut backup_source = None;
     let ended_by = runtime.block_on(async {
         tokio::select! {
             failed = event_loop.run(queue) => Err(Error::Path {
@@ -147,11 +159,19 @@ pub fn run(
                 advice: "check the disk, then start the coordinator again",
             }),
             stop = signals.next() => Ok(stop),
+            from = base_backup::needed_from(&catalog_replica) => {
+                backup_source = Some(from);
+                Ok(Stop::Terminated)
+            }
         }
     });
+    drop(backup_thread);
     let closed = close_replica(dir, &catalog_replica);
     let stop: Stop = ended_by?;
     closed?;
+    if let Some(from) = backup_source {
+        runtime.block_on(base_backup::fetch(config, from))?;
+    }
     exit_result(stop)
 }
 
@@ -276,6 +296,8 @@ fn open(
     // No grace period: failovers wait for the catalog's commits, and a standby that was dropped
     // comes back by itself.
     options.core.startup_grace_millis = 0;
+    options.core.retain_bytes = RETAIN_BYTES;
+    options.checkpoint_bytes = MIN_SEGMENT_BYTES;
     // The only stream is that of the catalog, to the standby. A standby that is behind gets no more
     // at once than may wait beside the answers.
     options.net.send_window_bytes = SEND_WINDOW_BYTES;

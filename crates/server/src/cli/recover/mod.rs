@@ -22,7 +22,7 @@ mod without_agents;
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::admin::{CaveatKind, ClusterState, Request};
+use outrigger_cluster::admin::{CaveatKind, ClusterState, RecoverMode, Request};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::{InstanceId, ShardId};
@@ -126,6 +126,18 @@ impl Recover {
         }
         for warning in &plan.warnings {
             print_error(format_args!("warning: {warning}"));
+        }
+        let mut catalog =
+            state.shards.iter().filter(|it| it.shard.0 < 0).flat_map(|it| &it.replicas);
+        let is_for_all = self.shard.is_none() && self.input.is_none() && self.onto.is_empty();
+        if plan.is_empty() && is_for_all && catalog.any(|replica| !replica.in_sync) {
+            let (shards, mode) = (Vec::new(), RecoverMode::Auto);
+            self.client
+                .execute(&Request::RecoverReplicas { shards, mode, max_rate_bytes: 0 })
+                .await?;
+            self.client
+                .print_done("only the standby is started again; see `outrigger state -f`")?;
+            return Ok(Verdict::Good);
         }
         if plan.is_empty() {
             self.client.print_done("No segments to recover")?;
