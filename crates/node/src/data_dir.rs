@@ -9,7 +9,6 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 use outrigger_replica::control::ControlError;
-use outrigger_replica::runtime::Replica;
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};

@@ -309,6 +309,9 @@ impl ClusterSim {
     /// Plays a fixed scenario. The standby is isolated, a mirror dies and leaves the in-sync set,
     /// and the coordinator's host fails. The operator must then force the activation of the
     /// standby, whose catalog still lists that mirror as in sync. Finally the primary dies.
+    ///
+    /// In half of the runs the replicas on other hosts fall silent instead. Then none of them can
+    /// tell the standby that its catalog is old.
     fn advance_forced_story(&mut self) {
         let Some(at) = self.plan.forced_at else { return };
         let (step, group) = self.forced_story;
@@ -319,6 +322,7 @@ impl ClusterSim {
             let mut members = group.members.iter().copied();
             members.find(|at| (cluster.nodes[*at].replica.instance == config.primary) == primary)
         };
+        let has_witnesses = self.plan.seed % 2 == 1;
         match step {
             0 if since > 0 && self.now.0 > at => {
                 for other in (0..self.hosts.len()).filter(|other| *other != 1) {
@@ -334,15 +338,22 @@ impl ClusterSim {
             }
             1 if since > 1_500_000 => {
                 self.forced_story.0 = 2;
-                if let Some(at) = replica_of(self, false) {
+                if let Some(at) = replica_of(self, false).filter(|_| has_witnesses) {
                     self.kill(at);
                 }
             }
             2 if since > 4_500_000 => {
                 self.forced_story.0 = 3;
                 self.cut_power(0, 14_000_000);
+                for at in (2..self.nodes.len()).filter(|_| !has_witnesses) {
+                    let node = &mut self.nodes[at];
+                    if node.host != 1 && node.replica.process.is_some() {
+                        node.replica.clock.pause(self.now, Pause::Process);
+                        self.schedule_in(14_000_000, Event::Resume { at });
+                    }
+                }
             }
-            3 if self.has_lost_catalog_records && self.faults.chance(100) => {
+            3 if has_witnesses && self.has_lost_catalog_records && self.faults.chance(100) => {
                 if let Some(at) = replica_of(self, true) {
                     self.kill(at);
                 }
