@@ -12,7 +12,7 @@ use super::admin_client::AdminClient;
 use super::page::{Label, Page, Row};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const COLUMNS: &[Label] = &[("Host", "host"), ("Vote", "vote")];
+pub(super) const COLUMNS: &[Label] = &[("Host", "host"), ("Vote", "vote")];
 
 #[derive(Debug, Args)]
 pub(super) struct Votes {
@@ -38,10 +38,6 @@ impl Votes {
             }
             client.state().await
         })?;
-        let row = |vote: &VoteState| {
-            Row::new([vote.host.as_str().into(), status_text(vote.status).into()])
-                .bad_if(vote.status != VoteStatus::Voting)
-        };
         let count = state.vote_count();
         let mut page = Page::default();
         page.rows("votes", "", COLUMNS, state.votes.iter().map(row).collect());
@@ -77,6 +73,11 @@ pub(super) async fn wait_for_voters(
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+pub(super) fn row(vote: &VoteState) -> Row {
+    Row::new([vote.host.as_str().into(), status_text(vote.status).into()])
+        .bad_if(vote.status != VoteStatus::Voting)
 }
 
 pub(super) const fn status_text(status: VoteStatus) -> &'static str {

@@ -1,11 +1,12 @@
 //! `outrigger state -e`: everything that needs attention.
 
-use outrigger_cluster::admin::{ClusterState, InstanceCondition};
+use outrigger_cluster::admin::{Caveat, ClusterState, InstanceCondition, VoteStatus};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, DesiredState, Rebuild};
 
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use crate::cli::page::{Cell, Label, Page, Row};
+use crate::cli::votes;
 
 const SWITCHED: &[Label] = &[
     ("Content", "content"),
@@ -54,6 +55,7 @@ const SILENT: &[Label] = &[
     ("Unreachable at", "silent_at"),
 ];
 const HOSTS: &[Label] = &[("Host", "host"), ("Agent", "agent")];
+const CAVEATS: &[Label] = &[("Dbid", "dbid"), ("Finding", "finding")];
 
 const DAMAGED: &[Label] = &[
     ("Content", "content"),
@@ -200,6 +202,15 @@ fn add_problems(state: &ClusterState, page: &mut Page) -> bool {
         Row::new([host.host.name.as_str().into(), host.host.agent_addresses.join(" ").into()])
     });
     table("hosts_without_agent", "Hosts whose agent is not connected", HOSTS, silent.collect());
+    let missing = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
+    table(
+        "missing_votes",
+        &state.vote_count().to_string(),
+        votes::COLUMNS,
+        missing.map(votes::row).collect(),
+    );
+    let caveat = |it: &Caveat| Row::new([u64::from(it.dbid.0).into(), it.text.as_str().into()]);
+    table("caveats", "What cannot be proved", CAVEATS, state.caveats.iter().map(caveat).collect());
     let catalog = pairs(state).into_iter().filter(|pair| pair.shard == CATALOG);
     let behind = catalog.flat_map(|pair| pair.replicas.clone()).filter(|replica| {
         !replica.is_primary()
