@@ -40,6 +40,10 @@ pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<I
     if marker_id.is_some() && has_control_file(dir)? {
         return Ok(None);
     }
+    // An agent repeats `--init` at each start until the replica is in sync.
+    if Replica::read_identity(dir).is_ok_and(|found| Some(found.instance) == wanted) {
+        return Ok(None);
+    }
     if let (Some(wanted), Some(marker_id)) = (wanted, marker_id)
         && wanted != marker_id
     {

@@ -162,6 +162,10 @@ impl Coordinator {
     /// Stops the host that was to be stopped after its switchovers.
     fn settle_host_stop(&mut self, out: &mut Vec<Action>) {
         let Some((host, requester)) = self.switchovers.take_evacuated_host() else { return };
+        if self.connections.peer(requester.link).is_none() {
+            let text = format!("host {host} is not stopped, because the command has ended");
+            return self.add_history(Dbid(0), text, out);
+        }
         // The cluster may have changed since the request, so this is checked again.
         let (can, changes) = self.catalog.read(|state| {
             let rows = state.instances.iter().filter(|(_, row)| row.host == host);

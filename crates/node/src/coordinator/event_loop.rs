@@ -16,13 +16,14 @@ use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
     Action, Coordinator, CoordinatorIdentity as Whose, Event as Happened, Input,
 };
-use outrigger_cluster::voters::RegisterValue;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::transport::ConnectionId;
 use outrigger_replica::core::LinkId;
+use outrigger_replica::rebuild::protocol::is_request as is_backup_request;
 use outrigger_replica::runtime::{
-    ConnectionHandle, ConnectionHandler, Replica, Status, StreamState, StreamStatus,
+    ConnectionHandle, ConnectionHandler, Replica, RequestHandler as _, Status, StreamState,
+    StreamStatus,
 };
 use outrigger_wal::Micros;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
@@ -30,7 +31,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use super::agent_connections::AgentConnections;
 use super::metrics::{self, ClusterMetrics};
 use super::partition_maps::MapRequests;
-use super::voter_placement::VoterPlacement;
+use crate::backup_service::RequestDispatcher;
 use crate::heartbeat_prober::HeartbeatProber;
 use crate::partition_map_writer::MapRequest;
 use crate::routing_table::RoutingTablePublisher;
@@ -48,8 +49,6 @@ pub(super) enum LoopEvent {
     Message(ConnectionHandle, Envelope, Message),
     /// A connection has ended.
     Disconnected(ConnectionId),
-    /// The voters have recorded a value, with their own list.
-    VotersRecorded(RegisterValue),
     /// The voters say that this process is no replica of the catalog; the text says what to do.
     NotACatalogReplica(String),
     /// An activation has ended: who asked for it, and the answer.
@@ -87,6 +86,7 @@ fn is_relevant(message: &Message, who: Option<&PeerIdentity>) -> bool {
 pub(super) struct EventLoop {
     pub(super) coordinator: Coordinator,
     pub(super) replica: Replica,
+    pub(super) backups: Arc<RequestDispatcher>,
     pub(super) started: Instant,
     pub(super) connections: BTreeMap<LinkId, ConnectionHandle>,
     /// Administrators who connected while this process was not the coordinator.
@@ -99,7 +99,6 @@ pub(super) struct EventLoop {
     /// The routing table that the router reads.
     pub(super) routes: RoutingTablePublisher,
     pub(super) voter_client: Option<Arc<VoterClient>>,
-    pub(super) voter_placement: Option<VoterPlacement>,
     pub(super) metrics: ClusterMetrics,
     pub(super) primary_silence: PrimarySilence,
     pub(super) agents: AgentConnections,
@@ -169,16 +168,11 @@ impl EventLoop {
         }
     }
 
-    /// Checks the placement of the votes, and reports metrics.
+    /// Reports metrics.
     fn watch_cluster(&mut self) {
         let is_serving = self.coordinator.serving().is_some();
         if is_serving && self.metrics.take_due() {
             metrics::report(&self.coordinator.cluster_state());
-        }
-        if let Some(placement) = self.voter_placement.as_mut().filter(|_| is_serving)
-            && placement.is_due()
-        {
-            placement.check(&self.coordinator.cluster_state());
         }
     }
 
@@ -197,11 +191,27 @@ impl EventLoop {
                         let (op, body) = (*op, crate::release::answer());
                         return connection.send(&envelope, &Message::Response { op, body });
                     }
+                    Message::Request { op, body } if is_backup_request(body) => {
+                        let role = self.client_roles.get(&link).copied().unwrap_or(Role::Client);
+                        return self.backups.request(
+                            &connection.client(envelope, role),
+                            *op,
+                            body.clone(),
+                        );
+                    }
                     Message::Request { op, body } => {
                         if let Some(answer) = self.answer_directly(link, &connection, body) {
                             let body = answer.encode().unwrap_or_default();
                             return connection
                                 .send(&envelope, &Message::Response { op: *op, body });
+                        }
+                        // A coordinator whose majority is lost for good is forced like a standby.
+                        // The end of its epoch must not close this connection.
+                        if Request::decode(body) == Ok(Request::Activate { force: true })
+                            && self.voter_client.is_some()
+                        {
+                            self.connections.remove(&link);
+                            self.standby_clients.insert(link);
                         }
                     }
                     _ => {}
@@ -225,13 +235,6 @@ impl EventLoop {
             LoopEvent::Activated(connection, envelope, op, answer) => {
                 let body = answer.encode().unwrap_or_default();
                 connection.send(&envelope, &Message::Response { op, body });
-            }
-            LoopEvent::VotersRecorded(value) => {
-                let addresses = value.voters.iter().map(|(_, addresses)| addresses.to_vec());
-                self.step_coordinator(Input::Voters(addresses.collect()));
-                if let Some(placement) = &mut self.voter_placement {
-                    placement.set_value(value);
-                }
             }
             LoopEvent::PartitionMap(request) => {
                 let input = self.map_requests.insert(request);
@@ -363,6 +366,12 @@ impl EventLoop {
             Action::SwapCatalogConfig { seen, new } => {
                 if let Some(voting) = &self.voter_client {
                     voting.swap_as_operator(seen, new);
+                }
+            }
+            Action::ChangeVoters(change) => {
+                if let Some(voting) = &self.voter_client {
+                    tracing::warn!(?change, "changing the voters");
+                    voting.change_voters(change);
                 }
             }
             Action::ConnectAgents { agents } => self.agents.set_agents(agents),

@@ -22,6 +22,7 @@ mod promote;
 mod rebuild;
 mod rebuild_catalog;
 mod recover;
+mod remove_host;
 mod rolling_restart;
 mod settings;
 mod standby;
@@ -30,6 +31,7 @@ mod store;
 mod switchover;
 mod time;
 mod version;
+mod votes;
 mod wal;
 
 use std::path::PathBuf;
@@ -104,6 +106,10 @@ enum Verb {
     MoveMirrors(mirrors::MoveMirrors),
     /// Add hosts, with their primaries and mirrors
     Expand(expand::Expand),
+    /// Remove a host that has no instances any more, with its vote
+    RemoveHost(remove_host::RemoveHost),
+    /// Show which agents vote, and give or take votes
+    Votes(votes::Votes),
     /// Create a standby coordinator on another host
     InitStandby(standby::InitStandby),
     /// Remove the standby coordinator and its data
@@ -175,6 +181,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::AddMirrors(add) => add.run(),
         Verb::MoveMirrors(moves) => moves.run(),
         Verb::Expand(expand) => expand.run(),
+        Verb::RemoveHost(remove) => remove.run(),
+        Verb::Votes(votes) => votes.run(),
         Verb::InitStandby(init) => init.run(),
         Verb::RemoveStandby(remove) => remove.run(),
         Verb::ActivateStandby(activate) => activate.run(),
