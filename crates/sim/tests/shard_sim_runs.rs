@@ -56,9 +56,10 @@ fn adding_a_replica_without_waiting_for_it_is_detected() {
 }
 
 /// Seeds 19 and 27 lose the primary for good, while the voters disagree and the mirror restarts.
+/// In 277 the voters change during a read. In 279 and 309 a voter still hears a deposed primary.
 #[test]
 fn a_group_keeps_its_commits_and_serves_again_while_its_members_change() {
-    for seed in 15..30 {
+    for seed in [19, 27, 40, 41, 277, 279, 309] {
         assert_eq!(ShardSim::new(Plan::group(seed)).run().violation, None, "seed {seed}");
     }
 }

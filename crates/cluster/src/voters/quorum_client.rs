@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::event::{Action, Event, Input, QuorumOptions};
 use super::list::{VoterChange, VoterId, VoterList};
+use super::message::PaxosReply;
 use super::outcome::{Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead};
 use super::proposer::PaxosProposer;
 use super::text;
@@ -68,8 +69,8 @@ pub struct QuorumClient {
     watched_at: Micros,
     /// How long the process's own replica has not heard its primary.
     primary_silence: Option<u32>,
-    /// The voters that have not heard the primary for too long, in the current poll.
-    silent_at: BTreeSet<VoterId>,
+    /// The primary that each voter of the current poll hears, if it hears one.
+    heard: BTreeMap<VoterId, Option<InstanceId>>,
     /// When the voters may be polled again.
     next_poll: Micros,
 }
@@ -104,7 +105,7 @@ impl QuorumClient {
             retry_at: None,
             watched_at: now,
             primary_silence: None,
-            silent_at: BTreeSet::new(),
+            heard: BTreeMap::new(),
             next_poll: now,
         }
     }
@@ -131,8 +132,11 @@ impl QuorumClient {
             }
             Input::Reply(say) => {
                 self.unreachable.remove(&say.voter);
-                if self.is_too_long(say.primary_silence_millis) && self.proposer.awaits(say.op) {
-                    self.silent_at.insert(say.voter);
+                if let PaxosReply::Current { newest, .. } = &say.reply
+                    && self.proposer.awaits(say.op)
+                {
+                    let hears = !self.is_too_long(say.primary_silence_millis);
+                    self.heard.insert(say.voter, hears.then_some(newest.config.primary));
                 }
                 self.proposer.receive(say, &mut proposer_actions);
                 self.skip_unreachable(&mut proposer_actions);
@@ -294,7 +298,7 @@ impl QuorumClient {
         self.goal = goal;
         self.retry_at = None;
         self.unreachable.clear();
-        self.silent_at.clear();
+        self.heard.clear();
         match goal {
             Goal::Idle => {}
             Goal::Read | Goal::PollSilence => self.proposer.read(proposer_actions),
@@ -489,7 +493,12 @@ impl QuorumClient {
         } else if let Some(text) = outdated {
             out.push(Action::Event(Event::OutdatedVoters { text }));
         } else {
+            let are_gone = missing.iter().all(|voter| self.unreachable.contains(voter));
             out.push(Action::Event(Event::NoMajority { answered, voters, missing }));
+            // The voters that have replied may know by now who has replaced the missing ones.
+            if are_gone || matches!(self.goal, Goal::Read | Goal::PollSilence) {
+                self.pursue(self.goal, proposer_actions);
+            }
         }
     }
 
@@ -519,7 +528,12 @@ impl QuorumClient {
     /// Returns whether this replica can take over, and a majority does not hear the primary.
     fn may_take_over(&self, newest: &ShardConfig) -> bool {
         let me = self.identity.instance;
-        newest.primary != me && newest.is_in_sync(me) && self.proposer.is_majority(&self.silent_at)
+        // A voter with an old value may hear a deposed primary, such as that of its own process.
+        let silent = self.heard.iter().filter(|(_, heard)| **heard != Some(newest.primary));
+        self.options.takeover_millis.is_some()
+            && newest.primary != me
+            && newest.is_in_sync(me)
+            && self.proposer.is_majority(&silent.map(|(voter, _)| *voter).collect())
     }
 
     /// Returns the address of a voter, or else its id, for people.
