@@ -38,6 +38,7 @@ pub(crate) struct RequestDispatcher {
     application: Arc<dyn ApplicationRequests>,
     /// `None` while no backup thread runs.
     backup_queue: Mutex<Option<SyncSender<QueuedRequest>>>,
+    row_requests: metrics::Counter,
 }
 
 /// The thread that serves base backups and comparisons. It stops when this is dropped.
@@ -79,7 +80,8 @@ impl RequestDispatcher {
     /// Returns a dispatcher that hands the requests of clients to `application`. It refuses backups
     /// until [`Self::start_backups`].
     pub(crate) fn new(application: Arc<dyn ApplicationRequests>) -> Arc<Self> {
-        Arc::new(Self { application, backup_queue: Mutex::new(None) })
+        let row_requests = metrics::counter!("outrigger_replica_requests_total");
+        Arc::new(Self { application, backup_queue: Mutex::new(None), row_requests })
     }
 
     /// Starts to serve base backups of this replica, with at most `bytes_per_second` (0:
@@ -126,6 +128,9 @@ impl RequestHandler for RequestDispatcher {
             body if self.application.moves_rows(body) => Command::Move,
             _ => Command::Rows,
         };
+        if command == Command::Rows {
+            self.row_requests.increment(1);
+        }
         if !is_allowed(Principal::identify(caller.peer_identity(), caller.role()), &command) {
             tracing::warn!(who = ?caller.peer_identity(), ?command, "refused a request that this \
                                                            certificate does not permit");

@@ -38,6 +38,7 @@ use crate::error::{Error, Verdict};
 use crate::heartbeat_auth::HeartbeatKeyring;
 use crate::heartbeat_responder::HeartbeatResponder;
 use crate::identity::{self, ProcessKind};
+use crate::monitoring::{self, ReplicaReporter};
 use crate::process::{StartMode, close_replica, exit_result, replica_error};
 use crate::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};
 use crate::reserved_ports::ReservedPorts;
@@ -97,6 +98,7 @@ pub fn run(
         tokio::select! {
             () = keep_connected(config, config_path, &running.coordinator) => Ok(Stop::Terminated),
             () = keep_registered(config, &running) => Ok(Stop::Terminated),
+            () = keep_reporting(config, &running) => Ok(Stop::Terminated),
             failed = wait_for_failure(dir, &running.replica) => Err(failed),
             needs = running.rebuild_signal.wait(config, &running.replica) => Err(needs),
             stop = signals.next() => Ok(stop),
@@ -139,7 +141,7 @@ struct Running {
     /// These threads end when this is dropped.
     _store_check: StoreCheck,
     _heartbeat: HeartbeatResponder,
-    _disk_probe: DiskProbe,
+    disk_probe: DiskProbe,
 }
 
 /// Wakes the instance when its primary says that this replica must be rebuilt.
@@ -343,7 +345,7 @@ fn open(
         backup_thread,
         _store_check: store_check,
         _heartbeat: heartbeat,
-        _disk_probe: disk_probe,
+        disk_probe,
     })
 }
 
@@ -465,6 +467,17 @@ async fn keep_connected(
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "the configuration file cannot be read again"),
         }
+    }
+}
+
+/// Reports the health of this instance; never returns.
+async fn keep_reporting(config: &InstanceConfig, running: &Running) {
+    let mut reporter = ReplicaReporter::new(running.identity.instance);
+    let probe_interval = Duration::from_millis(config.disk_probe_interval_ms);
+    loop {
+        let probe_age = Duration::from_micros(running.disk_probe.age().micros());
+        reporter.report(&running.replica.status(), probe_age.saturating_sub(probe_interval), None);
+        sleep(monitoring::INTERVAL).await;
     }
 }
 

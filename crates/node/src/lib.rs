@@ -15,6 +15,7 @@
 //! - [`client_port`]: clients at the coordinator's port
 //! - [`config`]: the configuration files of these processes
 //! - [`identity`]: their certificates
+//! - [`monitoring`]: their health and metrics
 //! - [`rpc`], [`admin_rpc`], [`agent_rpc`]: requests to instances, the coordinator, and agents
 //! - [`coordinator_client`]: an instance's connection to the coordinator
 //! - `voter_host`: the voter of a process; `voter_client`: the voters as a configuration store
@@ -55,6 +56,7 @@ mod heartbeat_prober;
 mod heartbeat_responder;
 pub mod identity;
 pub mod instance;
+pub mod monitoring;
 pub mod partition_map_writer;
 pub mod process;
 pub mod rebuild;

@@ -10,16 +10,16 @@
 //! - [`launcher`]: starts the processes of a cluster
 //! - `inspect`: logs and stores on disk, read without their instance
 //! - `load`: import of CSV files, and the log of acknowledged rows
-//! - `metrics_page`: metrics and health over HTTP
+//! - `http`: the server of metrics, health and the status page
 //! - [`output`]: everything that prints; `repeat_limit`: limits repeated log lines
 #![forbid(unsafe_code)]
 
 mod cli;
 mod demo;
+mod http;
 mod inspect;
 pub mod launcher;
 mod load;
-mod metrics_page;
 pub mod output;
 mod repeat_limit;
 

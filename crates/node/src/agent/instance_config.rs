@@ -20,6 +20,8 @@ pub(super) struct InheritedConfig {
     tls: Option<PathBuf>,
     plaintext: bool,
     metrics_port_offset: u16,
+    metrics_tls: Option<PathBuf>,
+    metrics_plaintext: bool,
     tcp: TcpConfig,
 }
 
@@ -33,6 +35,8 @@ impl InheritedConfig {
             tls,
             plaintext: config.plaintext,
             metrics_port_offset: config.metrics_port_offset,
+            metrics_tls: config.metrics_tls.as_ref().map(absolute),
+            metrics_plaintext: config.metrics_plaintext,
             tcp: config.tcp,
         }
     }
@@ -96,6 +100,12 @@ fn toml_text(
     if inherited.metrics_port_offset > 0 {
         key("metrics_port_offset", inherited.metrics_port_offset.to_string());
     }
+    if let Some(file) = &inherited.metrics_tls {
+        key("metrics_tls", quoted(&file.to_string_lossy()));
+    }
+    if inherited.metrics_plaintext {
+        key("metrics_plaintext", true.to_string());
+    }
     key("log", quoted(&inherited.log));
     key("tcp", inherited.tcp.to_toml());
     text
@@ -144,6 +154,8 @@ mod tests {
             tls: Some("/etc/outrigger".into()),
             plaintext: false,
             metrics_port_offset: 10_000,
+            metrics_tls: Some("/etc/pages.pem".into()),
+            metrics_plaintext: true,
             tcp: TcpConfig::default(),
         }
     }
@@ -175,6 +187,8 @@ mod tests {
         assert_eq!(config.coordinator.len(), 2);
         assert_eq!((config.replica_grace_ms, config.tcp), (300, TcpConfig::default()));
         assert_eq!(config.metrics_port_offset, 10_000);
+        assert_eq!(config.metrics_tls, Some("/etc/pages.pem".into()));
+        assert!(config.metrics_plaintext);
         assert_eq!(config.advertise.len(), 2);
         assert_eq!(config.listen, config.advertise);
         assert_eq!(config.tls, Some("/etc/outrigger".into()));

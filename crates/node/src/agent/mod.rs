@@ -34,6 +34,7 @@ use crate::config::AgentConfig;
 use crate::data_dir;
 use crate::error::{Error, Verdict};
 use crate::identity::{self, ProcessKind};
+use crate::monitoring::report_agent;
 use crate::process::exit_result;
 use crate::signals::{Signals, Stop};
 
@@ -114,6 +115,7 @@ impl AgentLoop {
         signals: &mut Signals,
     ) -> Result<Stop, Error> {
         let mut last_watch = Instant::now();
+        let restarts = metrics::counter!("outrigger_agent_restarts_total");
         loop {
             let wait = WATCH_INTERVAL.saturating_sub(last_watch.elapsed());
             let wait = wait.min(self.children.next_kill()).min(self.children.next_start());
@@ -139,11 +141,13 @@ impl AgentLoop {
             }
             self.children.kill_overdue();
             while let Some(dbid) = self.children.take_due_start() {
+                restarts.increment(1);
                 self.agent.step(Input::StartAgain { dbid }, &mut out);
             }
             if last_watch.elapsed() >= WATCH_INTERVAL {
                 last_watch = Instant::now();
                 self.children.limit_logs();
+                report_agent(&self.agent);
                 self.agent.notify_all_watchers(&mut out);
             }
             self.perform(out)?;

@@ -41,6 +41,12 @@ pub struct CoordinatorConfig {
     /// The distance from the port of a process to the port of its metrics; 0 for no metrics.
     #[serde(default)]
     pub metrics_port_offset: u16,
+    /// The PEM file with the certificate and key of the HTTP pages; `None` for plaintext.
+    #[serde(default)]
+    pub metrics_tls: Option<PathBuf>,
+    /// Whether the HTTP pages may use plaintext on all addresses.
+    #[serde(default)]
+    pub metrics_plaintext: bool,
     /// The log level or directives.
     #[serde(default = "instance::log")]
     pub log: String,
@@ -100,6 +106,8 @@ impl ConfigFile for CoordinatorConfig {
         keys::TLS,
         keys::PLAINTEXT,
         keys::METRICS_PORT_OFFSET,
+        keys::METRICS_TLS,
+        keys::METRICS_PLAINTEXT,
         Key {
             name: "log",
             unit: "level",

@@ -43,8 +43,26 @@ pub(super) const METRICS_PORT_OFFSET: Key = Key {
     name: "metrics_port_offset",
     unit: "number",
     default: "0",
-    meaning: "serve `/metrics` and `/health` over HTTP, without TLS, on the port of `listen` plus \
-              this number; 0 disables it",
+    meaning: "serve `/metrics`, `/health` and the coordinator's status page on the port of \
+              `listen` plus this number; 0 disables them",
+};
+
+/// The certificate of the HTTP pages.
+pub(super) const METRICS_TLS: Key = Key {
+    name: "metrics_tls",
+    unit: "path",
+    default: "none",
+    meaning: "a PEM file with a web server's certificate chain and its key; the pages then use \
+              HTTPS",
+};
+
+/// Permission for HTTP pages without a certificate.
+pub(super) const METRICS_PLAINTEXT: Key = Key {
+    name: "metrics_plaintext",
+    unit: "true or false",
+    default: "false",
+    meaning: "allow the pages without `metrics_tls` on addresses other than loopback; \
+              `plaintext` allows that too",
 };
 
 /// Returns the description of the keys for a command's help.

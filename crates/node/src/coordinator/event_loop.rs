@@ -29,10 +29,10 @@ use outrigger_wal::Micros;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use super::agent_connections::AgentConnections;
-use super::metrics::{self, ClusterMetrics};
 use super::partition_maps::MapRequests;
 use crate::backup_service::RequestDispatcher;
 use crate::heartbeat_prober::HeartbeatProber;
+use crate::monitoring::{ClusterReport, HISTORY_ENTRIES, ReplicaReporter};
 use crate::partition_map_writer::MapRequest;
 use crate::routing_table::RoutingTablePublisher;
 use crate::voter_client::{PrimarySilence, VoterClient};
@@ -99,7 +99,7 @@ pub(super) struct EventLoop {
     /// The routing table that the router reads.
     pub(super) routes: RoutingTablePublisher,
     pub(super) voter_client: Option<Arc<VoterClient>>,
-    pub(super) metrics: ClusterMetrics,
+    pub(super) reporter: ReplicaReporter,
     pub(super) primary_silence: PrimarySilence,
     pub(super) agents: AgentConnections,
     pub(super) map_requests: MapRequests,
@@ -120,7 +120,10 @@ impl EventLoop {
                     return why;
                 }
                 self.report_progress(&status);
-                self.watch_cluster();
+                if self.reporter.is_due() {
+                    let cluster = self.cluster_report(&status);
+                    self.reporter.report(&status, Duration::ZERO, cluster);
+                }
             }
             let now = self.now();
             let due = self.coordinator.deadline().map(|at| Duration::from_micros(at.since(now)));
@@ -168,12 +171,18 @@ impl EventLoop {
         }
     }
 
-    /// Reports metrics.
-    fn watch_cluster(&mut self) {
-        let is_serving = self.coordinator.serving().is_some();
-        if is_serving && self.metrics.take_due() {
-            metrics::report(&self.coordinator.cluster_state());
+    fn cluster_report(&self, status: &Status) -> Option<ClusterReport> {
+        if self.coordinator.serving().is_none() {
+            let config =
+                status.config.as_ref().filter(|it| it.primary != self.identity.instance)?;
+            let coordinator = config.replica(config.primary)?.addresses.first()?.clone();
+            return Some(ClusterReport::Standby { coordinator });
         }
+        let history = self.catalog.read(|state| {
+            let older = state.history.len().saturating_sub(HISTORY_ENTRIES.into());
+            state.history.iter().skip(older).cloned().collect()
+        });
+        Some(ClusterReport::Active { state: Box::new(self.coordinator.cluster_state()), history })
     }
 
     fn now(&self) -> Micros {

@@ -13,13 +13,11 @@
 //! - `agent_connections`: the connections to the hosts
 //! - `partition_maps`: the service's requests to replace the partition map
 //! - `routes`: the routing table for its router
-//! - `metrics`: the state of each replica, for monitoring
 
 mod agent_connections;
 mod base_backup;
 mod event_loop;
 mod local_register;
-mod metrics;
 mod partition_maps;
 mod routes;
 
@@ -46,7 +44,6 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use self::agent_connections::AgentConnections;
 use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
 use self::local_register::LocalRegister;
-use self::metrics::ClusterMetrics;
 use self::partition_maps::MapRequests;
 use crate::application::{ClientRouter, OnListening, StartRouter};
 use crate::backup_service::RequestDispatcher;
@@ -56,6 +53,7 @@ use crate::data_dir;
 use crate::error::{Error, Verdict};
 use crate::heartbeat_prober::HeartbeatProber;
 use crate::identity::{self, ProcessKind};
+use crate::monitoring::ReplicaReporter;
 use crate::partition_map_writer::PartitionMapWriter;
 use crate::process::{StartMode, close_replica, exit_result, replica_error};
 use crate::reserved_ports::ReservedPorts;
@@ -146,7 +144,7 @@ pub fn run(
         identity: coordinator_identity,
         routes,
         voter_client,
-        metrics: ClusterMetrics::new(),
+        reporter: ReplicaReporter::new(coordinator_identity.instance),
         primary_silence: PrimarySilence::default(),
         prober,
     };

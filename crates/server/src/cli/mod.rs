@@ -15,7 +15,9 @@ mod init;
 mod kv;
 mod layout;
 mod lifecycle;
+mod manual;
 mod mirrors;
+mod monitoring;
 mod page;
 mod process;
 mod promote;
@@ -113,6 +115,10 @@ enum Verb {
     RebuildCatalog(rebuild_catalog::RebuildCatalog),
     /// Show the state of the cluster
     State(state::State),
+    /// Watch the cluster live: contents, hosts, lag, rates, problems and history
+    ///
+    /// Without a terminal, or with --json, this prints one view and ends.
+    Top(monitoring::top::Top),
     /// Show a table of the catalog, with WarehousePG's columns
     Catalog(catalog::Catalog),
     /// Show and change the cluster's settings
@@ -129,6 +135,10 @@ enum Verb {
     /// Inspect a store
     #[command(subcommand)]
     Store(store::Store),
+    /// Print the script that completes these commands in a shell
+    Completions(manual::Completions),
+    /// Write a manual page for each command
+    ManPages(manual::ManPages),
 }
 
 impl Verb {
@@ -145,6 +155,8 @@ impl Verb {
                 | Self::Demo(_)
                 | Self::Wal(_)
                 | Self::Store(_)
+                | Self::Completions(_)
+                | Self::ManPages(_)
         )
     }
 }
@@ -179,6 +191,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::ActivateStandby(activate) => activate.run(),
         Verb::RebuildCatalog(rebuild) => rebuild.run(),
         Verb::State(state) => state.run(),
+        Verb::Top(top) => top.run(),
         Verb::Catalog(catalog) => catalog.run(),
         Verb::Config(settings) => settings.run(),
         Verb::Kv(kv) => kv.run(),
@@ -186,6 +199,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Demo(demo) => demo.run(),
         Verb::Wal(wal) => wal.run(),
         Verb::Store(store) => store.run(),
+        Verb::Completions(completions) => completions.run(),
+        Verb::ManPages(pages) => pages.run(),
     }
 }
 

@@ -180,6 +180,23 @@ impl Page {
         self.parts.iter().map(text_of).collect::<Vec<_>>().join("\n")
     }
 
+    /// Returns remarks and tables for narrow screens: each heading, with a line for each row.
+    pub(super) fn paragraphs(&self) -> Vec<(String, Vec<String>)> {
+        let line = |columns: &[Label], row: &Row| {
+            let cells = columns.iter().zip(&row.cells);
+            let cells = cells.map(|((name, _), cell)| format!("{name}: {}", cell.text()));
+            cells.collect::<Vec<_>>().join(", ")
+        };
+        let paragraph = |part: &Part| match part {
+            Part::Remark { text, .. } => Some((text.clone(), Vec::new())),
+            Part::Rows { title, columns, rows, .. } => {
+                Some((title.clone(), rows.iter().map(|row| line(columns, row)).collect()))
+            }
+            Part::Line(_) | Part::Rule | Part::Facts { .. } | Part::Blocks { .. } => None,
+        };
+        self.parts.iter().filter_map(paragraph).collect()
+    }
+
     /// Returns the page as one JSON object.
     pub(super) fn json(&self) -> Map<String, Value> {
         let mut object = Map::new();

@@ -7,7 +7,7 @@ use outrigger_node::config::{self, AgentConfig, CoordinatorConfig, InstanceConfi
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process::StartMode;
 
-use crate::metrics_page;
+use super::monitoring::pages::{self, PageOptions};
 use crate::output;
 use crate::output::announce;
 
@@ -42,7 +42,13 @@ impl Agent {
         let config: AgentConfig = config::read(&self.config)?;
         self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
         output::log_to_stderr(&config.log)?;
-        metrics_page::serve(&config.listen, config.metrics_port_offset);
+        pages::serve(&PageOptions {
+            listen: &config.listen,
+            port_offset: config.metrics_port_offset,
+            certificate: config.metrics_tls.as_deref(),
+            is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
+            has_status_page: false,
+        });
         outrigger_node::agent::run(&config, self.die_with.is_some(), announce)
     }
 }
@@ -51,7 +57,13 @@ impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
         let config: CoordinatorConfig = config::read(&self.config)?;
         self.prepare(&config.log)?;
-        metrics_page::serve(&config.listen, config.metrics_port_offset);
+        pages::serve(&PageOptions {
+            listen: &config.listen,
+            port_offset: config.metrics_port_offset,
+            certificate: config.metrics_tls.as_deref(),
+            is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
+            has_status_page: true,
+        });
         outrigger_node::coordinator::run(
             &config,
             self.start_mode(),
@@ -62,7 +74,13 @@ impl Process {
     pub(super) fn instance(self) -> Result<Verdict, Error> {
         let config: InstanceConfig = config::read(&self.config)?;
         self.prepare(&config.log)?;
-        metrics_page::serve(&config.listen, config.metrics_port_offset);
+        pages::serve(&PageOptions {
+            listen: &config.listen,
+            port_offset: config.metrics_port_offset,
+            certificate: config.metrics_tls.as_deref(),
+            is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
+            has_status_page: false,
+        });
         outrigger_node::instance::run(
             (&config, &self.config),
             self.start_mode(),

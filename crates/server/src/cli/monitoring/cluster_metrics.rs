@@ -1,0 +1,54 @@
+//! The metrics of the whole cluster, which only the active coordinator serves.
+//!
+//! Each page is made from one state alone. So a removed instance or a deposed coordinator leaves
+//! no series behind.
+
+use metrics::gauge;
+use metrics_exporter_prometheus::PrometheusBuilder;
+use outrigger_cluster::admin::ClusterState;
+
+use super::overview::is_available;
+use super::process_metrics::describe;
+use crate::cli::state::problems::has_problems;
+use crate::cli::state::replicas::pairs;
+
+/// Returns the metrics in the text format of Prometheus.
+pub(super) fn render(state: &ClusterState) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || {
+        describe();
+        record(state);
+    });
+    recorder.handle().render()
+}
+
+fn record(state: &ClusterState) {
+    set("outrigger_coordinator_epoch", &[], state.coordinator_epoch);
+    set("outrigger_cluster_needs_attention", &[], has_problems(state));
+    for host in &state.hosts {
+        set("outrigger_host_up", &[("host", host.host.name.clone())], host.agent_connected);
+    }
+    for pair in pairs(state) {
+        let labels = [("content", pair.shard.to_string())];
+        set("outrigger_content_available", &labels, is_available(&pair));
+        if let Some(shard) = pair.state {
+            set("outrigger_content_epoch", &labels, shard.epoch.number);
+        }
+        for replica in pair.replicas.iter().filter(|it| !it.is_being_removed()) {
+            let labels = [
+                ("content", pair.shard.to_string()),
+                ("dbid", replica.dbid().map_or_else(|| replica.name(), |dbid| dbid.to_string())),
+                ("host", replica.host().to_owned()),
+            ];
+            set("outrigger_instance_up", &labels, replica.is_alive());
+            set("outrigger_instance_primary", &labels, replica.is_primary());
+            set("outrigger_instance_preferred_primary", &labels, replica.prefers_primary());
+            set("outrigger_instance_in_sync", &labels, replica.in_sync());
+            set("outrigger_instance_lag_bytes", &labels, replica.lag_bytes());
+        }
+    }
+}
+
+fn set(name: &'static str, labels: &[(&'static str, String)], value: impl Into<u64>) {
+    gauge!(name, labels).set(value.into() as f64);
+}

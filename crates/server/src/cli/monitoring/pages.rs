@@ -1,0 +1,163 @@
+//! The HTTP pages of a process: metrics and health, and on a coordinator the status page.
+//!
+//! They have a thread of their own. A process that cannot serve them runs on, logs why, and tries
+//! again.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use metrics_exporter_prometheus::PrometheusHandle;
+use outrigger_cluster::admin::ClusterState;
+use outrigger_node::monitoring::{self, ClusterReport};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::overview::Overview;
+use super::rates::Rates;
+use super::{cluster_metrics, process_metrics};
+use crate::cli::state::replicas::CATALOG;
+use crate::http::{self, Pages, Response, Transport};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const UNAVAILABLE: &str = "503 Service Unavailable";
+
+/// Where a process serves its pages.
+pub(in crate::cli) struct PageOptions<'a> {
+    pub(in crate::cli) listen: &'a [String],
+    /// Added to each port of `listen`. 0: no pages, and no metrics are kept.
+    pub(in crate::cli) port_offset: u16,
+    pub(in crate::cli) certificate: Option<&'a Path>,
+    pub(in crate::cli) is_plaintext_allowed: bool,
+    pub(in crate::cli) has_status_page: bool,
+}
+
+/// Starts to serve the pages.
+pub(in crate::cli) fn serve(options: &PageOptions<'_>) {
+    if options.port_offset > 0
+        && let Err(error) = start(options)
+    {
+        tracing::error!(%error, "this process serves no metrics");
+    }
+}
+
+fn start(options: &PageOptions<'_>) -> Result<(), Box<dyn std::error::Error>> {
+    let &PageOptions { listen, port_offset, has_status_page, .. } = options;
+    let transport = match options.certificate {
+        Some(file) => Transport::Tls(file.to_owned()),
+        None if options.is_plaintext_allowed => Transport::Plaintext,
+        None => Transport::Loopback,
+    };
+    let metrics = process_metrics::install()?;
+    let site = Arc::new(Site { metrics, rates: Mutex::default(), port_offset, has_status_page });
+    let runtime = outrigger_node::process::runtime()?;
+    for address in listen {
+        let address = page_address(address, port_offset)
+            .ok_or_else(|| format!("{address} plus `metrics_port_offset` is no port; lower it"))?;
+        let site = Arc::clone(&site);
+        runtime.spawn(serve_on(address, transport.clone(), Arc::new(move |path| site.page(path))));
+    }
+    let run = move || runtime.block_on(site.keep_sampling());
+    std::thread::Builder::new().name("pages".to_owned()).spawn(run)?;
+    Ok(())
+}
+
+async fn serve_on(address: String, transport: Transport, pages: Pages) {
+    let mut logged = None;
+    loop {
+        match http::bind(&address, &transport).await {
+            Ok(listener) => {
+                tracing::info!(%address, "serving metrics and health");
+                return http::serve(listener, transport, pages).await;
+            }
+            Err(error) if logged.replace(error.kind()) != Some(error.kind()) => {
+                tracing::error!(%address, %error, "cannot serve the pages of `metrics_port_offset`");
+            }
+            Err(_) => {}
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+fn page_address(listen: &str, port_offset: u16) -> Option<String> {
+    let (host, port) = listen.rsplit_once(':')?;
+    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(port_offset)?))
+}
+
+struct Site {
+    metrics: PrometheusHandle,
+    rates: Mutex<Rates>,
+    port_offset: u16,
+    has_status_page: bool,
+}
+
+impl Site {
+    async fn keep_sampling(&self) {
+        loop {
+            self.metrics.run_upkeep();
+            match monitoring::cluster().as_deref() {
+                Some(ClusterReport::Active { state, .. }) => {
+                    self.rates.lock().record(Instant::now(), state);
+                }
+                _ => *self.rates.lock() = Rates::default(),
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    fn page(&self, path: &str) -> Response {
+        let json = |value: Value| Response::ok("application/json", value.to_string());
+        let missing = Response::error("404 Not Found", "this process serves /metrics and /health");
+        match (path, monitoring::cluster().as_deref()) {
+            ("/health", _) => match monitoring::health() {
+                Ok(()) => Response::ok("text/plain", "ok\n"),
+                Err(why) => Response::error(UNAVAILABLE, why),
+            },
+            ("/metrics", report) => {
+                let mut text = process_metrics::render(&self.metrics);
+                if let Some(ClusterReport::Active { state, .. }) = report {
+                    text.push_str(&cluster_metrics::render(state));
+                }
+                Response::ok("text/plain; version=0.0.4", text)
+            }
+            _ if !self.has_status_page => missing,
+            ("/", _) => Response::ok("text/html", include_str!("status.html")),
+            ("/status.css", _) => Response::ok("text/css", include_str!("status.css")),
+            ("/status.js", _) => Response::ok("text/javascript", include_str!("status.js")),
+            ("/status.json", Some(ClusterReport::Active { state, history })) => {
+                json(json!(Overview::new(state, history, &self.rates.lock())))
+            }
+            ("/status.json", Some(ClusterReport::Standby { coordinator })) => {
+                json(json!({ "coordinator": page_address(coordinator, self.port_offset) }))
+            }
+            ("/targets", Some(ClusterReport::Active { state, .. })) => json(self.targets(state)),
+            ("/targets", Some(ClusterReport::Standby { .. })) => json(json!([])),
+            // After an error, Prometheus keeps the targets that it knows.
+            ("/status.json" | "/targets", None) => {
+                Response::error(UNAVAILABLE, "this process is not the coordinator now")
+            }
+            _ => missing,
+        }
+    }
+
+    /// Lists agents and instances for the HTTP service discovery of Prometheus. It knows the
+    /// coordinator and the standby already, because it asks them.
+    fn targets(&self, state: &ClusterState) -> Value {
+        let target = |addresses: &[String], labels: Value| {
+            let address = page_address(addresses.first()?, self.port_offset)?;
+            Some(json!({ "targets": [address], "labels": labels }))
+        };
+        let agents = state
+            .hosts
+            .iter()
+            .filter_map(|it| target(&it.host.agent_addresses, json!({ "host": it.host.name })));
+        let instances = state.instances.iter().filter(|it| it.row.shard != CATALOG);
+        let instances = instances.filter_map(|it| {
+            let (content, dbid) = (it.row.shard.to_string(), it.dbid.to_string());
+            let labels = json!({ "host": it.row.host, "content": content, "dbid": dbid });
+            target(&it.row.addresses, labels)
+        });
+        agents.chain(instances).collect()
+    }
+}

@@ -1,0 +1,104 @@
+//! `outrigger top`: a live view of the cluster in the terminal.
+//!
+//! It outlasts the loss of the coordinator, and keys never wait for the network. The terminal is
+//! restored also after SIGTERM.
+
+use std::io::{self, IsTerminal};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use outrigger_node::error::{Error, Verdict};
+use outrigger_node::monitoring::HISTORY_ENTRIES;
+use outrigger_node::process;
+use outrigger_node::signals::Signals;
+use ratatui::Terminal;
+use ratatui::backend::TermionBackend;
+use ratatui::termion::event::Key;
+use ratatui::termion::input::TermRead;
+use ratatui::termion::raw::IntoRawMode;
+use ratatui::termion::screen::IntoAlternateScreen;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::time::sleep;
+
+use super::overview::Overview;
+use super::rates::Rates;
+use super::screen::Screen;
+use crate::cli::admin_client::{AdminClient, parse_seconds};
+use crate::output::{print_json, print_line};
+
+/// The screen follows the size of its terminal within this time.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Top {
+    /// Seconds between two updates
+    #[arg(long, value_name = "SECONDS", default_value_t = 1.0, value_parser = parse_seconds)]
+    interval: f64,
+    #[command(flatten)]
+    client: AdminClient,
+}
+
+impl Top {
+    pub(in crate::cli) fn run(self) -> Result<Verdict, Error> {
+        let runtime = process::runtime()?;
+        if io::stdin().is_terminal() && io::stdout().is_terminal() && !self.client.json {
+            runtime.block_on(async { self.show(Signals::new()?).await.map_err(Error::Output) })?;
+        } else {
+            runtime.block_on(self.print_once())?;
+        }
+        Ok(Verdict::Good)
+    }
+
+    async fn show(self, mut signals: Signals) -> io::Result<()> {
+        let output = io::stdout().into_raw_mode()?.into_alternate_screen()?;
+        let mut terminal = Terminal::new(TermionBackend::new(output))?;
+        let (pressed, mut keys) = unbounded_channel();
+        std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
+            io::stdin().keys().map_while(Result::ok).try_for_each(|key| pressed.send(key))
+        })?;
+        let (answered, mut answers) = unbounded_channel();
+        let mut polling = std::pin::pin!(self.poll(answered));
+        let mut screen = Screen::new(std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty()));
+        loop {
+            terminal.draw(|frame| screen.draw(Instant::now(), frame))?;
+            tokio::select! {
+                key = keys.recv() => match key {
+                    None | Some(Key::Char('q') | Key::Ctrl('c')) => return Ok(()),
+                    Some(key) => screen.press(key),
+                },
+                Some(answer) = answers.recv() => screen.update(Instant::now(), answer),
+                _ = signals.next() => return Ok(()),
+                () = &mut polling => return Ok(()),
+                () = sleep(REDRAW_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn poll(&self, answers: UnboundedSender<Result<Overview, String>>) {
+        let mut rates = Rates::default();
+        while answers.send(self.ask(&mut rates).await.map_err(|error| error.to_string())).is_ok() {
+            sleep(Duration::from_secs_f64(self.interval)).await;
+        }
+    }
+
+    /// Prints the second answer, because rates need two.
+    async fn print_once(&self) -> Result<(), Error> {
+        let mut rates = Rates::default();
+        self.ask(&mut rates).await?;
+        sleep(Duration::from_secs_f64(self.interval)).await;
+        let overview = self.ask(&mut rates).await?;
+        if self.client.json {
+            return print_json(&overview);
+        }
+        let (mut screen, now) = (Screen::default(), Instant::now());
+        screen.update(now, Ok(overview));
+        print_line(format_args!("{}", screen.text(now)))
+    }
+
+    async fn ask(&self, rates: &mut Rates) -> Result<Overview, Error> {
+        let (state, history) =
+            tokio::try_join!(self.client.state(), self.client.history(HISTORY_ENTRIES.into()))?;
+        rates.record(Instant::now(), &state);
+        Ok(Overview::new(&state, &history, rates))
+    }
+}
