@@ -1,0 +1,100 @@
+# Alert rules for Outrigger. tests/monitoring/ makes each of them trigger.
+groups:
+  - name: outrigger
+    rules:
+      - alert: OutriggerNoCoordinator
+        expr: count by (job) (up{job=~"outrigger.*"}) unless on (job) outrigger_coordinator_epoch
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: No coordinator is active, so no content can fail over
+          description: Run `outrigger state`. If its host is lost, run `outrigger activate-standby`.
+
+      - alert: OutriggerContentUnavailable
+        expr: outrigger_content_available == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: Content {{ $labels.content }} has no living primary
+          description: Run `outrigger state -e`.
+
+      - alert: OutriggerReplicaOut
+        expr: outrigger_instance_in_sync * outrigger_instance_up == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The replica of content {{ $labels.content }} on {{ $labels.host }} is down or not in sync
+          description: Run `outrigger state -e`, then `outrigger recover`.
+
+      - alert: OutriggerHostDown
+        expr: outrigger_host_up == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The agent of {{ $labels.host }} does not answer
+          description: Run `systemctl status outrigger-agent` on that host.
+
+      - alert: OutriggerPrimaryChanged
+        expr: changes(outrigger_content_epoch[10m]) > 0
+        labels: { severity: info }
+        annotations:
+          summary: The primary of content {{ $labels.content }} has changed or restarted
+          description: Run `outrigger catalog gp_configuration_history`.
+
+      - alert: OutriggerRolesSwitched
+        expr: outrigger_instance_primary{content!="-1"} > outrigger_instance_preferred_primary
+        for: 1h
+        labels: { severity: info }
+        annotations:
+          summary: The mirror of content {{ $labels.content }} on {{ $labels.host }} acts as primary
+          description: Run `outrigger recover -r`.
+
+      - alert: OutriggerProcessUnhealthy
+        expr: outrigger_healthy == 0 or up{job=~"outrigger.*"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The process at {{ $labels.instance }} is unhealthy, or does not answer
+          description: Read its page /health, and run `outrigger state -e`.
+
+      - alert: OutriggerProcessesRestart
+        expr: increase(outrigger_agent_restarts_total[15m]) > 5
+        labels: { severity: warning }
+        annotations:
+          summary: Processes on {{ $labels.host }} end again and again
+          description: Read instances/DBID.log in the data directory of the host's agent.
+
+      - alert: OutriggerDiskFillsUp
+        expr: >-
+          outrigger_replica_free_bytes < 2^30
+          or predict_linear(outrigger_replica_free_bytes[1h], 4 * 3600) < 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The disk of {{ $labels.instance }} has less than 1 GiB or four hours left
+          description: Make room. Primaries retain log for absent mirrors until `outrigger recover`.
+
+      - alert: OutriggerRetainedLogEndsSoon
+        expr: outrigger_slot_left_seconds < 3600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Within an hour, a mirror of {{ $labels.instance }} will need a base backup
+          description: Run `outrigger recover` now.
+
+      - alert: OutriggerLogCorruption
+        expr: >-
+          increase(outrigger_wal_scrub_damaged_ranges_total[1h]) > 0
+          or increase(outrigger_replica_repaired_ranges_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The log of {{ $labels.instance }} had corrupt bytes
+          description: Check the disk. `outrigger state -e` shows what could not be repaired.
+
+      - alert: OutriggerFileLimitNear
+        expr: process_open_fds{job=~"outrigger.*"} / process_max_fds > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The process at {{ $labels.instance }} uses over 80% of its file descriptors
+          description: Look for a client that leaks connections, or raise LimitNOFILE in the unit.

@@ -1,0 +1,24 @@
+# For `promtool test rules`: the alerts that check.py cannot provoke within a minute.
+rule_files: [../../deploy/prometheus/alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'outrigger_agent_restarts_total{instance="bad"}', values: 0+1x30 }
+      - { series: 'outrigger_agent_restarts_total{instance="good"}', values: 9x20 10x9 }
+      - { series: 'outrigger_replica_free_bytes{instance="bad"}', values: 1e11-1e9x30 }
+      - { series: 'outrigger_replica_free_bytes{instance="good"}', values: 1e11-1e6x30 }
+      - { series: 'outrigger_slot_left_seconds{instance="bad"}', values: 4000-60x30 }
+      - { series: 'outrigger_slot_left_seconds{instance="good"}', values: 90000-60x30 }
+      - { series: 'outrigger_wal_scrub_damaged_ranges_total{instance="bad"}', values: 0x20 1x9 }
+      - { series: 'outrigger_wal_scrub_damaged_ranges_total{instance="good"}', values: 1x30 }
+      - { series: 'process_open_fds{job="outrigger",instance="bad"}', values: 900x30 }
+      - { series: 'process_max_fds{job="outrigger",instance="bad"}', values: 1024x30 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 29m
+        exp_samples:
+          - { labels: '{alertname="OutriggerProcessesRestart",instance="bad"}', value: 1 }
+          - { labels: '{alertname="OutriggerDiskFillsUp",instance="bad"}', value: 1 }
+          - { labels: '{alertname="OutriggerRetainedLogEndsSoon",instance="bad"}', value: 1 }
+          - { labels: '{alertname="OutriggerLogCorruption",instance="bad"}', value: 1 }
+          - { labels: '{alertname="OutriggerFileLimitNear",instance="bad"}', value: 1 }

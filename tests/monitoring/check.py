@@ -1,0 +1,130 @@
+"""Watches a cluster through its failures with Prometheus, a browser and `outrigger top`.
+
+    python3 -B tests/monitoring/check.py PROGRAM [DIRECTORY_FOR_SCREENSHOTS]
+
+Needs Debian's packages prometheus, chromium-driver, tmux and openssl.
+"""
+
+import json
+import os
+import re
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+from programs import (HOSTS, ROOT, Phone, Prometheus, Terminal, cleanup, fetch, kill,
+                      renew_page_certificate, run, start, start_cluster, until, url)
+
+OUTRIGGER, *SCREENSHOTS = (Path(path).resolve() for path in sys.argv[1:])
+RULES = (ROOT / "deploy/prometheus/alerts.yml").read_text()
+RULE_TESTS = ROOT / "tests/monitoring/alerts_test.yml"
+PROCESSES = [(host, port) for host in HOSTS for port in (6000, 7070, 8000)]
+PROCESSES += [("sdw1", 7000), ("sdw2", 7000)]
+PRIMARY_OF_CONTENT_2 = "#contents tr:nth-child(4) [data-column=Primary]"
+triggered = set(re.findall(r'alertname="(\w+)"', RULE_TESTS.read_text()))
+
+
+def shows(promise, look, pattern):
+    until(promise, look, lambda text: re.search(pattern, text))
+
+
+def alerts(*names):
+    names = {f"Outrigger{name}" for name in names}
+    until(f"Prometheus raises {', '.join(sorted(names))}", prometheus.alerts, names.issubset)
+    triggered.update(names)
+
+
+def health(host, port):
+    return "%d %s" % fetch(url(host, port, "/health"))
+
+
+def check_layout(name):
+    assert phone.evaluate("document.documentElement.scrollWidth") == Phone.WIDTH, "too wide"
+    for directory in SCREENSHOTS:
+        (directory / f"{name}.png").write_bytes(phone.screenshot())
+        (directory / f"{name}.txt").write_text(top.text())
+
+
+def a_healthy_cluster_under_load():
+    load = start("load", OUTRIGGER, "kv", "load", ROOT / "crates/server/data/airports.csv",
+                 "--key", "faa", "--rate", "10")
+    until("Prometheus finds every process, and each is healthy",
+          lambda: prometheus.query("outrigger_healthy == 1"), lambda up: len(up) == len(PROCESSES))
+    for host, port in PROCESSES:
+        run("promtool", "check", "metrics", input=fetch(url(host, port, "/metrics"))[1])
+    described = (ROOT / "crates/server/src/cli/monitoring/metrics.txt").read_text()
+    queries = set(re.findall(r"\b(?:outrigger|process)_\w+", described + RULES))
+    queries.add("rate(outrigger_replica_requests_total[1m]) > 0")
+    for panel in json.loads((ROOT / "deploy/grafana/outrigger.json").read_text())["panels"]:
+        queries.update(target["expr"].replace("$job", "outrigger").replace("$__rate_interval", "1m")
+                       for target in panel["targets"])
+    until("every metric and every panel of the dashboard has data",
+          lambda: [query for query in queries if not prometheus.query(query)], lambda it: not it)
+    # Other programs use the same disk.
+    until("no alert is raised", prometheus.alerts, {"OutriggerDiskFillsUp"}.issuperset)
+    for name, look in ("the page", lambda: phone.text("body")), ("top", top.text):
+        shows(f"{name} shows rates and history", look, r"(?s)is healthy.*KiB/s.*the cluster is up")
+    assert phone.text(PRIMARY_OF_CONTENT_2) == "sdw3:6000"
+    assert json.loads(run(OUTRIGGER, "top", "--json", "--interval", "0.1"))["level"] == "ok"
+    # The browser logs errors of the script, and each attempt to load something from outside.
+    errors = [it for it in phone.ask("/se/log", {"type": "browser"}) if it["level"] == "SEVERE"]
+    assert not errors, errors
+    check_layout("healthy")
+    kill(load)
+
+
+def a_primary_dies_and_cannot_start():
+    data = Path("sdw3/primary")
+    away = data.rename("sdw3/away")
+    os.kill(int(Path("sdw3/agent/instances/4.pid").read_text().split()[0]), signal.SIGKILL)
+    shows("the agent is unhealthy", lambda: health("sdw3", 7070), "503 .*dbid 4")
+    shows("the page follows by itself", lambda: phone.text(PRIMARY_OF_CONTENT_2), "sdw1:8000")
+    shows("top follows", top.text, r"(?s)needs attention.*\n2 +sdw1:8000")
+    alerts("ReplicaOut", "PrimaryChanged", "RolesSwitched", "ProcessUnhealthy")
+    check_layout("failover")
+    away.rename(data)
+    shows("the old primary is unhealthy", lambda: health("sdw3", 6000), "503 .*not in sync")
+    run(OUTRIGGER, "recover", "-a")
+    shows("it is healthy after `recover`", lambda: health("sdw3", 6000), "200 ok")
+
+
+def the_coordinators_host_is_lost():
+    kill(agents["sdw1"])
+    shows("the page says that it is outdated", lambda: phone.text("h1"), "does not answer")
+    shows("top says so too", top.text, "No coordinator answers")
+    shows("the standby is unhealthy", lambda: health("sdw2", 7000), "503 .*not hear")
+    alerts("NoCoordinator")
+    check_layout("outdated")
+    phone.ask("/url", {"url": url("sdw2", 7000, "/")})
+    shows("the standby links to the coordinator", lambda: phone.text("header a"), HOSTS["sdw1"])
+    run(OUTRIGGER, "activate-standby", "--standby", f"{HOSTS['sdw2']}:7000", "-a")
+    shows("its page becomes the coordinator's", lambda: phone.text("#hosts"), "no answer")
+    shows("top finds the new coordinator", top.text, r"sdw2 +connected.*coordinator")
+    alerts("HostDown")
+
+
+def a_second_host_is_lost():
+    kill(agents["sdw3"])
+    alerts("ContentUnavailable")
+    check_layout("unavailable")
+
+
+with cleanup:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    os.chdir(cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+    os.environ["TMPDIR"] = os.getcwd()
+    run("promtool", "test", "rules", RULE_TESTS)
+    agents = start_cluster(OUTRIGGER)
+    renew_page_certificate()
+    shows("a new certificate needs no restart", lambda: health("sdw1", 7000), "200 ok")
+    prometheus, phone = Prometheus(), Phone()
+    phone.ask("/url", {"url": url("sdw1", 7000, "/")})
+    top = Terminal(f"a=$(stty -g); '{OUTRIGGER}' top && [ $a = $(stty -g) ] && echo restored; cat")
+    a_healthy_cluster_under_load()
+    a_primary_dies_and_cannot_start()
+    the_coordinators_host_is_lost()
+    a_second_host_is_lost()
+    top.tmux("send-keys", "q")
+    shows("top restores the terminal", top.text, r"^restored\s*$")
+    assert triggered == set(re.findall(r"alert: (\w+)", RULES)), "an alert has no test"
