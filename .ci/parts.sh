@@ -127,6 +127,13 @@ need_tools() {
   rustc --version
 }
 
+# have_packages NAME...: installs the Debian packages that are missing; false if that is impossible.
+have_packages() {
+  dpkg -s "$@" >/dev/null 2>&1 && return
+  [[ $(id -u) -eq 0 ]] && apt-get update -qq &&
+    DEBIAN_FRONTEND=noninteractive limit 600 apt-get install -y -qq --no-install-recommends "$@" >/dev/null
+}
+
 # Processes of this clone's binary; none may outlive what started it.
 processes_left() {
   local exe link left=0
