@@ -9,6 +9,7 @@ program=$(realpath "${1:-$root/target/release/outrigger}")
 out=$(realpath -m "${2:-$root/target/debian}")
 version=$("$program" --version | awk 'NR == 1 { sub("-", "~", $2); print $2 }')
 architecture=$(dpkg --print-architecture)
+maintainer="The Outrigger developers <${DEBEMAIL:-outrigger@example.invalid}>"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$out" "$work/debian/outrigger/DEBIAN"
@@ -34,7 +35,9 @@ gzip -9n usr/share/man/man1/*
 doc=usr/share/doc/outrigger
 install -D -m 644 -t $doc "$root"/docs/*.md "$root/SECURITY.md"
 install -D -m 644 -t $doc/examples "$root"/{examples/clusters,deploy/prometheus,deploy/grafana}/*
-gzip -9n <"$root/CHANGELOG.md" >$doc/changelog.gz
+gzip -9n <"$root/CHANGELOG.md" >$doc/NEWS.gz
+printf 'outrigger (%s) unstable; urgency=medium\n\n  * See NEWS.gz.\n\n -- %s  %s\n' \
+  "$version" "$maintainer" "$(date -R -r "$program")" | gzip -9n >$doc/changelog.gz
 {
   printf 'At your option: /usr/share/common-licenses/Apache-2.0, or the licence below.\n\n'
   cat "$root/LICENSE-MIT"
@@ -48,7 +51,7 @@ cat >DEBIAN/control <<END
 Package: outrigger
 Version: $version
 Architecture: $architecture
-Maintainer: The Outrigger developers <${DEBEMAIL:-outrigger@example.invalid}>
+Maintainer: $maintainer
 Installed-Size: $(du -sk . | cut -f 1)
 Depends: ${libraries#*=}, adduser, procps
 Section: database

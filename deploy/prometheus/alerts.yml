@@ -98,3 +98,12 @@ groups:
         annotations:
           summary: The process at {{ $labels.instance }} uses over 80% of its file descriptors
           description: Look for a client that leaks connections, or raise LimitNOFILE in the unit.
+
+      - alert: OutriggerCertificateEnds
+        expr: >-
+          min by (job, host) (outrigger_certificate_expiry_timestamp_seconds{host!=""})
+          < time() + 30 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: A certificate of {{ $labels.host }} ends on {{ $value | humanizeTimestamp }}
+          description: Renew it with `outrigger cert`. The new files need no restart.

@@ -64,7 +64,7 @@ def a_healthy_cluster_under_load():
     # Other programs use the same disk.
     until("no alert is raised", prometheus.alerts, {"OutriggerDiskFillsUp"}.issuperset)
     for name, look in ("the page", lambda: phone.text("body")), ("top", top.text):
-        shows(f"{name} shows rates and history", look, r"(?s)is healthy.*KiB/s.*the cluster is up")
+        shows(f"{name} shows rates and history", look, r"(?s)is healthy.*KiB/s.*\d\d:\d\d:\d\d\s+\d")
     assert phone.text(PRIMARY_OF_CONTENT_2) == "sdw3:6000"
     assert json.loads(run(OUTRIGGER, "top", "--json", "--interval", "0.1"))["level"] == "ok"
     # The browser logs errors of the script, and each attempt to load something from outside.
@@ -72,6 +72,13 @@ def a_healthy_cluster_under_load():
     assert not errors, errors
     check_layout("healthy")
     kill(load)
+
+
+def a_certificate_ends_soon():
+    run(OUTRIGGER, "cert", "tls", "--host", "sdw3", "--days", "29")
+    alerts("CertificateEnds")
+    run(OUTRIGGER, "cert", "tls", "--host", "sdw3", "--days", "31")
+    until("a renewal ends the alert", lambda: "OutriggerCertificateEnds" not in prometheus.alerts())
 
 
 def a_primary_dies_and_cannot_start():
@@ -122,6 +129,7 @@ with cleanup:
     phone.ask("/url", {"url": url("sdw1", 7000, "/")})
     top = Terminal(f"a=$(stty -g); '{OUTRIGGER}' top && [ $a = $(stty -g) ] && echo restored; cat")
     a_healthy_cluster_under_load()
+    a_certificate_ends_soon()
     a_primary_dies_and_cannot_start()
     the_coordinators_host_is_lost()
     a_second_host_is_lost()

@@ -3,6 +3,7 @@
 //! It outlasts the loss of the coordinator, and keys never wait for the network. The terminal is
 //! restored also after SIGTERM.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
@@ -18,12 +19,13 @@ use ratatui::termion::input::TermRead;
 use ratatui::termion::raw::IntoRawMode;
 use ratatui::termion::screen::IntoAlternateScreen;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::overview::Overview;
 use super::rates::Rates;
 use super::screen::Screen;
-use crate::cli::admin_client::{AdminClient, parse_seconds};
+use crate::cli::admin_client::{AdminClient, CoordinatorAddress, parse_seconds};
 use crate::output::{print_json, print_line};
 
 /// The screen follows the size of its terminal within this time.
@@ -95,10 +97,26 @@ impl Top {
         print_line(format_args!("{}", screen.text(now)))
     }
 
+    /// Asks all addresses at once, so that a silent host delays no update.
     async fn ask(&self, rates: &mut Rates) -> Result<Overview, Error> {
-        let (state, history) =
-            tokio::try_join!(self.client.state(), self.client.history(HISTORY_ENTRIES.into()))?;
-        rates.record(Instant::now(), &state);
-        Ok(Overview::new(&state, &history, rates))
+        let mut asked = JoinSet::new();
+        for (at, address) in self.client.address.coordinator.split(',').enumerate() {
+            let address = CoordinatorAddress { coordinator: address.to_owned() };
+            let client = AdminClient { address, ..self.client };
+            asked.spawn(async move {
+                (at, tokio::try_join!(client.state(), client.history(HISTORY_ENTRIES.into())))
+            });
+        }
+        let mut errors = BTreeMap::new();
+        while let Some(Ok((at, answer))) = asked.join_next().await {
+            match answer {
+                Ok((state, history)) => {
+                    rates.record(Instant::now(), &state);
+                    return Ok(Overview::new(&state, &history, rates));
+                }
+                Err(error) => drop(errors.insert(at, error)),
+            }
+        }
+        Err(errors.into_values().next().unwrap_or_else(|| Error::Partial("no answer".to_owned())))
     }
 }
