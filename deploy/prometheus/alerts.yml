@@ -107,3 +107,19 @@ groups:
         annotations:
           summary: A certificate of {{ $labels.host }} ends on {{ $value | humanizeTimestamp }}
           description: Renew it with `outrigger cert`. The new files need no restart.
+
+      - alert: OutriggerVoteMissing
+        expr: outrigger_cluster_votes < outrigger_cluster_voters
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Only {{ $value }} of the voters vote
+          description: Run `outrigger state -e`, which says how many more may be lost.
+
+      - alert: OutriggerNoMajority
+        expr: outrigger_cluster_votes * 2 <= (outrigger_cluster_voters > 0)
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: The voters have no majority, so failovers may stand still
+          description: Start the agents that `outrigger state -e` names.

@@ -108,12 +108,12 @@ def the_coordinators_host_is_lost():
     run(OUTRIGGER, "activate-standby", "--standby", f"{HOSTS['sdw2']}:7000", "-a")
     shows("its page becomes the coordinator's", lambda: phone.text("#hosts"), "no answer")
     shows("top finds the new coordinator", top.text, r"sdw2 +connected.*coordinator")
-    alerts("HostDown")
+    alerts("HostDown", "VoteMissing")
 
 
 def a_second_host_is_lost():
     kill(agents["sdw3"])
-    alerts("ContentUnavailable")
+    alerts("ContentUnavailable", "NoMajority")
     check_layout("unavailable")
 
 

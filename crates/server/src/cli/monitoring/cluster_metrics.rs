@@ -25,6 +25,9 @@ pub(super) fn render(state: &ClusterState) -> String {
 fn record(state: &ClusterState) {
     set("outrigger_coordinator_epoch", &[], state.coordinator_epoch);
     set("outrigger_cluster_needs_attention", &[], has_problems(state));
+    let votes = state.vote_count();
+    set("outrigger_cluster_voters", &[], votes.voters as u64);
+    set("outrigger_cluster_votes", &[], votes.voting as u64);
     for host in &state.hosts {
         set("outrigger_host_up", &[("host", host.host.name.clone())], host.agent_connected);
     }
