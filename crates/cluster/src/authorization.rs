@@ -101,6 +101,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::RemoveHost { .. }
             | Request::SetVote { .. }
             | Request::History { .. }
+            | Request::Diagnostics
             | Request::Set { .. }
             | Request::Expand(_)
             | Request::Activate { .. }
@@ -111,6 +112,8 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             // The coordinator sends these, and so does a standby that is being activated.
             AgentRequest::SetDesiredStates { .. }
             | AgentRequest::CheckDataDirs
+            | AgentRequest::LogEvent { .. }
+            | AgentRequest::Certificate
             | AgentRequest::Vote { .. }
             | AgentRequest::Watch { .. }
             // For an agent whose machine was replaced.

@@ -4,9 +4,10 @@
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{
-    Answer, Caveat, CaveatKind, ClusterSpec, ClusterState, HostState, InstanceCondition,
-    InstanceState, LossPolicy, RecoverMode, Registration, ReplicaRole, ReplicaState, Request,
-    ShardCondition, ShardLocation, ShardState, VoteState, VoteStatus,
+    Answer, Caveat, CaveatKind, CertificateEnd, ClusterSpec, ClusterState, Diagnostics, HostState,
+    Incident, InstanceCondition, InstanceState, LossPolicy, RecoverMode, Registration, ReplicaRole,
+    ReplicaState, Request, ShardCondition, ShardLocation, ShardState, Subject, VoteState,
+    VoteStatus,
 };
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::state::SegmentStatus;
@@ -225,6 +226,7 @@ fn a_request() -> impl Strategy<Value = Request> {
             rows: founding.rows
         }),
         vec(any::<u16>().prop_map(Dbid), 0..4).prop_map(|dbids| Request::DropReplicas { dbids }),
+        Just(Request::Diagnostics),
         any::<u32>().prop_map(|limit| Request::History { limit }),
         ("\\PC{0,20}", any::<u64>()).prop_map(|(key, value)| Request::Set { key, value }),
         shard.clone().prop_map(|shard| Request::LookUp { shard }),
@@ -276,6 +278,30 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
             replicas,
         },
     )
+}
+
+fn diagnostics() -> impl Strategy<Value = Diagnostics> {
+    (any::<u32>(), any::<bool>(), "[a-z]{0,3}", 0..8_usize).prop_map(|(at, flag, text, count)| {
+        let incident =
+            Incident { since_seconds: at.into(), is_inherited: flag, cause: text.clone() };
+        let subjects = [
+            Subject::Cluster,
+            Subject::Host(text.clone()),
+            Subject::Vote(text.clone()),
+            Subject::Instance(Dbid(2)),
+            Subject::Network(Dbid(3)),
+            Subject::Shard(ShardId(0)),
+            Subject::Roles(ShardId(1)),
+        ];
+        Diagnostics {
+            incidents: subjects.into_iter().take(count).map(|it| (it, incident.clone())).collect(),
+            certificates: vec![(
+                text.clone(),
+                CertificateEnd { at_seconds: at.into(), name: text },
+            )],
+            is_expanding: flag,
+        }
+    })
 }
 
 fn a_history() -> impl Strategy<Value = HistoryEntry> {
@@ -387,6 +413,7 @@ fn an_answer() -> impl Strategy<Value = Answer> {
         }),
         a_state().prop_map(Answer::State),
         "\\PC{0,50}".prop_map(|text| Answer::Done { text }),
+        diagnostics().prop_map(Answer::Diagnostics),
         vec(a_history(), 0..4).prop_map(Answer::History),
         (any::<bool>(), place).prop_map(|(found, place)| {
             if found { Answer::Location(place) } else { Answer::Registered(place) }

@@ -89,7 +89,7 @@ fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
     fleet.settle();
     assert_eq!(fleet.up(), ClusterRunState::Running);
     assert!((0..2).all(|shard| fleet.running(dbid_of(shard, false))));
-    assert!(fleet.done(&Request::Start).contains("up already"));
+    assert!(fleet.done(&Request::Start).contains("was not stopped"));
 }
 
 #[test]

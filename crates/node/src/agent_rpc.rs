@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use outrigger_cluster::admin::Answer;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::voters::Acceptor;
 use outrigger_net::message::Role;
@@ -47,7 +48,10 @@ pub async fn ask_agent(
         let body = ask.encode().map_err(|error| RpcError(error.to_string()))?;
         let connection = connect(addresses, ClusterId::default()).await?;
         let answer = connection.request(body)?.wait().await?;
-        AgentResponse::decode(&answer).map_err(|error| RpcError(error.to_string()))
+        AgentResponse::decode(&answer).map_err(|error| match Answer::decode(&answer) {
+            Ok(_) => RpcError("it is a coordinator".to_owned()),
+            Err(_) => RpcError(error.to_string()),
+        })
     };
     let result = match timeout(max_wait, exchange).await {
         Ok(result) => result,

@@ -8,7 +8,9 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use outrigger_net::frame::{Limits, encode};
 use outrigger_net::handshake::{LocalIdentity, check_welcome};
-use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
+use outrigger_net::message::{
+    Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
+};
 use outrigger_net::path_monitor::PathOptions;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_net::transport::{Dialer, Outbox, PeerEvent, TransportConfig, dial};
@@ -174,6 +176,8 @@ impl CoordinatorClient {
                     sink.request_step_down(request);
                 }
             }
+            // A standby answers like this whenever the instance looks for the coordinator.
+            Message::Refuse { reason: RefusalReason::NotReady, .. } => self.disconnect(),
             Message::Refuse { reason, text } => {
                 tracing::warn!(?reason, %text, "the coordinator refused this instance");
                 self.disconnect();

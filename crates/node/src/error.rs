@@ -212,6 +212,9 @@ pub enum Error {
         /// The reason.
         text: String,
     },
+    /// No coordinator serves; the text says why, and what to do.
+    #[error("no coordinator: {0}")]
+    NoCoordinator(String),
     /// A command achieved only a part of what was requested.
     #[error("{0}")]
     Partial(String),

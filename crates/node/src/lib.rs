@@ -71,3 +71,7 @@ mod voter_client;
 mod voter_host;
 
 pub use error::{Error, Verdict};
+
+/// The `tracing` target of the cluster's events: failovers, replicas that leave and return, and
+/// activations.
+pub const EVENT_TARGET: &str = "outrigger::event";

@@ -7,6 +7,10 @@ use outrigger_replica::runtime::{Replica, ReplicaError};
 use crate::error::{Error, Verdict};
 use crate::signals::Stop;
 
+/// Stands for `--init` when an agent starts this program. An option would show in `ps` for the
+/// whole life of the process, and from there find its way into service units.
+pub const INIT_VARIABLE: &str = "OUTRIGGER_AGENT_CREATES_INSTANCE";
+
 /// How a process treats its data directory at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StartMode {

@@ -12,9 +12,11 @@
 //! - `load`: import of CSV files, and the log of acknowledged rows
 //! - `http`: the server of metrics, health and the status page
 //! - [`output`]: everything that prints; `repeat_limit`: limits repeated log lines
+//! - `colour`, `wait_progress`: colours and progress on a terminal
 #![forbid(unsafe_code)]
 
 mod cli;
+mod colour;
 mod demo;
 mod http;
 mod inspect;
@@ -22,6 +24,7 @@ pub mod launcher;
 mod load;
 pub mod output;
 mod repeat_limit;
+mod wait_progress;
 
 use std::process::ExitCode;
 
@@ -60,7 +63,8 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
                 drop(output::print_json(&report));
             }
             if let Some(text) = error.message() {
-                output::print_error(format_args!("error: {text}"));
+                let label = colour::Colours::of_stderr().paint(colour::BAD, "error:");
+                output::print_error(format_args!("{label} {text}"));
             }
             error.exit_code()
         }

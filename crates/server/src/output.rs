@@ -15,6 +15,7 @@ use tracing_subscriber::filter::{FilterExt, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use crate::colour::Colours;
 use crate::repeat_limit::RepeatLimit;
 
 /// Buffered lines on standard output.
@@ -77,7 +78,8 @@ pub fn confirm(question: &str) -> Result<bool, Error> {
     if !io::stdin().is_terminal() {
         return Err(Error::Option {
             option: "-a",
-            cause: "cannot ask for confirmation without a terminal; use -a to skip the question"
+            cause: "nothing was done: cannot ask for confirmation without a terminal; use -a to \
+                    skip the question"
                 .to_owned(),
         });
     }
@@ -116,7 +118,7 @@ pub fn log_to_stderr(filter: &str) -> Result<(), Error> {
     let logs = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     // A log line that cannot be written is dropped. Reporting the failure would go to the same
     // place, and end the thread.
-    let logs = logs.log_internal_errors(false).with_ansi(io::stderr().is_terminal());
+    let logs = logs.log_internal_errors(false).with_ansi(Colours::of_stderr() == Colours::On);
     // Only a second call fails, and then the first filter remains.
     drop(
         tracing_subscriber::registry()

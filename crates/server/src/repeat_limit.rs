@@ -1,7 +1,8 @@
 //! Limit of repeated log lines, so that no client and no fault fills a disk.
 //!
 //! Each place in the code may log a number of lines in a period. Further ones are counted, and the
-//! next line that is written is preceded by their number. Debugging output is not limited.
+//! next line that is written is preceded by their number. Debugging output and the cluster's
+//! events are not limited.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -54,7 +55,7 @@ impl<S> Filter<S> for RepeatLimit {
 
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        if *metadata.level() > Level::INFO {
+        if *metadata.level() > Level::INFO || metadata.target() == outrigger_node::EVENT_TARGET {
             return true;
         }
         let now = Instant::now();

@@ -11,6 +11,7 @@ mod embedders_program;
 mod init_interruption;
 mod init_plan;
 mod network_loss;
+mod reasons;
 mod reboots_and_images;
 mod recover_command;
 mod replica_comparison;

@@ -59,9 +59,13 @@ fn an_expansion_keeps_every_acknowledged_row_exactly_once_despite_crashes() {
     let load = begin(&[&load[..], &whom].concat(), home);
     wait_until(|| std::fs::read_to_string(&second).is_ok_and(|text| !text.is_empty()));
 
-    run(&["expand", &file(home, 6), "-a", "--coordinator", COORDINATORS]).ok();
-    let again = run(&["expand", &file(home, 6), "-a", "--coordinator", COORDINATORS]);
-    assert_ne!(again.code, Some(0), "one is under way: {}", again.out);
+    let large = file(home, 6);
+    let expand = |more: &[&str]| {
+        run(&[&["expand", &large, "-a", "--coordinator", COORDINATORS], more].concat()).ok()
+    };
+    expand(&["--no-wait"]);
+    let again = expand(&["--no-wait"]);
+    assert!(again.contains("all hosts of the file are in the cluster"), "{again}");
     let mut killed_at = None;
     wait_until(|| {
         killed_at = expanding().flatten();
@@ -74,7 +78,8 @@ fn an_expansion_keeps_every_acknowledged_row_exactly_once_despite_crashes() {
     kill(home, 1, 1);
     let standby = ["activate-standby", "-a", "--standby", "127.0.8.2:5432"];
     wait_until(|| run(&standby).code == Some(0));
-    wait_until(|| expanding() == Some(None));
+    expand(&[]);
+    assert_eq!(expanding(), Some(None), "the command waits for the last row");
 
     load.end().ok();
     let scanned = kv(&["scan", "--limit", "1000000"]).ok();

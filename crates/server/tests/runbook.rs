@@ -192,7 +192,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     down.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
     cluster.write(20);
-    assert_eq!(cluster.ask("start").ok().lines().next(), Some("the cluster is up already"));
+    assert_eq!(cluster.ask("start").ok().lines().nth(1), Some("the cluster is up"));
 }
 
 #[test]
@@ -478,6 +478,30 @@ fn a_cluster_without_mirrors_shuts_down_and_can_add_mirrors() {
     moves.run(&mut cluster, "state -e");
     assert!(!cluster.path("data/sdw3/mirror/moved0").exists());
     cluster.assert_all_rows();
+}
+
+#[test]
+fn a_certificate_that_expires_soon_is_shown_and_renewed_without_a_restart() {
+    let mut cluster = Hosts::new((2, 2), PATIENT);
+    cluster.ask("cert tls --host sdw1 --operator ann").ok();
+    cluster.ask("cert tls --host sdw2 --days 29").ok();
+    for host in 1..=2 {
+        let etc = format!("/data/sdw{host}/etc");
+        cluster.shell(&format!("cp -a tls/host-sdw{host} {etc}/tls")).ok();
+        cluster.shell(&format!("echo \"tls = '{etc}/tls'\" >> {etc}/agent.toml")).ok();
+        cluster.start_agent(host);
+    }
+    cluster.ask("init cluster.toml -a --tls tls/operator-ann").ok();
+    let pids = |cluster: &Hosts| cluster.shell("cat data/*/agent/instances/*.pid").ok();
+    let before = pids(&cluster);
+    cluster.wait_for_state("-e --tls tls/operator-ann", "certificate of host sdw2 expires on 2");
+    let mut renewal = situation("A certificate expires");
+    assert!(!renewal.run(&mut cluster, "state -e").contains("of host sdw1"));
+    renewal.run(&mut cluster, "cert tls --host sdw2");
+    renewal.run(&mut cluster, "cp ");
+    wait_until(|| cluster.ask("state -e --tls tls/operator-ann").code == Some(0));
+    renewal.run(&mut cluster, "state -e");
+    assert_eq!(pids(&cluster), before);
 }
 
 #[test]

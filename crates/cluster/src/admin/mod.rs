@@ -13,8 +13,11 @@
 //! - `state`: the state of a cluster
 //! - `votes`: its voters
 //! - `caveat`: what the coordinator cannot prove about its replicas
+//! - `diagnostics`: since when something is wrong, and why; `journal` finds that out
 
 mod caveat;
+mod diagnostics;
+mod journal;
 mod state;
 mod votes;
 
@@ -23,6 +26,7 @@ use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
+pub use crate::agent::certificate::CertificateEnd;
 use crate::catalog::record::MAX_RESTORED_BYTES;
 use crate::catalog::rows;
 use crate::catalog::state::MAX_SHARDS;
@@ -31,6 +35,8 @@ use crate::catalog::tables::{
 };
 use crate::denial::{Denial, put_denial, take_denial};
 pub use caveat::{Caveat, CaveatKind};
+pub use diagnostics::{Diagnostics, Incident, Subject};
+pub use journal::{Journal, Notice};
 pub use state::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
     ShardCondition, ShardState,
@@ -58,6 +64,8 @@ pub enum Request {
         /// Whether data loss is accepted (S10), and whether the old primary is fenced.
         loss: LossPolicy,
     },
+    /// Return since when something is wrong, and why.
+    Diagnostics,
     /// Return what keeps the replicas of a shard from being in sync. The primary brings returning
     /// replicas in sync without a request.
     RecoveryStatus {
@@ -230,6 +238,8 @@ pub enum Answer {
     },
     /// The state of the cluster.
     State(ClusterState),
+    /// The background of that state.
+    Diagnostics(Diagnostics),
     /// The location of a shard.
     Location(ShardLocation),
     /// The instance is registered.
@@ -277,6 +287,7 @@ impl Request {
                     LossPolicy::AcceptedAndFenced => 3,
                 });
             }
+            Self::Diagnostics => put.u8(40),
             Self::RecoveryStatus { shard } => {
                 put.u8(2);
                 put.i32(shard.0);
@@ -421,6 +432,7 @@ impl Request {
             16 => Self::Activate { force: take.flag()? },
             17 => Self::Restore { body: take.bytes(BODY, MAX_RESTORED_BYTES)? },
             18 => Self::HeartbeatKey { key: take.u128()? },
+            40 => Self::Diagnostics,
             found => return Err(CodecError::UnknownKind { found }),
         };
         take.expect_end()?;
@@ -456,6 +468,10 @@ impl Answer {
             Self::State(state) => {
                 put.u8(4);
                 put_state(&mut put, state);
+            }
+            Self::Diagnostics(diagnostics) => {
+                put.u8(40);
+                diagnostics.put(&mut put);
             }
             Self::Location(location) => {
                 put.u8(5);
@@ -501,6 +517,7 @@ impl Answer {
             6 => Self::Registered(take_location(&mut take)?),
             7 => Self::Done { text: take.text(TEXT, MAX_TEXT_BYTES)? },
             8 => Self::History(rows::take_histories(&mut take)?),
+            40 => Self::Diagnostics(Diagnostics::take(&mut take)?),
             found => return Err(CodecError::UnknownKind { found }),
         };
         take.expect_end()?;

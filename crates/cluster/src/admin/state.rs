@@ -72,6 +72,14 @@ pub struct InstanceState {
     pub unreachable_addresses: Vec<String>,
 }
 
+impl InstanceState {
+    /// Returns its name in messages, such as `dbid 3 (sdw2:6000)`.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!("dbid {} ({}:{})", self.dbid, self.row.host, self.row.port())
+    }
+}
+
 /// The state of a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardState {

@@ -10,6 +10,7 @@ use outrigger_net::codec::{CodecError, FieldReader, FieldWriter, truncated};
 use outrigger_replica::control::Identity;
 
 use super::AgentState;
+use super::certificate::CertificateEnd;
 use super::message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
     InstanceSpec, InstanceStatus, ProcessState, StoredCatalogBackup,
@@ -129,6 +130,11 @@ pub(super) fn encode_request(request: &AgentRequest) -> Result<Bytes, CodecError
             put.u64(*seen);
         }
         AgentRequest::CheckDataDirs => put.u8(5),
+        AgentRequest::LogEvent { text } => {
+            put.u8(40);
+            put_text(&mut put, REASON, truncate_text(text));
+        }
+        AgentRequest::Certificate => put.u8(41),
         AgentRequest::CreateVoter { body } => {
             put.u8(6);
             put_body(&mut put, body);
@@ -163,6 +169,8 @@ pub(super) fn decode_request(bytes: &[u8]) -> Result<AgentRequest, CodecError> {
         3 => AgentRequest::SetRunning { dbid: Dbid(take.u16()?), up: take.flag()? },
         4 => AgentRequest::Watch { known_generation: take.u64()? },
         5 => AgentRequest::CheckDataDirs,
+        40 => AgentRequest::LogEvent { text: take_text(&mut take, REASON)? },
+        41 => AgentRequest::Certificate,
         6 => AgentRequest::CreateVoter { body: take_body(&mut take)? },
         7 => AgentRequest::Vote { body: take_body(&mut take)? },
         8 => AgentRequest::Inspect,
@@ -311,6 +319,10 @@ pub(super) fn encode_response(response: &AgentResponse) -> Result<Bytes, CodecEr
                 put_process(put, &seen.process);
             });
         }
+        AgentResponse::Certificate(end) => {
+            put.u8(41);
+            put.option(end.as_ref(), |put, end| end.put(put));
+        }
         AgentResponse::Voted { body } => {
             put.u8(5);
             put_body(&mut put, body);
@@ -360,6 +372,7 @@ pub(super) fn decode_response(bytes: &[u8]) -> Result<AgentResponse, CodecError>
                 })
             })?,
         },
+        41 => AgentResponse::Certificate(take.option(CertificateEnd::take)?),
         5 => AgentResponse::Voted { body: take_body(&mut take)? },
         4 => AgentResponse::DataDirsChecked {
             unusable: take.list(INSTANCES, MAX_INSTANCES, 4, |take| {

@@ -12,6 +12,7 @@ use outrigger_replica::control::Identity;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
+use super::certificate::CertificateEnd;
 use super::codec;
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::denial::Denial;
@@ -49,6 +50,13 @@ pub enum AgentRequest {
         /// Whether it should run.
         up: bool,
     },
+    /// Write an event that concerns this host into the agent's log.
+    LogEvent {
+        /// The line.
+        text: String,
+    },
+    /// Return when the host's certificate ends.
+    Certificate,
     /// Check the data directories of stopped instances, as far as a quick look allows.
     CheckDataDirs,
     /// Create this host's voter (S8), unless it has one.
@@ -258,6 +266,8 @@ pub enum AgentResponse {
         /// request.
         number: u64,
     },
+    /// The end of the host's certificate; `None` without TLS.
+    Certificate(Option<CertificateEnd>),
     /// The answer of the voter.
     Voted {
         /// The message.

@@ -18,7 +18,9 @@
 //! # Layout
 //! - [`message`]: requests and responses
 //! - `codec`: their encoding, and that of the persistent state
+//! - `certificate`: the end of the host's certificate
 
+pub(crate) mod certificate;
 mod codec;
 pub mod message;
 
@@ -388,6 +390,11 @@ impl Agent {
                 // The driver handles these requests itself, since it has the voter's file.
                 let text = "this agent has no voter".to_owned();
                 out.push(Action::Respond { op, response: AgentResponse::Denied(text.into()) });
+            }
+            AgentRequest::LogEvent { .. } | AgentRequest::Certificate => {
+                // The driver handles these requests itself, too.
+                let response = AgentResponse::Denied("this agent has no log or certificate".into());
+                out.push(Action::Respond { op, response });
             }
             AgentRequest::CheckDataDirs => {
                 let data = self.state.specs.iter().filter(|(dbid, spec)| {

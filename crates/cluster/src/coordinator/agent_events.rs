@@ -60,6 +60,8 @@ impl Coordinator {
             AgentResponse::Voted { body } => self.voter_read(host, &body, out),
             // Only the recovery of a catalog asks for this.
             AgentResponse::Inventory { .. } => {}
+            // The driver asks for this itself.
+            AgentResponse::Certificate(_) => {}
         }
     }
 

@@ -6,7 +6,7 @@ use outrigger_wal::ShardId;
 
 use super::change_batches::{BatchAnswer, BatchOrder};
 use super::connections::Requester;
-use super::event::{Action, AlarmKind, Event};
+use super::event::{Action, Event};
 use super::{Coordinator, PendingRecord};
 use crate::catalog::tables::{Dbid, truncate_text};
 use crate::catalog::{Change, Ticket};
@@ -119,8 +119,9 @@ impl Coordinator {
                 out.push(Action::PartitionMapDecided { id, result: Err(text.to_owned()) });
             }
             Some(PendingRecord::RecordClusterId) => {
-                let text = format!("the cluster could not be created: {text}");
-                out.push(Action::Event(Event::Alarm { kind: AlarmKind::Other, text }));
+                // The creation of the cluster, or the next epoch, records it.
+                let text = format!("the cluster's id is not recorded yet: {text}");
+                out.push(Action::Event(Event::Refused { text }));
             }
         }
     }

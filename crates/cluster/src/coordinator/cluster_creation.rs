@@ -57,6 +57,10 @@ impl Coordinator {
         }
         match self.creation_changes(spec) {
             Ok(mut changes) => {
+                if self.catalog.read(|state| state.cluster.is_none()) {
+                    changes
+                        .push(Change::CreateCluster { cluster: self.catalog.identity().cluster });
+                }
                 changes.push(Change::SetRunState(ClusterRunState::Running));
                 self.submit_changes(
                     changes,

@@ -62,6 +62,8 @@ impl Coordinator {
             Request::RecoverReplicas { shards, mode, max_rate_bytes } => {
                 self.recover_replicas(requester, &shards, (mode, max_rate_bytes), out);
             }
+            // The driver answers this itself, if it has a journal.
+            Request::Diagnostics => self.deny(requester, "this coordinator has no journal", out),
             Request::Rebalance => self.rebalance(requester, out),
             Request::Start => self.start(requester, out),
             Request::Stop { host } => self.stop(requester, host, out),

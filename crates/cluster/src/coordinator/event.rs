@@ -10,6 +10,7 @@ use outrigger_replica::core::LinkId;
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
 use crate::agent::{AgentRequest, AgentResponse};
+use crate::catalog::tables::Dbid;
 use crate::catalog::{PartitionMap, Ticket};
 use crate::detect::Health;
 use crate::voters::{RegisterValue, VoterChange};
@@ -105,6 +106,13 @@ pub enum Input {
         instance: InstanceId,
         /// The addresses; empty if it answers at all of them, or at none.
         addresses: Vec<String>,
+    },
+    /// An entry for the history.
+    Note {
+        /// The instance that it is about.
+        dbid: Dbid,
+        /// The text.
+        text: String,
     },
     /// Time has passed.
     Tick,

@@ -55,7 +55,7 @@ impl Coordinator {
             missing.map(|(dbid, row)| reissue(*dbid, row, row.desired_state)).collect()
         });
         let text = match changes.len() {
-            0 => "the cluster is up already".to_owned(),
+            0 => "the cluster was not stopped; checking its instances".to_owned(),
             missing => format!("{missing} instances that were down are starting"),
         };
         self.submit_changes(changes, Some(requester), text, out);

@@ -282,6 +282,7 @@ impl Coordinator {
             }
             Input::Closed(link) => self.link_closed(link, out),
             Input::Applied | Input::Tick => {}
+            Input::Note { dbid, text } => self.add_history(dbid, text, out),
             Input::AppendFailed { ticket, text } => self.append_failed(ticket, &text, out),
             Input::Voters(value) => self.voters_recorded(value, out),
             Input::CatalogConfig { config } => {

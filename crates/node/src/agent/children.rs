@@ -229,6 +229,9 @@ impl ChildProcesses {
         });
         command.arg("--config").arg(&config);
         match spec.desired_state {
+            DesiredState::New if self.program.is_empty() || spec.shard.0 < 0 => {
+                command.env(crate::process::INIT_VARIABLE, "true");
+            }
             DesiredState::New => {
                 command.arg("--init");
             }
@@ -299,8 +302,12 @@ impl ChildProcesses {
 
     /// Updates the table of processes from an event for the agent.
     pub(super) fn on_event(&mut self, event: Input) -> Input {
-        if let Input::Exited { dbid, .. } = &event {
-            self.running.remove(dbid);
+        if let Input::Exited { dbid, cause, text } = &event {
+            let was_stopped = self.running.remove(dbid).is_some_and(|at| at.stopping.is_some());
+            if !was_stopped && *cause != ExitCause::Completed {
+                let log = self.log_path(*dbid);
+                tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
+            }
             drop(fs::remove_file(self.pid_path(*dbid)));
         }
         event

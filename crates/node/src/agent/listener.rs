@@ -138,6 +138,16 @@ impl Shared {
                     let body = AgentResponse::Denied(text.into()).encode().unwrap_or_default();
                     self.send(id, &Message::Response { op, body });
                 }
+                Ok(AgentRequest::LogEvent { text }) => {
+                    tracing::warn!(target: crate::EVENT_TARGET, "{}", text.replace(char::is_control, " "));
+                    let body = AgentResponse::Accepted { number: 0 }.encode().unwrap_or_default();
+                    self.send(id, &Message::Response { op, body });
+                }
+                Ok(AgentRequest::Certificate) => {
+                    let end = crate::identity::process_expiry().map(Into::into);
+                    let body = AgentResponse::Certificate(end).encode().unwrap_or_default();
+                    self.send(id, &Message::Response { op, body });
+                }
                 Ok(ask) => {
                     // Relaxed: the number only has to be unique.
                     let number = self.last_op.fetch_add(1, Ordering::Relaxed);

@@ -76,6 +76,9 @@ pub fn run(
     };
     let (events, queue) = unbounded_channel();
     let children = ChildProcesses::new(config, die_with_agent, events.clone());
+    if memory == AgentState::default() {
+        tracing::info!("a new agent, in no cluster yet; `outrigger init` creates one");
+    }
     let voter = AgentVoter::open(dir, events.clone());
     memory.coordinator_epoch = inspection::followed_epoch(&memory);
     let agent = Agent::new(memory);

@@ -4,13 +4,15 @@
 //! an agent, and the end of its connection, are passed on at once.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::coordinator::Input;
 use outrigger_wal::ClusterId;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{
+    Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
+};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
@@ -22,6 +24,10 @@ use crate::rpc::{RpcConnection, RpcError};
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit of an answer. An agent answers a watch request every second, so a silent one is gone.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two requests for the end of a host's certificate.
+const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(2);
+/// Events that wait for an agent that is not connected. Later ones are dropped.
+const MAX_WAITING_EVENTS: usize = 256;
 
 /// The connections; they end when this is dropped.
 pub(super) struct AgentConnections {
@@ -33,6 +39,7 @@ pub(super) struct AgentConnections {
 struct AgentConnection {
     addresses: Vec<String>,
     requests: UnboundedSender<Bytes>,
+    log_lines: Sender<String>,
     task: AbortHandle,
 }
 
@@ -57,20 +64,29 @@ impl AgentConnections {
                 continue;
             }
             let (requests, queue) = unbounded_channel();
+            let (log_lines, lines) = channel(MAX_WAITING_EVENTS);
             let connection_task = ConnectionTask {
                 host: host.clone(),
                 addresses: addresses.clone(),
                 cluster: self.cluster,
                 events: self.events.clone(),
             };
-            let task = tokio::spawn(connection_task.run(queue)).abort_handle();
-            self.connections.insert(host, AgentConnection { addresses, requests, task });
+            let task = tokio::spawn(connection_task.run(queue, lines)).abort_handle();
+            self.connections.insert(host, AgentConnection { addresses, requests, log_lines, task });
         }
     }
 
     /// Closes all connections.
     pub(super) fn clear(&mut self) {
         self.connections.clear();
+    }
+
+    /// Has an agent write an event into its log, as soon as it is connected.
+    pub(super) fn log_event(&self, host: &str, text: &str) {
+        if let Some(connection) = self.connections.get(host) {
+            let at = humantime::format_rfc3339_seconds(SystemTime::now());
+            drop(connection.log_lines.try_send(format!("{text} at={at}")));
+        }
     }
 
     /// Sends a request to an agent. Without a connection it is dropped.
@@ -92,7 +108,7 @@ struct ConnectionTask {
 }
 
 impl ConnectionTask {
-    async fn run(self, mut requests: UnboundedReceiver<Bytes>) {
+    async fn run(self, mut requests: UnboundedReceiver<Bytes>, mut lines: Receiver<String>) {
         loop {
             match agent_rpc::connect(&self.addresses, self.cluster).await {
                 Ok(connection) => {
@@ -102,7 +118,10 @@ impl ConnectionTask {
                         host: self.host.clone(),
                         connected: true,
                     });
-                    let RpcError(why) = self.serve(&connection, &mut requests).await;
+                    let RpcError(why) = tokio::select! {
+                        broken = self.serve(&connection, &mut requests) => broken,
+                        Err(broken) = self.inform(&connection, &mut lines) => broken,
+                    };
                     tracing::info!(host = %self.host, %why, "lost the connection to an agent; \
                         reconnecting");
                     self.send_event(Input::AgentConnection {
@@ -115,6 +134,28 @@ impl ConnectionTask {
                 }
             }
             sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Sends events to the agent, and asks for its certificate in between. An agent of an earlier
+    /// release refuses both, which has no effect.
+    async fn inform(
+        &self,
+        connection: &RpcConnection,
+        lines: &mut Receiver<String>,
+    ) -> Result<(), RpcError> {
+        let mut request = AgentRequest::Certificate;
+        loop {
+            let body = request.encode().map_err(|error| RpcError(error.to_string()))?;
+            let answer = connection.request(body)?.wait().await?;
+            if let Ok(AgentResponse::Certificate(Some(end))) = AgentResponse::decode(&answer) {
+                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), end)));
+            }
+            request = match timeout(CERTIFICATE_INTERVAL, lines.recv()).await {
+                Ok(Some(text)) => AgentRequest::LogEvent { text },
+                Ok(None) => return Ok(()),
+                Err(_) => AgentRequest::Certificate,
+            };
         }
     }
 

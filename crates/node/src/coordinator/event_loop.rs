@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{Answer, Request};
+use outrigger_cluster::admin::{Answer, CertificateEnd, Notice, Request};
 use outrigger_cluster::authorization::{Command, Principal, is_allowed};
 use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
@@ -29,7 +29,9 @@ use outrigger_wal::Micros;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use super::agent_connections::AgentConnections;
+use super::event_log::EventLog;
 use super::partition_maps::MapRequests;
+use crate::EVENT_TARGET;
 use crate::backup_service::RequestDispatcher;
 use crate::heartbeat_prober::HeartbeatProber;
 use crate::monitoring::{ClusterReport, HISTORY_ENTRIES, ReplicaReporter};
@@ -47,6 +49,10 @@ pub(super) enum LoopEvent {
     /// A message and its sender. The connection holds its share of the receive window, so no client
     /// can fill the queue.
     Message(ConnectionHandle, Envelope, Message),
+    /// The agent of this host has told when its certificate ends.
+    Certificate(String, CertificateEnd),
+    /// The standby cannot continue from its log; the text says why.
+    StandbyCannotFollow(String),
     /// A connection has ended.
     Disconnected(ConnectionId),
     /// The voters say that this process is no replica of the catalog; the text says what to do.
@@ -88,6 +94,7 @@ pub(super) struct EventLoop {
     pub(super) replica: Replica,
     pub(super) backups: Arc<RequestDispatcher>,
     pub(super) started: Instant,
+    pub(super) event_log: EventLog,
     pub(super) connections: BTreeMap<LinkId, ConnectionHandle>,
     /// Administrators who connected while this process was not the coordinator.
     pub(super) standby_clients: BTreeSet<LinkId>,
@@ -119,11 +126,16 @@ impl EventLoop {
                 if let Some(why) = status.failed {
                     return why;
                 }
+                self.event_log.set_config(status.config.as_deref());
                 self.report_progress(&status);
                 if self.reporter.is_due() {
                     let cluster = self.cluster_report(&status);
                     self.reporter.report(&status, Duration::ZERO, cluster);
                 }
+
+                self.report_events();
+            } else if self.event_log.is_stale && queue.is_empty() {
+                self.report_events();
             }
             let now = self.now();
             let due = self.coordinator.deadline().map(|at| Duration::from_micros(at.since(now)));
@@ -185,6 +197,20 @@ impl EventLoop {
         Some(ClusterReport::Active { state: Box::new(self.coordinator.cluster_state()), history })
     }
 
+    /// Writes new events to the log and the history, and sends them to the agents concerned.
+    fn report_events(&mut self) {
+        self.event_log.is_stale = false;
+        if self.coordinator.serving().is_none() {
+            return self.event_log.clear();
+        }
+        for Notice { dbid, hosts, text } in self.event_log.observe(self.coordinator.cluster_state())
+        {
+            tracing::warn!(target: EVENT_TARGET, "{text}");
+            hosts.iter().for_each(|host| self.agents.log_event(host, &text));
+            self.step_coordinator(Input::Note { dbid, text });
+        }
+    }
+
     fn now(&self) -> Micros {
         Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
@@ -230,6 +256,12 @@ impl EventLoop {
                 self.connections.entry(link).or_insert(connection);
                 self.step_coordinator(Input::Frame { link, envelope, message });
             }
+            LoopEvent::Certificate(host, end) => {
+                drop(self.event_log.certificates.insert(host, end))
+            }
+            LoopEvent::StandbyCannotFollow(text) => {
+                self.catalog.read(|state| self.event_log.set_standby_cause(state, &text));
+            }
             LoopEvent::Disconnected(id) => {
                 let link = LinkId(id.0);
                 self.connections.remove(&link);
@@ -238,6 +270,7 @@ impl EventLoop {
                 self.step_coordinator(Input::Closed(link));
             }
             LoopEvent::Activated(connection, envelope, op, answer) => {
+                self.event_log.is_activation_requested &= matches!(answer, Answer::Done { .. });
                 let body = answer.encode().unwrap_or_default();
                 connection.send(&envelope, &Message::Response { op, body });
             }
@@ -249,10 +282,10 @@ impl EventLoop {
         }
     }
 
-    /// Answers what the coordinator does not need to see: requests without permission, and
-    /// heartbeat keys.
+    /// Answers what the coordinator does not need to see: requests without permission,
+    /// diagnostics, and heartbeat keys.
     fn answer_directly(
-        &self,
+        &mut self,
         link: LinkId,
         connection: &ConnectionHandle,
         body: &Bytes,
@@ -271,6 +304,12 @@ impl EventLoop {
             return Some(Answer::Denied((format!("{who} is not permitted to do this")).into()));
         }
         match (request, connection.peer_identity()) {
+            (Request::Diagnostics, _) if self.coordinator.serving().is_some() => {
+                self.report_events();
+                Some(Answer::Diagnostics(
+                    self.catalog.read(|state| self.event_log.diagnostics(state)),
+                ))
+            }
             (Request::HeartbeatKey { key }, Some(PeerIdentity::Instance { id, .. }))
                 if self.coordinator.serving().is_some() =>
             {
@@ -312,7 +351,7 @@ impl EventLoop {
     }
 
     fn handle_standby_request(
-        &self,
+        &mut self,
         connection: &ConnectionHandle,
         envelope: &Envelope,
         op: u64,
@@ -321,11 +360,12 @@ impl EventLoop {
         let (Ok(Request::Activate { force }), Some(voting)) =
             (Request::decode(body), self.voter_client.clone())
         else {
-            let text = "this process is not the coordinator now; ask the one that is".to_owned();
+            let text = self.event_log.why_not_serving();
             connection.send(envelope, &Message::Refuse { reason: RefusalReason::NotReady, text });
             connection.hang_up();
             return;
         };
+        self.event_log.is_activation_requested = true;
         let (connection, envelope, events) = (connection.clone(), *envelope, self.events.clone());
         tokio::spawn(async move {
             let answer = match voting.activate(force).await {
@@ -337,6 +377,9 @@ impl EventLoop {
     }
 
     fn step_coordinator(&mut self, event: Input) {
+        if let Input::CatalogConfig { config } = &event {
+            self.event_log.set_config(Some(config));
+        }
         let mut out = Vec::new();
         self.coordinator.step(self.now(), event, &mut out);
         // ORDER: the service finds its new partition map here once it is told of the success.
@@ -367,7 +410,13 @@ impl EventLoop {
                     connection.hang_up();
                 }
             }
-            Action::Event(event) => log_event(&event),
+            Action::Event(event) => {
+                self.event_log.is_stale |= matches!(
+                    event,
+                    Happened::ConfigRecorded { .. } | Happened::FailoverStarted { .. }
+                );
+                log_event(&event);
+            }
             Action::SwapCatalogConfig { seen, new } => {
                 if let Some(voting) = &self.voter_client {
                     voting.swap_as_operator(seen, new);

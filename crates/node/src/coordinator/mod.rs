@@ -9,6 +9,7 @@
 //! # Layout
 //! - `event_loop`: steps the coordinator and carries out its actions
 //! - `base_backup`: the state of the catalog for a new standby
+//! - `event_log`: events and their causes, for administrators
 //! - `local_register`: the configuration store of a catalog without voters
 //! - `agent_connections`: the connections to the hosts
 //! - `partition_maps`: the service's requests to replace the partition map
@@ -16,6 +17,7 @@
 
 mod agent_connections;
 mod base_backup;
+mod event_log;
 mod event_loop;
 mod local_register;
 mod partition_maps;
@@ -42,6 +44,7 @@ use outrigger_wal::{ClusterId, LogId, Micros, ShardId};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use self::agent_connections::AgentConnections;
+use self::event_log::EventLog;
 use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
 use self::local_register::LocalRegister;
 use self::partition_maps::MapRequests;
@@ -129,12 +132,17 @@ pub fn run(
     let backups = RequestDispatcher::new(Arc::new(base_backup::NoRows));
     let store = Arc::clone(&catalog) as Arc<dyn StateStore>;
     let backup_thread = backups.start_backups(&catalog_replica, store, None, 0)?;
+    let mut event_log = EventLog::new(coordinator_identity.instance);
+    // A standby hears no configuration while its coordinator is down.
+    event_log
+        .set_config(Replica::read_control(dir).ok().and_then(|control| control.config).as_ref());
     let mut event_loop = EventLoop {
         backups,
         coordinator,
         replica: catalog_replica.clone(),
         started,
         connections: BTreeMap::new(),
+        event_log,
         standby_clients: BTreeSet::new(),
         client_roles: BTreeMap::new(),
         agents: AgentConnections::new(coordinator_identity.cluster, events.clone()),
@@ -317,6 +325,9 @@ fn open(
         let serving = match event {
             Event::Serving { epoch } => Some(Some(*epoch)),
             Event::SteppedDown { .. } => Some(None),
+            Event::NeedsBaseBackup { text } => {
+                return tell.send(LoopEvent::StandbyCannotFollow(text.clone())).is_ok();
+            }
             _ => None,
         };
         serving.is_none_or(|epoch| tell.send(LoopEvent::Coordinator(Input::Serving(epoch))).is_ok())

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use outrigger_cluster::admin::CertificateEnd;
 use rustls::pki_types::CertificateDer;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{BERReader, parse_der};
@@ -44,6 +45,18 @@ impl Expiry {
     fn party(&self) -> Option<(&str, &str)> {
         let party = self.name.strip_prefix("outrigger:")?.split_once(':');
         party.filter(|(kind, _)| *kind != "authority")
+    }
+}
+
+impl From<Expiry> for CertificateEnd {
+    fn from(Expiry { at, name }: Expiry) -> Self {
+        Self { at_seconds: at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(), name }
+    }
+}
+
+impl From<CertificateEnd> for Expiry {
+    fn from(CertificateEnd { at_seconds, name }: CertificateEnd) -> Self {
+        Self { at: UNIX_EPOCH + Duration::from_secs(at_seconds), name }
     }
 }
 

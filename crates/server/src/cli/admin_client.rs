@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::Denial;
-use outrigger_cluster::admin::{Answer, ClusterState, Request};
+use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request};
 use outrigger_cluster::catalog::tables::HistoryEntry;
 use outrigger_node::admin_rpc::ask;
 use outrigger_node::error::Error;
@@ -101,6 +101,14 @@ impl AdminClient {
         }
     }
 
+    /// Returns since when something is wrong, and why; nothing if the coordinator does not tell.
+    pub(super) async fn diagnostics(&self) -> Option<Diagnostics> {
+        match self.ask(&Request::Diagnostics).await {
+            Ok(Answer::Diagnostics(diagnostics)) => Some(diagnostics),
+            _ => None,
+        }
+    }
+
     /// Returns the latest entries of the cluster's history.
     ///
     /// # Errors
@@ -173,7 +181,8 @@ impl Confirm {
         if json {
             return Err(Error::Option {
                 option: "-a",
-                cause: "cannot ask for confirmation with --json; use -a to skip the question"
+                cause: "nothing was done: cannot ask for confirmation with --json; use -a to \
+                        skip the question"
                     .to_owned(),
             });
         }

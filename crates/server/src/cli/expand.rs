@@ -1,9 +1,10 @@
 //! `outrigger expand`: adds hosts with their primaries and mirrors.
 //!
 //! The plan is shown before anything is changed, and existing hosts stay as they are. The
-//! coordinator then moves rows to the new shards.
+//! coordinator then moves rows to the new shards, whether the command waits or not.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterSpec, ClusterState, Request};
@@ -11,13 +12,17 @@ use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance, Preferred
 use outrigger_cluster::placement::{HostSpec, Layout, Mirroring, Role, expand};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
+use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{claim_agents, hosts_from_file, new_hosts};
 use super::layout::{addresses_of, existing_layout, new_row, next_dbid};
 use super::page::{Cell, Label, Page, Row};
-use super::state::replicas::CATALOG;
+use super::state::findings;
+use super::state::replicas::{CATALOG, data_pairs};
+use crate::wait_progress::WaitProgress;
 
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PLAN: &[Label] = &[
     ("Dbid", "dbid"),
     ("Content", "content"),
@@ -37,6 +42,9 @@ pub(super) struct Expand {
     /// the next one
     #[arg(long)]
     spread: bool,
+    /// Do not wait until the rows have moved
+    #[arg(long)]
+    no_wait: bool,
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
@@ -58,6 +66,13 @@ impl Expand {
         let hosts = new_hosts(&state, hosts);
         let fresh: Vec<_> =
             planned.into_iter().filter(|host| before.host(&host.name).is_none()).collect();
+        if fresh.is_empty() {
+            let moves = state.expansion_progress.map(|(moved, planned)| {
+                format!("; {moved} of {planned} buckets of rows have moved")
+            });
+            let moves = moves.unwrap_or_default();
+            return self.finish(&format!("all hosts of the file are in the cluster{moves}")).await;
+        }
         let mirroring = match (before.segments(Role::Mirror).is_empty(), self.spread) {
             (true, false) => Mirroring::None,
             (_, true) => Mirroring::Spread,
@@ -74,9 +89,53 @@ impl Expand {
         let segment_bytes = config.segment_bytes;
         let founding = ClusterSpec { hosts, rows, segment_bytes, settings: Vec::new() };
         let text = client.execute(&Request::Expand(founding)).await?;
-        client.print_done(&text)?;
-        Ok(Verdict::Good)
+        self.finish(&text).await
     }
+
+    async fn finish(&self, text: &str) -> Result<Verdict, Error> {
+        if self.no_wait || !self.client.json {
+            self.client.print_done(text)?;
+        }
+        if self.no_wait { Ok(Verdict::Good) } else { follow(&self.client).await }
+    }
+}
+
+/// Shows the progress until all rows have moved, or nothing moves any more.
+async fn follow(client: &AdminClient) -> Result<Verdict, Error> {
+    let progress = WaitProgress::new("waiting for the new contents", !client.json);
+    let (mut best, mut changed) = ((0, 0), Instant::now());
+    while changed.elapsed() < client.timeouts.stall() {
+        // An expansion continues under another coordinator, so errors are waited out.
+        if client.diagnostics().await.is_some_and(|found| !found.is_expanding) {
+            drop(progress);
+            client.print_done("the rows are distributed over all contents")?;
+            return Ok(Verdict::Good);
+        }
+        if let Ok(state) = client.state().await {
+            let pairs = data_pairs(&state);
+            let replicas = pairs.iter().flat_map(|pair| &pair.replicas);
+            let ready = replicas.clone().filter(|at| at.in_sync() && at.is_alive()).count();
+            let (moved, planned) = state.expansion_progress.unwrap_or_default();
+            match planned {
+                0 => progress.set(ready, replicas.count(), "instances are in sync"),
+                _ => progress.set(moved as usize, planned as usize, "buckets of rows have moved"),
+            }
+            if (moved, ready) > best {
+                (best, changed) = ((moved, ready), Instant::now());
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    drop(progress);
+    let mut page = Page::default();
+    page.remark("failed", "no progress within --timeout; the expansion continues when it can");
+    findings::add(
+        &mut page,
+        &client.state().await?,
+        &client.diagnostics().await.unwrap_or_default(),
+    );
+    page.print(client.json)?;
+    Ok(Verdict::Wrong)
 }
 
 /// Returns rows for the instances that the new layout adds.

@@ -11,7 +11,8 @@ use outrigger_node::error::{Error, Verdict};
 use outrigger_wal::ShardId;
 use serde::Serialize;
 
-use crate::launcher::{create_cluster, plan_cluster};
+use super::admin_client::Timeouts;
+use crate::launcher::{create_cluster_within, plan_cluster};
 use crate::output::{Lines, confirm, print_json, print_line};
 
 /// With fewer voters, the loss of a single one leaves no majority.
@@ -28,6 +29,8 @@ pub(super) struct Init {
     /// Do not ask for confirmation
     #[arg(short = 'a', long = "yes")]
     yes: bool,
+    #[command(flatten)]
+    timeouts: Timeouts,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -96,7 +99,8 @@ impl Init {
             return Ok(Verdict::Wrong);
         }
         let runtime = outrigger_node::process::runtime()?;
-        let address = runtime.block_on(create_cluster(&config, &layout, !self.json))?;
+        let creation = create_cluster_within(&config, &layout, !self.json, self.timeouts.stall());
+        let address = runtime.block_on(creation)?;
         if !self.json {
             print_line(format_args!("connect to {address}"))?;
         }

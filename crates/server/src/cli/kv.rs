@@ -197,6 +197,7 @@ impl Kv {
             }
             Verb::Delete { key, sync } => write(Change::Delete { key: key.into() }, sync),
             Verb::Get { key, read: wanted } => {
+                let missing = Error::Partial(format!("no row {key:?}"));
                 let key = key.into();
                 // The server has to answer before this client gives up.
                 let at_most = u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
@@ -211,7 +212,7 @@ impl Kv {
                         print_bytes(&[&value, &b"\n"[..]].concat())?;
                         Ok(Verdict::Good)
                     }
-                    _ => Ok(Verdict::Wrong),
+                    _ => Err(missing),
                 }
             }
             Verb::Count => {

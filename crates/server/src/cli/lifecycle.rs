@@ -19,9 +19,11 @@ use tokio::time::{Instant, sleep};
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::hosts::{ask_host, hosts_from_file};
 use super::page::Page;
-use super::state::problems;
 use super::state::replicas::{CATALOG, ReplicaEntry, data_pairs, pairs};
+use super::state::{findings, problems};
+use crate::launcher::host_survey::{ENDED_PROCESS_TIMEOUT, HostSurvey};
 use crate::output::print_error;
+use crate::wait_progress::WaitProgress;
 
 /// Time between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -147,7 +149,32 @@ async fn start_coordinators(client: &AdminClient, hosts: &[tables::Host]) -> Res
                    coordinator's host"
                 .to_owned(),
         }),
-        _ => Ok(()),
+        _ => wait_for_coordinator(client, hosts).await,
+    }
+}
+
+/// Waits until a coordinator answers. If none does, the agents tell why.
+async fn wait_for_coordinator(client: &AdminClient, hosts: &[tables::Host]) -> Result<(), Error> {
+    let progress = WaitProgress::new("waiting for the coordinator", !client.json);
+    let (begun, limit) = (Instant::now(), client.timeouts.stall());
+    let state = loop {
+        let error = match client.state().await {
+            Ok(state) => break state,
+            Err(error) => error,
+        };
+        if begun.elapsed() >= limit.min(ENDED_PROCESS_TIMEOUT) {
+            let survey = HostSurvey::ask(hosts.to_vec()).await;
+            if survey.has_coordinator_ended() || begun.elapsed() >= limit {
+                return Err(survey.diagnosis().map_or(error, Error::NoCoordinator));
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    drop(progress);
+    let catalog = pairs(&state).into_iter().find(|pair| pair.shard == CATALOG);
+    match catalog.as_ref().and_then(|pair| pair.primary()).filter(|_| !client.json) {
+        Some(own) => client.print_done(&format!("the coordinator has started on {}", own.host())),
+        None => Ok(()),
     }
 }
 
@@ -183,12 +210,14 @@ async fn bring_up(client: &AdminClient) -> Result<Verdict, Error> {
 }
 
 fn no_coordinator_error(error: &Error) -> Error {
-    Error::Denied {
-        text: format!(
-            "{error}; to start the coordinator, name the agent of its host with --agent \
-             HOST:PORT, or the cluster file with --cluster FILE.toml"
-        ),
-    }
+    let cause = match error {
+        Error::Peer { address, cause, .. } => format!("{address}: {cause}"),
+        error => error.to_string(),
+    };
+    Error::NoCoordinator(format!(
+        "{cause}; to start it, name the agent of its host with --agent HOST:PORT, or the cluster \
+         file with --cluster FILE.toml"
+    ))
 }
 
 /// Repeats the request while the coordinator is starting or has not reached its agents yet.
@@ -239,11 +268,25 @@ async fn wait_until_up(client: &AdminClient) -> Result<(Page, bool), Error> {
     let stall_limit = client.timeouts.stall();
     let mut changed = Instant::now();
     let mut before = Vec::new();
+    let progress = WaitProgress::new("waiting for the instances", !client.json);
     loop {
         let state = client.state().await;
+        let mut limit = stall_limit;
         if let Ok(state) = &state {
             let missing = instances_not_up(state);
-            if missing.is_empty() && state.run_state == ClusterRunState::Running {
+            let pairs = data_pairs(state);
+            let replicas = pairs.iter().flat_map(|pair| &pair.replicas);
+            let wanted =
+                replicas.filter(|replica| replica.in_sync() && !replica.is_being_removed());
+            let total = wanted.clone().count();
+            progress.set(total - missing.len(), total, "instances are up");
+            let has_ended =
+                |at: &ReplicaEntry<'_>| matches!(at.process(), Some(ProcessState::Exited { .. }));
+            if !missing.is_empty() && wanted.filter(|at| !at.is_alive()).all(has_ended) {
+                limit = limit.min(ENDED_PROCESS_TIMEOUT);
+            }
+            let is_served = pairs.iter().all(|pair| pair.is_usable());
+            if missing.is_empty() && is_served && state.run_state == ClusterRunState::Running {
                 // A replica that was excluded before is still excluded: a warning, not a failed
                 // start.
                 let mut page = Page::default();
@@ -258,9 +301,16 @@ async fn wait_until_up(client: &AdminClient) -> Result<(Page, bool), Error> {
                 changed = Instant::now();
             }
         }
-        if changed.elapsed() >= stall_limit {
-            let mut page = problems::page(&state?, Vec::new()).0;
-            page.rule().remark("failed", format!("not running: {}", before.join(", ")));
+        if changed.elapsed() >= limit {
+            let state = state?;
+            let mut page = problems::page(&state, Vec::new()).0;
+            findings::add(&mut page, &state, &client.diagnostics().await.unwrap_or_default());
+            let failed = if before.is_empty() {
+                "not every content is served".to_owned()
+            } else {
+                format!("not running: {}", before.join(", "))
+            };
+            page.rule().remark("failed", failed);
             return Ok((page, true));
         }
         sleep(POLL_INTERVAL).await;
@@ -291,10 +341,11 @@ impl Stop {
         process::runtime()?.block_on(async {
             let what = match &self.host {
                 Some(host) => {
-                    format!("switches over the primaries of host {host}, then stops its instances")
+                    format!("plan: switch over the primaries of {host}, then stop its instances")
                 }
-                None => "stops the primaries, then the mirrors, the standby and the coordinator"
-                    .to_owned(),
+                None => {
+                    "plan: stop the primaries, then the mirrors, standby and coordinator".to_owned()
+                }
             };
             let mut plan = Page::default();
             plan.line(what);
@@ -397,7 +448,7 @@ impl Restart {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         process::runtime()?.block_on(async {
             let mut plan = Page::default();
-            plan.line("stops everything cleanly and starts it again");
+            plan.line("plan: stop everything cleanly and start it again");
             self.confirm.plan(&plan, self.client.json, "Restart?")?;
             let state = self.client.state().await?;
             stop(&self.client, None).await?;

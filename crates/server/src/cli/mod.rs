@@ -68,7 +68,7 @@ enum Verb {
     /// Run the agent of a host, which starts and watches the host's instances
     #[command(after_long_help = key_help(AgentConfig::KEYS))]
     Agent(process::Agent),
-    /// Plan and create a cluster from its file
+    /// Create a cluster from its file; --dry-run only shows the plan
     #[command(after_long_help = key_help(ClusterConfig::KEYS))]
     Init(init::Init),
     /// Start a cluster

@@ -2,11 +2,14 @@
 //!
 //! Both forms hold the same values, and nothing is shortened.
 
+use anstyle::Style;
 use comfy_table::{Table as Grid, presets};
 use outrigger_node::error::Error;
 use outrigger_wal::Lsn;
 use serde_json::{Map, Value, json};
 
+use super::time::rough_duration;
+use crate::colour::{self, Colours};
 use crate::output::{Lines, print_json};
 
 /// Marks table rows that need attention.
@@ -20,6 +23,8 @@ pub(super) enum Cell {
     Number(u64),
     Signed(i64),
     Flag(bool),
+    /// Printed as `3 days`; a number in JSON.
+    Seconds(u64),
     /// Printed as `0/C000000`; a number in JSON.
     Lsn(Lsn),
     /// An unknown value, or one that does not apply. This text is printed; JSON has null.
@@ -57,6 +62,7 @@ impl Cell {
             Self::Number(number) => number.to_string(),
             Self::Signed(number) => number.to_string(),
             Self::Flag(flag) => if *flag { "yes" } else { "no" }.to_owned(),
+            Self::Seconds(seconds) => rough_duration(*seconds),
             Self::Lsn(lsn) => lsn.to_string(),
             Self::Missing(word) => (*word).to_owned(),
         }
@@ -65,7 +71,7 @@ impl Cell {
     fn json(&self) -> Value {
         match self {
             Self::Text(text) => json!(text),
-            Self::Number(number) => json!(number),
+            Self::Number(number) | Self::Seconds(number) => json!(number),
             Self::Signed(number) => json!(number),
             Self::Flag(flag) => json!(flag),
             Self::Lsn(lsn) => json!(lsn.0),
@@ -171,13 +177,18 @@ impl Page {
             return print_json(&self.json());
         }
         let mut lines = Lines::new();
-        lines.text(format_args!("{}", self.text()))?;
+        lines.text(format_args!("{}", self.render(Colours::of_stdout())))?;
         lines.finish()
     }
 
     /// Returns the page as text, without a final line break.
+    #[cfg(test)]
     pub(super) fn text(&self) -> String {
-        self.parts.iter().map(text_of).collect::<Vec<_>>().join("\n")
+        self.render(Colours::Off)
+    }
+
+    fn render(&self, colours: Colours) -> String {
+        self.parts.iter().map(|part| text_of(part, colours)).collect::<Vec<_>>().join("\n")
     }
 
     /// Returns remarks and tables for narrow screens: each heading, with a line for each row.
@@ -238,30 +249,44 @@ fn object_of(facts: &[Fact]) -> Map<String, Value> {
     facts.iter().map(|((_, key), cell)| ((*key).to_owned(), cell.json())).collect()
 }
 
-fn text_of(part: &Part) -> String {
-    match part {
-        Part::Line(text) | Part::Remark { text, .. } => text.clone(),
-        Part::Rule => RULE.to_owned(),
-        Part::Facts { title, facts, .. } => titled(title, &text_of_facts(facts)),
-        Part::Blocks { blocks, .. } => {
-            let blocks: Vec<_> = blocks.iter().map(|facts| text_of_facts(facts)).collect();
-            blocks.join(&format!("\n{RULE}\n"))
-        }
-        Part::Rows { title, columns, rows, .. } => titled(title, &grid(columns, rows)),
+/// Returns the style of the remarks and values under a JSON key.
+fn style_of(key: &str) -> Style {
+    match key {
+        "banners" | "failed" | "left" => colour::BAD,
+        "warnings" | "what" => colour::WARNING,
+        "notes" => colour::GOOD,
+        "next" => colour::COMMAND,
+        _ => Style::new(),
     }
 }
 
-fn titled(title: &str, text: &str) -> String {
-    if title.is_empty() { text.to_owned() } else { format!("{title}\n{text}") }
+fn text_of(part: &Part, colours: Colours) -> String {
+    let titled = |title: &str, text: &str| match title {
+        "" => text.to_owned(),
+        title => format!("{}\n{text}", colours.paint(colour::TITLE, title)),
+    };
+    match part {
+        Part::Line(text) => text.clone(),
+        Part::Remark { key, text } => colours.paint(style_of(key), text),
+        Part::Rule => RULE.to_owned(),
+        Part::Facts { title, facts, .. } => titled(title, &text_of_facts(facts, colours)),
+        Part::Blocks { blocks, .. } => {
+            let blocks: Vec<_> = blocks.iter().map(|facts| text_of_facts(facts, colours)).collect();
+            blocks.join(&format!("\n{RULE}\n"))
+        }
+        Part::Rows { title, columns, rows, .. } => titled(title, &grid(columns, rows, colours)),
+    }
 }
 
-fn text_of_facts(facts: &[Fact]) -> String {
+fn text_of_facts(facts: &[Fact], colours: Colours) -> String {
     let width = facts.iter().map(|((title, _), _)| title.len()).max().unwrap_or(0);
-    let line = |((title, _), cell): &Fact| format!("   {title:width$} = {}", cell.text());
+    let line = |((title, key), cell): &Fact| {
+        format!("   {title:width$} = {}", colours.paint(style_of(key), &cell.text()))
+    };
     facts.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn grid(columns: &[Label], rows: &[Row]) -> String {
+fn grid(columns: &[Label], rows: &[Row], colours: Colours) -> String {
     let mut grid = Grid::new();
     grid.load_preset(presets::NOTHING);
     grid.set_header(columns.iter().map(|(title, _)| *title));
@@ -270,6 +295,9 @@ fn grid(columns: &[Label], rows: &[Row]) -> String {
         grid.add_row(row.cells.iter().map(Cell::text).chain(bad));
     }
     let lines = grid.lines().map(|line| format!("  {}", line.trim_end()));
+    let lines = lines.map(|line| {
+        if line.ends_with(BAD_ROW_MARK) { colours.paint(colour::BAD, &line) } else { line }
+    });
     lines.collect::<Vec<_>>().join("\n")
 }
 

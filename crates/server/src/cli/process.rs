@@ -17,7 +17,7 @@ pub(super) struct Process {
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// Create the data directory first; it must be empty or missing
-    #[arg(long)]
+    #[arg(long, env = outrigger_node::process::INIT_VARIABLE, hide_env = true)]
     init: bool,
     /// Kill this process when its parent, which has this process id, ends
     #[arg(long, value_name = "PID", hide = true)]

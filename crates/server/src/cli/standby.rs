@@ -181,8 +181,8 @@ impl RemoveStandby {
         };
         let mut plan = Page::default();
         plan.line(format!(
-            "stops the standby on host {} and removes {}; without a standby nothing fails over \
-             while the coordinator's host is down",
+            "plan: stop the standby on host {} and remove {}; without a standby nothing fails \
+             over while the coordinator's host is down",
             standby.host(),
             standby.data_dir()
         ));
@@ -204,7 +204,7 @@ impl ActivateStandby {
     async fn activate(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let mut plan = Page::default();
-        plan.line(format!("the process at {} becomes the coordinator", self.standby));
+        plan.line(format!("plan: make the process at {} the coordinator", self.standby));
         if self.force {
             plan.line(
                 "changes that the old coordinator recorded and the standby has not \

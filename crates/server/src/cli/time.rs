@@ -18,6 +18,13 @@ pub(super) fn stamp(micros: u64) -> String {
     format!("{year:04}{month:02}{day:02}{hour:02}{minute:02}{second:02}")
 }
 
+/// Formats a duration in one unit, rounded down: `90 s`, `5 min`, `3 days`.
+pub(super) fn rough_duration(seconds: u64) -> String {
+    let units = [(365 * 86_400, "years"), (86_400, "days"), (3600, "hours"), (60, "min")];
+    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, "s"));
+    format!("{} {unit}", seconds / size)
+}
+
 /// Returns year, month and day of the Gregorian calendar, for a number of days since 1970-01-01.
 const fn date(days: u64) -> (u64, u64, u64) {
     // Days are counted from 0000-03-01, so that a leap day ends its year. An era is 400 years.
@@ -43,6 +50,12 @@ mod tests {
         assert_eq!(at(1_709_251_199), "2024-02-29 23:59:59.000000+00");
         assert_eq!(at(4_107_542_400), "2100-03-01 00:00:00.000000+00");
         assert_eq!(stamp(1_709_251_199_000_000), "20240229235959");
+    }
+
+    #[test]
+    fn durations_have_a_unit_that_people_can_read() {
+        let shown = [61, 247_345, 17_179_867_136].map(rough_duration);
+        assert_eq!(shown, ["61 s", "2 days", "544 years"]);
     }
 
     #[test]

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, Request};
-use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec};
+use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, InstanceState, Request};
+use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
 use outrigger_cluster::catalog::tables::{DesiredState, Host, Instance, PreferredRole};
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
 use outrigger_cluster::voters::{Acceptor, RegisterValue, VoterId, VoterList};
@@ -26,7 +26,9 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId};
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::host_survey::ENDED_PROCESS_TIMEOUT;
 use crate::output::print_line;
+use crate::wait_progress::WaitProgress;
 
 /// The time limit of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,6 +36,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit for everything to start.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const REPEAT: &str = "remove the cause, then run `outrigger init` again";
 
 /// Reads a cluster file, and places the instances.
 ///
@@ -55,16 +58,28 @@ pub async fn create_cluster(
     layout: &Layout,
     show_progress: bool,
 ) -> Result<String, Error> {
-    let cluster = existing_or_new_cluster(config).await?;
-    let creation = ClusterCreation { config, layout, cluster };
+    create_cluster_within(config, layout, show_progress, STARTUP_TIMEOUT).await
+}
+
+/// Like [`create_cluster`], with a time limit for each step.
+pub(crate) async fn create_cluster_within(
+    config: &ClusterConfig,
+    layout: &Layout,
+    show_progress: bool,
+    timeout: Duration,
+) -> Result<String, Error> {
+    let cluster = existing_or_new_cluster(config, timeout.min(REQUEST_TIMEOUT)).await?;
+    let creation = ClusterCreation { config, layout, cluster, timeout };
     let report =
         |text: String| if show_progress { print_line(format_args!("{text}")) } else { Ok(()) };
     creation.claim_agents().await?;
     report(format!("claimed {} agents as voters for cluster {cluster}", config.hosts.len()))?;
+    let progress = WaitProgress::new("waiting for the coordinator", show_progress);
     let address = creation.start_coordinator().await?;
+    drop(progress);
     report(format!("the coordinator runs at {address}"))?;
     creation.submit_plan(&address).await?;
-    let state = wait_in_sync(&address, STARTUP_TIMEOUT).await?;
+    let state = wait_in_sync(&address, timeout, show_progress).await?;
     report(format!(
         "{} instances of {} contents are up and in sync",
         state.instances.len(),
@@ -77,7 +92,13 @@ pub async fn create_cluster(
 ///
 /// # Errors
 /// The replicas that are missing after the time limit.
-pub async fn wait_in_sync(address: &str, timeout: Duration) -> Result<ClusterState, Error> {
+async fn wait_in_sync(
+    address: &str,
+    timeout: Duration,
+    show_progress: bool,
+) -> Result<ClusterState, Error> {
+    let progress = WaitProgress::new("waiting for the instances", show_progress);
+    let mut first_exit = None;
     let until = Instant::now() + timeout;
     loop {
         let mut missing = "the coordinator does not answer".to_owned();
@@ -95,6 +116,19 @@ pub async fn wait_in_sync(address: &str, timeout: Duration) -> Result<ClusterSta
                 return Ok(state);
             }
             missing = late.join("; ");
+            let total = state.instances.len();
+            progress.set(total.saturating_sub(late.len()), total, "instances are in sync");
+            let ended: Vec<_> = state.instances.iter().filter_map(exit_reason).collect();
+            if !ended.is_empty() {
+                missing = ended.join("; ");
+                if first_exit.is_none() && state.run_state.is_running() {
+                    // The cause may be gone, and the agent's next attempt a minute away.
+                    drop(admin_rpc::ask(address, &Request::Start, REQUEST_TIMEOUT).await);
+                }
+                if first_exit.get_or_insert_with(Instant::now).elapsed() >= ENDED_PROCESS_TIMEOUT {
+                    return Err(Error::Partial(format!("{missing}; {REPEAT}")));
+                }
+            }
         }
         if Instant::now() >= until {
             return Err(Error::Partial(format!(
@@ -106,13 +140,20 @@ pub async fn wait_in_sync(address: &str, timeout: Duration) -> Result<ClusterSta
     }
 }
 
+/// Returns why the process of an instance has ended, if it has.
+fn exit_reason(instance: &InstanceState) -> Option<String> {
+    let Some(ProcessState::Exited { text, .. }) = &instance.process else { return None };
+    Some(format!("{} is down: {text}", instance.label()))
+}
+
 /// Returns the cluster that the agents already belong to, or a new one.
-async fn existing_or_new_cluster(config: &ClusterConfig) -> Result<ClusterId, Error> {
+async fn existing_or_new_cluster(
+    config: &ClusterConfig,
+    timeout: Duration,
+) -> Result<ClusterId, Error> {
     let mut found = BTreeSet::new();
     for host in &config.hosts {
-        match ask_agent(&host.agent, &AgentRequest::Watch { known_generation: 0 }, REQUEST_TIMEOUT)
-            .await?
-        {
+        match ask_agent(&host.agent, &AgentRequest::Watch { known_generation: 0 }, timeout).await? {
             AgentResponse::Status { cluster, .. } if cluster != ClusterId::default() => {
                 found.insert(cluster);
             }
@@ -134,6 +175,7 @@ struct ClusterCreation<'a> {
     config: &'a ClusterConfig,
     layout: &'a Layout,
     cluster: ClusterId,
+    timeout: Duration,
 }
 
 impl ClusterCreation<'_> {
@@ -247,6 +289,8 @@ impl ClusterCreation<'_> {
         };
         let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
         let agent = host.map(|host| host.agent.clone()).unwrap_or_default();
+        let failed_before =
+            coordinator_status(&agent, placed).await.map(|(generation, _)| generation);
         let orders = vec![(placed.dbid, order)];
         let kept = bytes::Bytes::new();
         let cluster = self.cluster;
@@ -257,18 +301,39 @@ impl ClusterCreation<'_> {
             specs: orders,
             catalog_backup: kept,
         };
-        match ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
+        let has_served = match ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
             // The coordinator has already contacted this agent: an earlier attempt got this far.
-            AgentResponse::Denied(Denial { reason: DenialReason::StaleEpoch, .. }) => {}
-            answer => expect_accepted(&agent, answer)?,
-        }
-        let until = Instant::now() + STARTUP_TIMEOUT;
+            AgentResponse::Denied(Denial { reason: DenialReason::StaleEpoch, .. }) => true,
+            answer => expect_accepted(&agent, answer).map(|()| false)?,
+        };
+        let until = Instant::now() + self.timeout;
+
         // The coordinator may be reachable on one network only.
         for address in addresses.iter().cycle() {
             match admin_rpc::ask(address, &Request::State, REQUEST_TIMEOUT).await {
                 Ok(Answer::State(_)) => return Ok(address.clone()),
-                Err(error) if Instant::now() >= until => return Err(error),
-                _ => sleep(POLL_INTERVAL).await,
+                answer => {
+                    let is_late = Instant::now() >= until;
+                    let host = &placed.location.host;
+                    match coordinator_status(&agent, placed).await {
+                        // An exit from before this command may have a cause that is gone.
+                        Some((generation, ProcessState::Exited { text, .. }))
+                            if is_late || Some(generation) != failed_before =>
+                        {
+                            return Err(Error::NoCoordinator(format!(
+                                "on {host}, {text}; {REPEAT}"
+                            )));
+                        }
+                        Some((_, ProcessState::Stopped)) if has_served => {
+                            let text = "the cluster exists already, and is stopped; start it with \
+                                        `outrigger start --cluster FILE.toml`";
+                            return Err(Error::Denied { text: text.to_owned() });
+                        }
+                        _ if is_late => drop(answer?),
+                        _ => {}
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
             }
         }
         Err(Error::Partial("the coordinator has no address".to_owned()))
@@ -306,12 +371,23 @@ impl ClusterCreation<'_> {
             segment_bytes: self.config.segment_bytes,
             settings: self.config.settings(),
         };
-        match admin_rpc::ask(address, &Request::CreateCluster(spec), STARTUP_TIMEOUT).await? {
+        match admin_rpc::ask(address, &Request::CreateCluster(spec), self.timeout).await? {
             Answer::Done { .. } => Ok(()),
             Answer::Denied(Denial { text, .. }) => Err(Error::Refused { shard: CATALOG, text }),
             _ => Err(Error::Partial("the coordinator sent an unexpected answer".to_owned())),
         }
     }
+}
+
+/// Returns the generation of an agent's status, and the coordinator's process in it.
+async fn coordinator_status(
+    agent: &[String],
+    placed: &PlacedInstance,
+) -> Option<(u64, ProcessState)> {
+    let answer =
+        ask_agent(agent, &AgentRequest::Watch { known_generation: 0 }, REQUEST_TIMEOUT).await;
+    let Ok(AgentResponse::Status { generation, instances, .. }) = answer else { return None };
+    Some((generation, instances.into_iter().find(|at| at.dbid == placed.dbid)?.process))
 }
 
 fn expect_accepted(agent: &[String], say: AgentResponse) -> Result<(), Error> {

@@ -2,11 +2,13 @@
 
 mod bootstrap;
 mod child_process;
+pub(crate) mod host_survey;
 mod local_hosts;
 mod loopback_network;
 mod memory;
 
-pub use bootstrap::{create_cluster, plan_cluster, wait_in_sync};
+pub(crate) use bootstrap::create_cluster_within;
+pub use bootstrap::{create_cluster, plan_cluster};
 pub use child_process::ChildProcess;
 pub use local_hosts::{
     AGENT_PORT, COORDINATOR_PORT, MIRROR_PORTS, PRIMARY_PORTS, agent_addresses, write_cluster_file,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::admin::{ClusterState, Subject};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{DesiredState, Rebuild};
 use outrigger_node::error::Error;
@@ -25,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Longer than the coordinator needs to try the next way of recovery.
 const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than the coordinator needs to connect to an agent that was just started.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The ways of recovery, as they are displayed.
 pub(in crate::cli) const INCREMENTAL: &str = "incremental";
@@ -90,14 +92,14 @@ impl LagTracker {
             let how = recovery_type(replica).to_owned();
             return RecoveryStatus::InProgress { done: *done_bytes, total: *total_bytes, how };
         }
+        if !replica.is_alive() || replica.is_excluded() {
+            // No bytes flow, so a percentage would hide the reason.
+            return RecoveryStatus::InProgress { done: 0, total: 0, how: replica.symptom() };
+        }
         let lag = replica.lag_bytes();
         let most = self.0.entry(replica.id()).or_default();
         *most = lag.max(*most);
-        RecoveryStatus::InProgress {
-            done: *most - lag,
-            total: *most,
-            how: replica.health_text().to_owned(),
-        }
+        RecoveryStatus::InProgress { done: *most - lag, total: *most, how: replica.symptom() }
     }
 }
 
@@ -258,7 +260,17 @@ pub(in crate::cli) async fn follow(
                 && since.elapsed() >= stall_timeout(replica, stall_limit)
             {
                 let seconds = stall_timeout(replica, stall_limit).as_secs_f64();
-                let why = format!("no progress for {seconds} s: {how}");
+                let mut why = format!("no progress for {seconds} s: {how}");
+                if replica.is_alive()
+                    && let Some(cause) = known_cause(client, replica).await
+                {
+                    why = format!("{why}: {cause}");
+                }
+                status = RecoveryStatus::Failed { why };
+            }
+            if since.elapsed() >= stall_limit.min(AGENT_TIMEOUT)
+                && let Some(why) = missing_agent(&state, replica)
+            {
                 status = RecoveryStatus::Failed { why };
             }
             display.show(replica, &status);
@@ -280,6 +292,21 @@ pub(in crate::cli) async fn follow(
     }
     display.recovery_result();
     Ok(results.into_values().collect())
+}
+
+/// Returns what keeps a replica out, as far as the coordinator knows.
+async fn known_cause(client: &AdminClient, replica: &ReplicaEntry<'_>) -> Option<String> {
+    let diagnostics = client.diagnostics().await?;
+    let incident = diagnostics.incident(&Subject::Instance(replica.dbid()?))?;
+    Some(incident.cause.clone()).filter(|cause| !cause.is_empty())
+}
+
+/// Returns what to do if a replica is down and has no agent that could start it.
+fn missing_agent(state: &ClusterState, replica: &ReplicaEntry<'_>) -> Option<String> {
+    let host = state.hosts.iter().find(|at| at.host.name == replica.host())?;
+    let (name, addresses) = (&host.host.name, host.host.agent_addresses.join(", "));
+    (!host.agent_connected && !replica.is_alive())
+        .then(|| format!("the agent of {name} ({addresses}) does not answer; start it first"))
 }
 
 fn replicas_by_id(state: &ClusterState) -> BTreeMap<InstanceId, ReplicaEntry<'_>> {
@@ -317,5 +344,19 @@ fn missing_instance(instance: InstanceId, why: String) -> RecoveryResult {
         method: "incremental",
         moved_bytes: None,
         failed: Some(why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::state::tests::sample_clusters;
+
+    #[test]
+    fn a_replica_that_does_not_run_shows_its_reason_and_no_percentage() {
+        let state = sample_clusters::failed_over();
+        let replica = replicas_by_id(&state)[&InstanceId(2)];
+        let status = LagTracker::default().status(&replica);
+        assert_eq!(progress_line(&replica, &status), "sdw1 (dbid 2): dead: refused");
     }
 }

@@ -32,7 +32,7 @@ use self::follow::{ProgressMode, RecoveryResult, follow};
 use self::plan::Plan;
 use self::removal::wait_until_removed;
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::claim_agents;
+use super::hosts::{claim_agents, hosts_from_file};
 use super::page::{Cell, Label, Page, Row};
 use super::state::replicas::{Pair, data_pairs};
 use crate::output::{print_error, print_line};
@@ -116,6 +116,7 @@ impl Recover {
         if self.rebalance {
             return self.rebalance(state).await;
         }
+        self.check_names(&state)?;
         let plan = Plan::new(&self, &state)?;
         if let Some(path) = &self.output {
             let text = plan.to_file(&state);
@@ -147,6 +148,23 @@ impl Recover {
             self.confirm.plan(&plan.page(), self.client.json, "Recover these segments?")?;
         }
         self.execute(&state, plan).await
+    }
+
+    /// Refuses a content or a host that does not exist, even if there is nothing to recover.
+    fn check_names(&self, state: &ClusterState) -> Result<(), Error> {
+        if let Some(shard) = self.shard.filter(|id| state.shards.iter().all(|at| at.shard.0 != *id))
+        {
+            let cause = format!("there is no content {shard}; `outrigger state` lists them");
+            return Err(Error::Option { option: "--content", cause });
+        }
+        let mut known: Vec<_> = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+        if let Some(path) = &self.cluster {
+            known.extend(hosts_from_file(path)?.1.into_iter().map(|(_, host)| host.name));
+        }
+        self.onto
+            .iter()
+            .find(|host| !known.contains(host))
+            .map_or(Ok(()), |host| Err(plan::no_host(host)))
     }
 
     async fn execute(&self, state: &ClusterState, plan: Plan) -> Result<Verdict, Error> {
@@ -209,6 +227,7 @@ impl Recover {
         self.confirm.plan(&plan, self.client.json, "Rebalance these segments?")?;
         let wanted: Vec<_> =
             switched.iter().filter(|pair| pair.is_synchronized()).map(|pair| pair.shard).collect();
+        let begun = self.client.history(1).await?.last().map_or(0, |entry| entry.at);
         if !wanted.is_empty() {
             let text = self.client.execute(&Request::Rebalance).await?;
             if !self.client.json {
@@ -218,9 +237,23 @@ impl Recover {
         let left = self.wait_until_balanced(&wanted).await?;
         let wrong = !left.is_empty() || wanted.len() < switched.len();
         let mut page = Page::default();
-        if !left.is_empty() {
-            let left: Vec<_> = left.iter().map(ShardId::to_string).collect();
-            page.remark("left", format!("not rebalanced: content {}", left.join(", ")));
+        let history = if left.is_empty() {
+            Vec::new()
+        } else {
+            self.client.history(1000).await.unwrap_or_default()
+        };
+        for pair in &switched {
+            let why = if left.contains(&pair.shard) {
+                let is_member = |dbid| pair.replicas.iter().any(|at| at.dbid() == Some(dbid));
+                let last = history.iter().rfind(|entry| entry.at > begun && is_member(entry.dbid));
+                let why = last.map_or("no switchover within --timeout", |entry| &entry.description);
+                format!("{why}; see `outrigger state -e`")
+            } else if wanted.contains(&pair.shard) {
+                continue;
+            } else {
+                format!("{}; run `outrigger recover` first", pair.note())
+            };
+            page.remark("left", format!("not rebalanced: content {}: {why}", pair.shard));
         }
         let done = wanted.len() - left.len();
         page.remark(

@@ -162,15 +162,7 @@ impl Plan {
             let host = layout
                 .host(onto)
                 .or_else(|| known.iter().map(|(host, _)| host).find(|host| host.name == *onto));
-            let Some(host) = host else {
-                return Err(Error::Option {
-                    option: "-p",
-                    cause: format!(
-                        "there is no host {onto:?}; if it is new, give --cluster a file that \
-                         lists it"
-                    ),
-                });
-            };
+            let host = host.ok_or_else(|| no_host(onto))?;
             let dbids: Vec<_> = self
                 .items
                 .iter()
@@ -382,4 +374,10 @@ fn facts(item: &Item) -> Vec<Fact> {
         facts.push((("Already in progress", "begun"), true.into()));
     }
     facts
+}
+
+pub(super) fn no_host(name: &str) -> Error {
+    let cause =
+        format!("there is no host {name:?}; if it is new, give --cluster a file that lists it");
+    Error::Option { option: "-p", cause }
 }

@@ -5,18 +5,22 @@
 //! # Layout
 //! - `replicas`: shards and their replicas, from which all tables are made
 //! - `problems`: `-e`; `corruption`: corrupt ranges in the logs
+//! - `findings`: the cause of each problem, and the next command
+//! - `without_coordinator`: what the agents know
 //! - `tables`: `-m`, `-c`, `-Q`, `-p`
 //! - `details`: `-b`, `-s`, `-f`
 //! - `shards_json`: all shards and replicas, in the JSON form
 
 mod corruption;
 mod details;
+pub(super) mod findings;
 pub(super) mod problems;
 pub(super) mod replicas;
 mod shards_json;
 pub(super) mod tables;
 #[cfg(test)]
 pub(super) mod tests;
+mod without_coordinator;
 
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
@@ -25,13 +29,16 @@ use outrigger_node::process;
 use serde_json::{Map, Value, json};
 
 use super::admin_client::AdminClient;
+use super::lifecycle::Agents;
 use super::page::{Page, Row};
-use crate::output::{print_json, print_line};
+use crate::output::print_json;
 
 #[derive(Debug, Args)]
 pub(super) struct State {
     #[command(flatten)]
     view: View,
+    #[command(flatten)]
+    agents: Agents,
     #[command(flatten)]
     client: AdminClient,
 }
@@ -103,17 +110,26 @@ impl View {
 
 impl State {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let (state, corrupt_ranges) = process::runtime()?.block_on(async {
-            let state = self.client.state().await?;
+        let runtime = process::runtime()?;
+        let (state, corrupt_ranges) = runtime.block_on(async {
+            let state = self.client.state().await;
+            if state.is_err() {
+                without_coordinator::print(&self.client, self.agents.hosts()?).await?;
+            }
+            let state = state?;
             let corrupt_ranges =
                 if self.view.problems { corruption::rows(&state).await } else { Vec::new() };
             Ok::<_, Error>((state, corrupt_ranges))
         })?;
-        let (page, wrong) = self.view.page(&state, corrupt_ranges);
+        let (mut page, mut wrong) = self.view.page(&state, corrupt_ranges);
+        if self.view.problems {
+            let diagnostics = runtime.block_on(self.client.diagnostics()).unwrap_or_default();
+            wrong |= findings::add(&mut page, &state, &diagnostics);
+        }
         if self.client.json {
             print_json(&as_json(&state, self.view, &page, wrong))?;
         } else {
-            print_line(format_args!("{}", page.text()))?;
+            page.print(false)?;
         }
         Ok(Verdict::good_if(!wrong))
     }

@@ -22,7 +22,7 @@ const UNSYNCHRONIZED: &[Label] = &[
     ("WAL sync remaining bytes", "remaining_bytes"),
     ("Mirror", "mirror"),
     ("Port", "mirror_port"),
-    ("Log retained for (s)", "slot_left_s"),
+    ("Log retained for", "slot_left_s"),
 ];
 const DOWNED: &[Label] = &[
     ("Content", "content"),
@@ -77,6 +77,7 @@ pub(in crate::cli) fn page(state: &ClusterState, corrupt_ranges: Vec<Row>) -> (P
         wrong = true;
         let title = "Corrupt log that could not be repaired from another replica";
         page.rule().rows("damaged_logs", title, DAMAGED, corrupt_ranges);
+        page.remark("next", "`outrigger wal salvage DATADIR` on that host shows what is readable");
     }
     if !wrong {
         page.rule().remark("notes", "All segments are running normally");
@@ -275,17 +276,17 @@ fn port_cell(replica: &ReplicaEntry<'_>) -> Cell {
 /// log grew recently.
 fn slot_time_left(mirror: &ReplicaEntry<'_>) -> Cell {
     let left = mirror.status.and_then(|status| status.slot_left_ms);
-    left.map_or(Cell::Missing("No limit in sight"), |left| (left / 1000).into())
+    left.map_or(Cell::Missing("as long as needed"), |left| Cell::Seconds(left / 1000))
 }
 
 fn down_row(replica: &ReplicaEntry<'_>) -> Row {
     let down = replica.status_letter() == 'd';
     let status = match (down, replica.is_excluded()) {
         (_, true) => {
-            format!("Down in configuration until it is recovered: {}", replica.health_text())
+            format!("Down in configuration until it is recovered: {}", replica.symptom())
         }
-        (true, false) => format!("Down in configuration: {}", replica.health_text()),
-        (false, false) => replica.health_text().to_owned(),
+        (true, false) => format!("Down in configuration: {}", replica.symptom()),
+        (false, false) => replica.symptom(),
     };
     let configured = if down { "Down" } else { "Up" };
     Row::new([

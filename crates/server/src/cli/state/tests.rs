@@ -1,5 +1,6 @@
 //! Tests of each table, for each condition of a cluster.
 
+mod explanations;
 pub(in crate::cli) mod sample_clusters;
 
 use outrigger_cluster::admin::{ClusterState, InstanceCondition, ShardCondition};

@@ -1,0 +1,270 @@
+//! The journal: a step function that turns successive states of a cluster into events and causes.
+//!
+//! It only observes, so no failover depends on it. A cause outlives its symptom: a killed primary
+//! runs again a second later, and the journal still knows the signal.
+
+use std::collections::BTreeMap;
+
+use outrigger_wal::{InstanceId, ShardId};
+
+use super::{
+    ClusterState, Incident, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
+    ShardState, Subject, VoteStatus,
+};
+use crate::agent::ProcessState;
+use crate::catalog::tables::{Dbid, DesiredState, PreferredRole};
+use crate::placement::CATALOG;
+
+/// How long an event waits for its cause. A failover is often faster than the agent's report.
+const CAUSE_MICROS: u64 = 300_000;
+
+/// An event for the logs and the history.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Notice {
+    /// The instance that it is about.
+    pub dbid: Dbid,
+    /// The hosts that have a replica of its shard.
+    pub hosts: Vec<String>,
+    /// One line for people.
+    pub text: String,
+}
+
+/// The events and the open incidents of one coordinator's epoch.
+#[derive(Debug, Default)]
+pub struct Journal {
+    previous: Option<ClusterState>,
+    incidents: BTreeMap<Subject, Incident>,
+    causes: BTreeMap<Dbid, Cause>,
+    pending: Vec<PendingEvent>,
+}
+
+/// Where a cause comes from. A later variant says more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Source {
+    Symptom,
+    Host,
+    Order,
+    Process,
+}
+
+type Cause = (Source, String);
+
+#[derive(Debug)]
+struct PendingEvent {
+    due_micros: u64,
+    shard: ShardId,
+    kind: EventKind,
+    /// The notice; its text is the name of the instance so far.
+    notice: Notice,
+    cause: Option<Cause>,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+enum EventKind {
+    /// The instance was replaced as primary by the one with this name.
+    Replaced(String),
+    Left,
+    Joined,
+    DoubleFault,
+}
+
+impl Journal {
+    /// Takes the present state, at a time in microseconds UTC. Returns the events that are due.
+    pub fn observe(&mut self, state: ClusterState, utc_micros: u64) -> Vec<Notice> {
+        let previous = self.previous.take();
+        let now = Index::new(&state);
+        let subjects = subjects(&state, &now);
+        let mut known = std::mem::take(&mut self.incidents);
+        for subject in subjects {
+            let incident = known.remove(&subject).unwrap_or_else(|| Incident {
+                since_seconds: utc_micros / 1_000_000,
+                is_inherited: previous.is_none(),
+                cause: String::new(),
+            });
+            self.incidents.insert(subject, incident);
+        }
+        let before = previous.as_ref().map(Index::new);
+        self.find_causes(&state, &now, before.as_ref());
+        if let Some(before) = &before {
+            for shard in &state.shards {
+                self.find_events(shard, (before, &now), utc_micros.saturating_add(CAUSE_MICROS));
+            }
+        }
+        for event in &mut self.pending {
+            // A primary that is stopped after its switchover has not failed.
+            let is_change = matches!(event.kind, EventKind::Replaced(_));
+            let cause = self.causes.get(&event.notice.dbid);
+            let cause = cause.filter(|(source, _)| !is_change || *source != Source::Order);
+            event.cause = event.cause.take().max(cause.cloned());
+        }
+        self.previous = Some(state);
+        let due = self.pending.partition_point(|event| event.due_micros <= utc_micros);
+        let due: Vec<_> = self.pending.drain(..due).collect();
+        due.into_iter().filter_map(|event| self.finish(event)).collect()
+    }
+
+    /// Records why an instance is not in sync, if the state does not show it.
+    pub fn set_cause(&mut self, dbid: Dbid, cause: String) {
+        self.causes.insert(dbid, (Source::Process, cause));
+    }
+
+    /// Returns the open incidents.
+    #[must_use]
+    pub fn incidents(&self) -> Vec<(Subject, Incident)> {
+        let mut incidents = self.incidents.clone();
+        for (dbid, (_, cause)) in &self.causes {
+            if let Some(incident) = incidents.get_mut(&Subject::Instance(*dbid)) {
+                incident.cause.clone_from(cause);
+            }
+        }
+        incidents.into_iter().collect()
+    }
+
+    fn find_causes(&mut self, state: &ClusterState, now: &Index<'_>, before: Option<&Index<'_>>) {
+        self.causes.retain(|dbid, _| self.incidents.contains_key(&Subject::Instance(*dbid)));
+        for instance in &state.instances {
+            let (dbid, id) = (instance.dbid, instance.row.instance);
+            if !self.incidents.contains_key(&Subject::Instance(dbid)) {
+                continue;
+            }
+            // What keeps a readmitted replica out is another matter than what put it out.
+            let is_excluded = |index: &Index<'_>| index.replica(id).is_some_and(|at| at.excluded);
+            if before.is_some_and(is_excluded) && !is_excluded(now) {
+                self.causes.remove(&dbid);
+            }
+            let host = self.incidents.get(&Subject::Host(instance.row.host.clone()));
+            if let Some(cause) = cause(instance, host)
+                && self.causes.get(&dbid).is_none_or(|known| known.0 <= cause.0)
+            {
+                self.causes.insert(dbid, cause);
+            }
+        }
+    }
+
+    fn find_events(
+        &mut self,
+        shard: &ShardState,
+        (before, now): (&Index<'_>, &Index<'_>),
+        due_micros: u64,
+    ) {
+        let Some(old) = before.shards.get(&shard.shard) else { return };
+        let mut add = |id: InstanceId, kind| {
+            let Some(instance) = now.instances.get(&id) else { return };
+            let rows = shard.replicas.iter().filter_map(|at| now.instances.get(&at.instance));
+            let hosts = rows.map(|at| at.row.host.clone()).collect();
+            let notice = Notice { dbid: instance.dbid, hosts, text: instance.label() };
+            let shard = shard.shard;
+            self.pending.push(PendingEvent { due_micros, shard, kind, notice, cause: None });
+        };
+        if let Some(new) =
+            now.instances.get(&shard.primary).filter(|_| old.primary != shard.primary)
+        {
+            add(old.primary, EventKind::Replaced(new.label()));
+        }
+        if shard.condition == ShardCondition::DoubleFault && old.condition != shard.condition {
+            add(shard.primary, EventKind::DoubleFault);
+        }
+        for replica in &shard.replicas {
+            let id = replica.instance;
+            let wanted = before.instances.get(&id).map(|at| at.row.desired_state);
+            match (before.replica(id).map(|at| at.in_sync), replica.in_sync) {
+                (Some(true), false) => add(id, EventKind::Left),
+                (Some(false), true) if wanted != Some(DesiredState::New) => {
+                    add(id, EventKind::Joined);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn finish(&mut self, event: PendingEvent) -> Option<Notice> {
+        let PendingEvent { shard, kind, notice, cause, .. } = event;
+        let who = &notice.text;
+        let text = match (&kind, cause.map(|(_, text)| text)) {
+            (EventKind::Replaced(by), Some(cause)) => {
+                format!("failover from {who} to {by}: {cause}")
+            }
+            (EventKind::Replaced(by), None) => format!("switchover from {who} to {by}"),
+            (EventKind::Left, cause) => {
+                let cause = cause.as_deref().unwrap_or("it did not answer its primary in time");
+                format!("{who} left the in-sync set: {cause}")
+            }
+            (EventKind::Joined, _) => format!("{who} is back in the in-sync set"),
+            (EventKind::DoubleFault, cause) => {
+                // While a cluster starts, its shards look like this for a moment.
+                self.incidents.get(&Subject::Shard(shard))?;
+                let cause = cause.as_deref().unwrap_or("it does not serve");
+                format!("no mirror can replace the primary {who}: {cause}")
+            }
+        };
+        if let (EventKind::Replaced(_), Some(roles)) =
+            (&kind, self.incidents.get_mut(&Subject::Roles(shard)))
+        {
+            roles.cause.clone_from(&text);
+        }
+        let about =
+            if shard == CATALOG { "standby".to_owned() } else { format!("content {shard}") };
+        Some(Notice { text: format!("{about}: {text}"), ..notice })
+    }
+}
+
+/// Returns what the state says about the cause of an instance's incident.
+fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
+    let is_dead = instance.condition == InstanceCondition::Dead;
+    match (&instance.process, instance.row.desired_state) {
+        (_, DesiredState::Down) => Some((Source::Order, "an administrator stopped it".to_owned())),
+        (_, DesiredState::Removed) => Some((Source::Order, "it is being removed".to_owned())),
+        (Some(ProcessState::Exited { text, .. }), _) => Some((Source::Process, text.clone())),
+        // A new coordinator has not reached any agent yet.
+        _ if host.is_some_and(|host| is_dead || !host.is_inherited) => {
+            Some((Source::Host, format!("host {} stopped answering", instance.row.host)))
+        }
+        _ => is_dead.then(|| (Source::Symptom, instance.health_text.clone())),
+    }
+}
+
+/// Returns everything that is not as it should be.
+fn subjects(state: &ClusterState, index: &Index<'_>) -> Vec<Subject> {
+    let hosts = state.hosts.iter().filter(|host| !host.agent_connected);
+    let mut found: Vec<_> = hosts.map(|host| Subject::Host(host.host.name.clone())).collect();
+    let votes = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
+    found.extend(votes.map(|vote| Subject::Vote(vote.host.clone())));
+    found.extend((!state.run_state.is_running()).then_some(Subject::Cluster));
+    for instance in &state.instances {
+        let replica = index.replica(instance.row.instance);
+        let is_well = replica.is_some_and(|at| at.in_sync && at.is_reachable)
+            && instance.condition == InstanceCondition::Other
+            && !matches!(instance.process, Some(ProcessState::Exited { .. }));
+        found.extend((!is_well).then_some(Subject::Instance(instance.dbid)));
+        found.extend(
+            instance.unreachable_addresses.first().map(|_| Subject::Network(instance.dbid)),
+        );
+    }
+    for shard in &state.shards {
+        let role = index.instances.get(&shard.primary).map(|at| at.row.preferred_role);
+        found.extend((role == Some(PreferredRole::Mirror)).then_some(Subject::Roles(shard.shard)));
+        let is_steady = shard.condition == ShardCondition::Steady;
+        found.extend((!is_steady).then_some(Subject::Shard(shard.shard)));
+    }
+    found
+}
+
+/// The parts of a state, by their ids.
+struct Index<'a> {
+    shards: BTreeMap<ShardId, &'a ShardState>,
+    instances: BTreeMap<InstanceId, &'a InstanceState>,
+}
+
+impl<'a> Index<'a> {
+    fn new(state: &'a ClusterState) -> Self {
+        Self {
+            shards: state.shards.iter().map(|at| (at.shard, at)).collect(),
+            instances: state.instances.iter().map(|at| (at.row.instance, at)).collect(),
+        }
+    }
+
+    fn replica(&self, id: InstanceId) -> Option<&'a ReplicaState> {
+        let shard = self.shards.get(&self.instances.get(&id)?.row.shard)?;
+        shard.replicas.iter().find(|replica| replica.instance == id)
+    }
+}

@@ -1,0 +1,135 @@
+//! What a coordinator process tells administrators: events, incidents, and why it does not serve.
+//!
+//! [`Journal`] finds the events. Each goes to this log, the history, and the agents concerned.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use outrigger_cluster::admin::{
+    CertificateEnd, ClusterState, Diagnostics, Journal, Notice, Subject,
+};
+use outrigger_cluster::catalog::CatalogState;
+use outrigger_cluster::coordinator::CATALOG;
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_wal::InstanceId;
+
+pub(super) struct EventLog {
+    own: InstanceId,
+    journal: Journal,
+    /// Whether something has happened that the journal should see soon.
+    pub(super) is_stale: bool,
+    /// Whether an administrator has asked this standby to become the coordinator.
+    pub(super) is_activation_requested: bool,
+    pub(super) certificates: BTreeMap<String, CertificateEnd>,
+    /// The newest known configuration of the catalog.
+    config: Option<ShardConfig>,
+    /// The coordinator that this process has replaced, until that is reported.
+    replaced: Option<InstanceId>,
+}
+
+impl EventLog {
+    pub(super) fn new(own: InstanceId) -> Self {
+        Self {
+            own,
+            journal: Journal::default(),
+            is_stale: false,
+            is_activation_requested: false,
+            certificates: BTreeMap::new(),
+            config: None,
+            replaced: None,
+        }
+    }
+
+    pub(super) fn set_config(&mut self, config: Option<&ShardConfig>) {
+        let known = self.config.as_ref().map(|known| known.version);
+        let Some(config) = config.filter(|config| known < Some(config.version)) else { return };
+        if config.primary != self.own {
+            self.replaced = Some(config.primary);
+        }
+        self.config = Some(config.clone());
+    }
+
+    /// Forgets the incidents, because this process does not serve.
+    pub(super) fn clear(&mut self) {
+        self.journal = Journal::default();
+    }
+
+    /// Takes the present state, and returns the events to report.
+    pub(super) fn observe(&mut self, state: ClusterState) -> Vec<Notice> {
+        let mut notices = Vec::from_iter(self.take_activation(&state));
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        notices.extend(self.journal.observe(state, now.as_micros().try_into().unwrap_or(0)));
+        notices
+    }
+
+    fn take_activation(&mut self, state: &ClusterState) -> Option<Notice> {
+        let is_primary = self.config.as_ref()?.primary == self.own;
+        let row = |id| state.instances.iter().find(|at| at.row.instance == id);
+        let is_requested = std::mem::take(&mut self.is_activation_requested);
+        let replaced = self.replaced.take_if(|_| is_primary)?;
+        let (old, new) = (row(replaced)?, row(self.own)?);
+        let cause = if is_requested {
+            "an administrator ran `outrigger activate-standby`"
+        } else {
+            "the old one no longer served"
+        };
+        let text = format!(
+            "standby activated: {} replaces {} as the coordinator: {cause}",
+            new.label(),
+            old.label()
+        );
+        let hosts = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+        Some(Notice { dbid: new.dbid, hosts, text })
+    }
+
+    /// Records why the standby cannot continue from its log.
+    pub(super) fn set_standby_cause(&mut self, catalog: &CatalogState, text: &str) {
+        for (dbid, row) in &catalog.instances {
+            if row.shard == CATALOG && row.instance != self.own {
+                self.journal.set_cause(*dbid, format!("it cannot follow the coordinator: {text}"));
+            }
+        }
+    }
+
+    /// Returns the incidents. The history fills in what the journal has not seen.
+    pub(super) fn diagnostics(&self, catalog: &CatalogState) -> Diagnostics {
+        let mut incidents = self.journal.incidents();
+        for (subject, incident) in &mut incidents {
+            let Subject::Instance(dbid) = subject else { continue };
+            let is_out = catalog.instances.get(dbid).is_some_and(|row| {
+                let config = catalog.shards.get(&row.shard).and_then(|at| at.register.config());
+                config.is_some_and(|config| config.is_excluded(row.instance))
+            });
+            let last = catalog.history.iter().rfind(|entry| entry.dbid == *dbid);
+            let Some(last) = last.filter(|_| is_out) else { continue };
+            if incident.is_inherited {
+                incident.since_seconds = Duration::from_micros(last.at).as_secs();
+            }
+            if incident.cause.is_empty() {
+                incident.cause.clone_from(&last.description);
+            }
+        }
+        let mut certificates = Vec::from_iter(self.certificates.clone());
+        certificates.retain(|(host, _)| catalog.hosts.contains_key(host));
+        let is_expanding = catalog.partition_map.as_ref().is_some_and(|map| {
+            map.moves.is_some() || catalog.shards.keys().any(|shard| !map.shards.contains(shard))
+        });
+        Diagnostics { incidents, certificates, is_expanding }
+    }
+
+    /// Returns why this process does not serve, and what helps.
+    pub(super) fn why_not_serving(&self) -> String {
+        let config = self.config.as_ref();
+        let addresses = config.filter(|config| config.primary != self.own).and_then(|config| {
+            let address = |id| config.replica(id)?.addresses.first();
+            address(config.primary).zip(address(self.own))
+        });
+        match addresses {
+            Some((primary, own)) => format!(
+                "it is the standby of {primary} (if that host is lost: `outrigger \
+                 activate-standby --standby {own}`)"
+            ),
+            None => "it does not serve before a majority of the agents has answered it".to_owned(),
+        }
+    }
+}

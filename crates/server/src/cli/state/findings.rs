@@ -1,0 +1,250 @@
+//! The last part of `outrigger state -e`: what is wrong, where, since when, why, and what to type.
+//!
+//! The findings stand in the order in which an administrator should deal with them.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use humantime::format_rfc3339_seconds;
+use outrigger_cluster::admin::{
+    Caveat, CaveatKind, ClusterState, Diagnostics, InstanceCondition, Subject, VoteStatus,
+};
+use outrigger_cluster::agent::ProcessState;
+use outrigger_cluster::catalog::tables::ClusterRunState;
+use outrigger_node::identity::{self, EXPIRY_WARNING, Expiry};
+
+use super::problems::is_down;
+use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
+use crate::cli::page::{Cell, Fact, Page};
+use crate::cli::time::rough_duration;
+use crate::cli::votes::status_text;
+
+const WAIT: &str = "wait, then `outrigger state -e`";
+
+/// A problem, as the state shows it.
+struct Finding {
+    subject: Subject,
+    what: String,
+    place: String,
+    /// The cause, unless the coordinator knows a better one.
+    why: String,
+    next: String,
+}
+
+/// Adds the findings to a page, and returns whether there are any.
+pub(in crate::cli) fn add(
+    page: &mut Page,
+    state: &ClusterState,
+    diagnostics: &Diagnostics,
+) -> bool {
+    let now = SystemTime::now();
+    let describe = |Finding { subject, what, place, why, next }| {
+        let incident = diagnostics.incident(&subject);
+        let since = incident.map_or(Cell::Missing("unknown"), |incident| {
+            let at = UNIX_EPOCH + Duration::from_secs(incident.since_seconds);
+            let earlier = if incident.is_inherited { " or earlier" } else { "" };
+            format!("{}{earlier}", moment(at, now)).into()
+        });
+        let cause = incident.map(|at| at.cause.clone()).filter(|cause| !cause.is_empty());
+        block([what.into(), place.into(), since, cause.unwrap_or(why).into(), next.into()])
+    };
+    // ORDER: caveats come first, because a recovery may discard what they are about.
+    let mut blocks: Vec<_> = state.caveats.iter().map(|at| caveat(state, at, now)).collect();
+    blocks.extend(findings(state).into_iter().map(describe));
+    let hosts = diagnostics.certificates.iter();
+    let hosts = hosts.map(|(host, end)| (format!("host {host}"), Expiry::from(end.clone())));
+    let own = identity::process_expiry().map(|own| ("the folder of --tls".to_owned(), own));
+    for (place, expiry) in hosts.chain(own).filter(|(_, expiry)| expiry.is_near(now)) {
+        let since = moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now);
+        let why = "from that date on, new connections are refused".to_owned();
+        let next = format!("{}; nothing needs a restart", expiry.advice());
+        blocks.push(block([expiry.to_string(), place, since, why, next].map(Cell::from)));
+    }
+    let is_wrong = !blocks.is_empty();
+    if is_wrong {
+        page.rule().line("What to do, in this order").blocks("findings", blocks);
+    }
+    is_wrong
+}
+
+fn caveat(state: &ClusterState, caveat: &Caveat, now: SystemTime) -> Vec<Fact> {
+    let (what, next) = match caveat.kind {
+        CaveatKind::NotCompared => (
+            "two logs were not compared",
+            "`outrigger recover`; if its partner was restored from an image, copy this data first",
+        ),
+        CaveatKind::BelowFloor => {
+            ("a replica lacks commits", "bring the host of the other replica back")
+        }
+        CaveatKind::EpochConflict => (
+            "two primaries have served",
+            "move its data directory aside and keep it, then `outrigger recover -F`",
+        ),
+        CaveatKind::AheadOfCatalog => (
+            "this coordinator is out of date",
+            "start the host of the newer coordinator; if it is lost, stop this one, then \
+             `outrigger rebuild-catalog --force`",
+        ),
+    };
+    let instance = state.instances.iter().find(|at| at.dbid == caveat.dbid);
+    let place =
+        instance.map(|at| format!("{}, {}", at.label(), at.row.data_dir)).unwrap_or_default();
+    let since = moment(now.min(UNIX_EPOCH + Duration::from_micros(caveat.since_micros)), now);
+    block([what.into(), place.into(), since.into(), caveat.text.as_str().into(), next.into()])
+}
+
+fn block(cells: [Cell; 5]) -> Vec<Fact> {
+    let labels = [
+        ("What", "what"),
+        ("Where", "where"),
+        ("Since", "since"),
+        ("Why", "why"),
+        ("Next", "next"),
+    ];
+    labels.into_iter().zip(cells).collect()
+}
+
+/// Formats a time as the logs do, with its age.
+fn moment(at: SystemTime, now: SystemTime) -> String {
+    let age = rough_duration(now.duration_since(at).unwrap_or_default().as_secs());
+    format!("{} ({age} ago)", format_rfc3339_seconds(at))
+}
+
+fn findings(state: &ClusterState) -> Vec<Finding> {
+    let hosts = state.hosts.iter().filter(|at| !at.agent_connected).map(|at| Finding {
+        subject: Subject::Host(at.host.name.clone()),
+        what: "an agent does not answer".to_owned(),
+        place: format!("host {} ({})", at.host.name, at.host.agent_addresses.join(", ")),
+        why: "the agent has ended, or its host is down or cut off".to_owned(),
+        next: format!(
+            "on {}: `systemctl start outrigger-agent`; if the host is lost: `outrigger recover -p \
+             NEWHOST`",
+            at.host.name
+        ),
+    });
+    let mut found: Vec<_> = hosts.collect();
+    let votes = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
+    found.extend(votes.map(|vote| Finding {
+        subject: Subject::Vote(vote.host.clone()),
+        what: state.vote_count().to_string(),
+        place: format!("host {}", vote.host),
+        why: status_text(vote.status).to_owned(),
+        next: match vote.status {
+            VoteStatus::Lost => "it gets a new one; if not, its agent's log says why".to_owned(),
+            _ => format!(
+                "start its agent; if the host is lost: `outrigger votes --take {}`",
+                vote.host
+            ),
+        },
+    }));
+    if let Some(cluster) = cluster(state) {
+        found.push(cluster);
+        return found;
+    }
+    let data = data_pairs(state);
+    found.extend(data.iter().filter_map(shard));
+    for replica in pairs(state).iter().flat_map(|pair| &pair.replicas) {
+        found.extend(instance(state, replica).into_iter().chain(network(replica)));
+    }
+    found.extend(data.iter().filter_map(roles));
+    found
+}
+
+fn cluster(state: &ClusterState) -> Option<Finding> {
+    let (why, next) = match &state.run_state {
+        ClusterRunState::Creating if !state.instances.is_empty() => {
+            ("its creation is not complete", "`outrigger init FILE.toml`")
+        }
+        ClusterRunState::Stopped => ("an administrator stopped it", "`outrigger start`"),
+        ClusterRunState::ShutDown { reason } => (reason.as_str(), "`outrigger start`"),
+        _ => return None,
+    };
+    let [what, place, why, next] =
+        ["the cluster is down", "all hosts", why, next].map(str::to_owned);
+    Some(Finding { subject: Subject::Cluster, what, place, why, next })
+}
+
+fn shard(pair: &Pair<'_>) -> Option<Finding> {
+    let shard = pair.shard;
+    let (what, next) = if pair.is_double_fault() {
+        let last = format!("`outrigger promote --content {shard} --accept-data-loss`");
+        (
+            "serves no requests",
+            format!("`outrigger recover`; only if no in-sync replica will return: {last}"),
+        )
+    } else {
+        pair.is_changing().then(|| ("has a change in progress", WAIT.to_owned()))?
+    };
+    Some(Finding {
+        subject: Subject::Shard(shard),
+        what: format!("content {shard} {what}"),
+        place: pair.replicas.iter().map(ReplicaEntry::label).collect::<Vec<_>>().join(", "),
+        why: pair.note().to_owned(),
+        next,
+    })
+}
+
+fn instance(state: &ClusterState, replica: &ReplicaEntry<'_>) -> Option<Finding> {
+    let is_standby = replica.shard == CATALOG;
+    if replica.is_being_removed() || is_standby && replica.is_primary() {
+        return None;
+    }
+    let (host, content) = (replica.host(), replica.shard);
+    let has_agent = state.hosts.iter().any(|at| at.host.name == host && at.agent_connected);
+    let (what, next) = if is_down(replica) {
+        let first = match replica.process() {
+            _ if !has_agent => format!("start the agent of {host}, then "),
+            Some(ProcessState::Exited { .. }) => format!("remove the cause on {host}, then "),
+            _ => String::new(),
+        };
+        let replace = "`outrigger remove-standby`, then `outrigger init-standby --host HOST`";
+        let next = match (is_standby, replica.process()) {
+            (true, Some(ProcessState::Running { .. })) => format!("if it stays out: {replace}"),
+            (true, _) => format!("{first}`outrigger start`; or {replace}"),
+            (false, _) => format!("{first}`outrigger recover`"),
+        };
+        let runs = matches!(replica.process(), Some(ProcessState::Running { .. }))
+            && replica.condition() != InstanceCondition::Dead;
+        (if runs { "runs, but is left out" } else { "is down" }, next)
+    } else if !replica.in_sync() {
+        ("is catching up", WAIT.to_owned())
+    } else {
+        let is_suspect = replica.condition() == InstanceCondition::Suspect;
+        is_suspect.then(|| ("is late with its heartbeats", WAIT.to_owned()))?
+    };
+    let who = match (is_standby, replica.is_primary()) {
+        (true, _) => "the standby coordinator".to_owned(),
+        (false, true) => format!("the primary of content {content}"),
+        (false, false) => format!("a replica of content {content}"),
+    };
+    Some(Finding {
+        subject: Subject::Instance(replica.dbid()?),
+        what: format!("{who} {what}"),
+        place: format!("{}, {}", replica.label(), replica.data_dir()),
+        why: replica.symptom(),
+        next,
+    })
+}
+
+fn network(replica: &ReplicaEntry<'_>) -> Option<Finding> {
+    let instance = replica.instance.filter(|at| !at.unreachable_addresses.is_empty())?;
+    Some(Finding {
+        subject: Subject::Network(instance.dbid),
+        what: "an instance is reachable on some of its paths only".to_owned(),
+        place: replica.label(),
+        why: format!("no heartbeats from {}", instance.unreachable_addresses.join(", ")),
+        next: format!("check that network, and open port {} for TCP and UDP", replica.port()),
+    })
+}
+
+fn roles(pair: &Pair<'_>) -> Option<Finding> {
+    let has_mirror = pair.mirrors().any(|mirror| !mirror.is_being_removed());
+    let primary = pair.primary().filter(|_| has_mirror && pair.roles_are_switched())?;
+    let first = if pair.is_synchronized() { "" } else { "when the pair is in sync: " };
+    Some(Finding {
+        subject: Subject::Roles(pair.shard),
+        what: format!("the mirror of content {} acts as primary", pair.shard),
+        place: primary.label(),
+        why: "see `outrigger catalog gp_configuration_history`".to_owned(),
+        next: format!("{first}`outrigger recover -r`"),
+    })
+}

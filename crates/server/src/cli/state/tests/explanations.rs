@@ -1,0 +1,61 @@
+//! Tests of events and findings, over successive states of a cluster.
+
+use outrigger_cluster::admin::{ClusterState, Diagnostics, Journal, Subject};
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
+
+use super::super::{findings, problems};
+use super::sample_clusters::{self, catching_up, failed_over, healthy, instance, with_replica};
+use crate::cli::page::Page;
+
+/// Shows a journal these states, one every 200 ms. Returns it, and its lines.
+fn observe(states: &[&ClusterState]) -> (Journal, Vec<String>) {
+    let mut journal = Journal::default();
+    let times = (0_u64..).step_by(200_000);
+    let notices =
+        states.iter().zip(times).flat_map(|(state, at)| journal.observe((*state).clone(), at));
+    let lines = notices.map(|notice| notice.text).collect();
+    (journal, lines)
+}
+
+#[test]
+fn a_failover_is_reported_once_with_a_cause_that_arrives_after_it() {
+    let (mut early, late) = (failed_over(), failed_over());
+    instance(&mut early, 2).process = None;
+    let (_, lines) = observe(&[&healthy(), &early, &late, &late, &late, &late]);
+    let expected = [
+        "content 0: failover from dbid 2 (sdw1:6000) to dbid 4 (sdw2:8000): signal 9",
+        "content 0: dbid 2 (sdw1:6000) left the in-sync set: signal 9",
+    ];
+    assert_eq!(lines, expected);
+}
+
+#[test]
+fn a_primary_that_is_stopped_after_its_switchover_has_not_failed() {
+    let mut stopped = failed_over();
+    instance(&mut stopped, 2).row.desired_state = DesiredState::Down;
+    let (_, lines) = observe(&[&healthy(), &stopped, &stopped, &stopped]);
+    assert!(lines[0].contains("switchover") && lines[1].contains("administrator"), "{lines:?}");
+}
+
+#[test]
+fn a_new_coordinator_reports_no_old_event_and_no_cause_outlives_a_readmission() {
+    let (journal, lines) = observe(&[&failed_over(), &failed_over(), &catching_up()]);
+    let found = Diagnostics { incidents: journal.incidents(), ..Diagnostics::default() };
+    let incident = found.incident(&Subject::Instance(Dbid(2))).unwrap();
+    assert!(lines.is_empty() && incident.is_inherited && incident.cause.is_empty());
+}
+
+#[test]
+fn every_problem_has_a_finding_with_a_time() {
+    let mut silent = healthy();
+    with_replica(&mut silent, 4, |replica| replica.is_reachable = false);
+    assert!(problems::page(&silent, Vec::new()).0.text().contains("runs, but is not connected"));
+    let (rebuilding, double) = (sample_clusters::rebuilding(), sample_clusters::double_fault());
+    for state in [healthy(), failed_over(), catching_up(), rebuilding, double, silent] {
+        let incidents = observe(&[&healthy(), &state]).0.incidents();
+        let (found, mut page) =
+            (Diagnostics { incidents, ..Diagnostics::default() }, Page::default());
+        assert_eq!(findings::add(&mut page, &state, &found), problems::has_problems(&state));
+        assert!(!page.text().contains("unknown"), "{}", page.text());
+    }
+}

@@ -1,0 +1,79 @@
+//! `outrigger state` while no coordinator answers: the processes, as their agents see them.
+
+use outrigger_cluster::agent::{InstanceInventory, ProcessState};
+use outrigger_cluster::catalog::tables::Host;
+use outrigger_node::error::Error;
+
+use crate::cli::admin_client::AdminClient;
+use crate::cli::page::{Cell, Label, Page, Row};
+use crate::launcher::host_survey::HostSurvey;
+
+/// The port at which agents are looked for if none is named.
+const USUAL_AGENT_PORT: u16 = 7070;
+const PROCESSES: &[Label] =
+    &[("Host", "host"), ("Dbid", "dbid"), ("Content", "content"), ("Process", "process")];
+
+/// Prints what the agents know. Without `named` ones, those on the coordinators' hosts are tried.
+///
+/// # Errors
+/// The output cannot be written.
+pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), Error> {
+    let survey = if !named.is_empty() {
+        HostSurvey::ask(named).await
+    } else if !client.json
+        && let Some(survey) = find_agents(&client.address.coordinator).await
+    {
+        survey
+    } else {
+        // A script gets another kind of object only if it asks for it.
+        return Ok(());
+    };
+    let mut rows = Vec::new();
+    for (host, instances) in &survey.hosts {
+        rows.extend(instances.iter().flatten().map(|instance| row(host, instance)));
+        if instances.is_none() {
+            let text = format!("its agent ({}) does not answer", host.agent_addresses.join(", "));
+            let none = Cell::Missing("-");
+            let cells = [host.name.as_str().into(), none.clone(), none, text.into()];
+            rows.push(Row::new(cells).bad_if(true));
+        }
+    }
+    let mut page = Page::default();
+    page.remark("banners", "NO COORDINATOR ANSWERS");
+    page.rule().rows("processes", "Processes according to the agents", PROCESSES, rows);
+    if let Some(diagnosis) = survey.diagnosis() {
+        page.rule().remark("next", diagnosis);
+    }
+    page.print(client.json)
+}
+
+async fn find_agents(coordinators: &str) -> Option<HostSurvey> {
+    let places: Vec<_> =
+        coordinators.split(',').filter_map(|at| at.trim().rsplit_once(':')).collect();
+    let hosts = places.iter().map(|(host, _)| Host {
+        name: (*host).to_owned(),
+        agent_addresses: vec![format!("{host}:{USUAL_AGENT_PORT}")],
+        ..Host::default()
+    });
+    let survey = HostSurvey::ask(hosts.collect()).await;
+    // The agents of another cluster on the same hosts have their coordinator at another port.
+    let is_ours = survey
+        .coordinators()
+        .filter_map(|(_, instance)| instance.spec.addresses.first()?.rsplit_once(':'))
+        .any(|(_, port)| places.iter().any(|place| place.1 == port));
+    is_ours.then_some(survey)
+}
+
+fn row(host: &Host, instance: &InstanceInventory) -> Row {
+    let process = match &instance.process {
+        ProcessState::Running { pid } => format!("runs as process {pid}"),
+        ProcessState::Exited { text, .. } => text.clone(),
+        ProcessState::Starting | ProcessState::Rebuilt => "starting".to_owned(),
+        ProcessState::Rebuilding { .. } => "rebuilding".to_owned(),
+        ProcessState::Stopped => "stopped".to_owned(),
+        ProcessState::Removed => "removed".to_owned(),
+    };
+    let (dbid, content) = (u64::from(instance.dbid.0), i64::from(instance.spec.shard.0));
+    Row::new([host.name.as_str().into(), dbid.into(), Cell::Signed(content), process.into()])
+        .bad_if(matches!(instance.process, ProcessState::Exited { .. }))
+}

@@ -1,0 +1,128 @@
+//! What the agents know while no coordinator answers: which processes run, and why others ended.
+
+use std::time::Duration;
+
+use outrigger_cluster::agent::{
+    AgentRequest, AgentResponse, DataDirState, InstanceInventory, ProcessState,
+};
+use outrigger_cluster::catalog::CatalogBackup;
+use outrigger_cluster::catalog::tables::Host;
+use outrigger_cluster::placement::CATALOG;
+use outrigger_node::agent_rpc::ask_agent;
+
+/// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
+pub(crate) const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit of an agent's answer. All agents are asked at once.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The answers of the agents.
+#[derive(Default)]
+pub(crate) struct HostSurvey {
+    /// Each host with its instances; `None` if its agent does not answer.
+    pub(crate) hosts: Vec<(Host, Option<Vec<InstanceInventory>>)>,
+    /// The newest backup of the catalog that an agent has.
+    backup: CatalogBackup,
+    backup_age: (u64, u64),
+}
+
+impl HostSurvey {
+    /// Asks these agents, and then the others that they know.
+    pub(crate) async fn ask(hosts: Vec<Host>) -> Self {
+        let mut survey = Self::default();
+        survey.add(hosts).await;
+        let known: Vec<_> = survey.backup.rows.hosts.values().cloned().collect();
+        if !known.is_empty() {
+            // A silent agent may have been named by an address alone.
+            survey.hosts.retain(|(host, answer)| answer.is_some() || known.contains(host));
+            let is_new = |host: &Host| survey.hosts.iter().all(|(at, _)| at.name != host.name);
+            let others = known.into_iter().filter(is_new).collect();
+            survey.add(others).await;
+        }
+        survey.hosts.sort_by(|a, b| a.0.name.cmp(&b.0.name));
+        survey.hosts.dedup_by(|a, b| a.0.name == b.0.name);
+        survey
+    }
+
+    async fn add(&mut self, hosts: Vec<Host>) {
+        let ask = |host: Host| async move {
+            (ask_agent(&host.agent_addresses, &AgentRequest::Inspect, AGENT_TIMEOUT).await, host)
+        };
+        let asked: tokio::task::JoinSet<_> = hosts.into_iter().map(ask).collect();
+        for (answer, host) in asked.join_all().await {
+            let Ok(AgentResponse::Inventory { host: name, catalog_backup, instances, .. }) = answer
+            else {
+                self.hosts.push((host, None));
+                continue;
+            };
+            let age = (catalog_backup.coordinator_epoch, catalog_backup.number);
+            if age > self.backup_age
+                && let Ok(backup) = CatalogBackup::decode(&catalog_backup.body)
+            {
+                (self.backup, self.backup_age) = (backup, age);
+            }
+            let host = if name.is_empty() { host } else { Host { name, ..host } };
+            self.hosts.push((host, Some(instances)));
+        }
+    }
+
+    /// Returns the coordinator and the standby, as far as their agents answer.
+    pub(crate) fn coordinators(&self) -> impl Iterator<Item = (&Host, &InstanceInventory)> {
+        let hosts = self.hosts.iter();
+        let all = hosts.flat_map(|(host, found)| found.iter().flatten().map(move |at| (host, at)));
+        all.filter(|(_, instance)| instance.spec.shard == CATALOG)
+    }
+
+    /// Returns the coordinator according to the newest control file, if its agent answers.
+    fn acting(&self) -> Option<(&Host, &InstanceInventory)> {
+        let configs = self.coordinators().filter_map(|(_, instance)| match &instance.data {
+            DataDirState::Replica(control) => control.config.as_ref(),
+            _ => None,
+        });
+        let newest = configs.max_by_key(|config| config.version);
+        self.coordinators()
+            .find(|(_, at)| newest.is_none_or(|config| config.primary == at.spec.instance))
+    }
+
+    /// Returns whether the coordinator's process has ended by itself.
+    pub(crate) fn has_coordinator_ended(&self) -> bool {
+        self.acting().is_some_and(|(_, at)| matches!(at.process, ProcessState::Exited { .. }))
+    }
+
+    /// Returns why no coordinator serves, and what to type; `None` if the agents do not tell.
+    pub(crate) fn diagnosis(&self) -> Option<String> {
+        let silent: Vec<_> =
+            self.hosts.iter().filter(|at| at.1.is_none()).map(|at| &at.0).collect();
+        let names = silent.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
+        let voters = &self.backup.voters;
+        let lost = silent.iter().filter(|host| voters.contains(&host.agent_addresses)).count();
+        let (all, left) = (voters.len(), voters.len().saturating_sub(lost));
+        if lost > 0 && left <= all / 2 && !self.has_coordinator_ended() {
+            return Some(format!(
+                "a coordinator needs {} of {all} voting agents, and has {left}; start the agents \
+                 of {names}",
+                all / 2 + 1
+            ));
+        }
+        let Some((host, coordinator)) = self.acting() else {
+            let standby = self.coordinators().next()?.1.spec.addresses.first()?;
+            let activate = format!("`outrigger activate-standby --standby {standby}`");
+            return Some(if silent.is_empty() {
+                format!("no agent has the coordinator any more: {activate}")
+            } else {
+                format!(
+                    "the coordinator's host does not answer; start the agent of {names}, or if \
+                     the host is lost: {activate}"
+                )
+            });
+        };
+        let start = format!("`outrigger start --agent {}`", host.agent_addresses.first()?);
+        let who = format!("the coordinator (dbid {} on {})", coordinator.dbid, host.name);
+        match &coordinator.process {
+            ProcessState::Exited { text, .. } => {
+                Some(format!("{who} is down: {text}; remove the cause, then {start}"))
+            }
+            ProcessState::Stopped => Some(format!("{who} was stopped; start it with {start}")),
+            _ => None,
+        }
+    }
+}

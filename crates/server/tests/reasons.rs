@@ -1,0 +1,135 @@
+//! What administrators are told when something fails: the reason, and the next command.
+
+use serde_json::Value;
+
+use crate::support::hosts::Hosts;
+use crate::support::wait_until;
+
+const KEYS: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000\n\
+                    standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
+const COORDINATOR_LOG: &str = "data/sdw1/agent/instances/1.log";
+
+/// Waits for a finding of `state -e` that has this text under this key.
+fn finding(cluster: &Hosts, key: &str, text: &str) -> Value {
+    let mut found = None;
+    wait_until(|| {
+        let page: Value =
+            serde_json::from_str(&cluster.ask("state -e --json").out).unwrap_or_default();
+        let mut findings = page["findings"].as_array().into_iter().flatten();
+        found = findings.find(|at| at[key].to_string().contains(text)).cloned();
+        found.is_some()
+    });
+    found.unwrap()
+}
+
+/// Waits for a warning with this text in a log, and checks that there is only one.
+fn assert_one_warning(cluster: &Hosts, log: &str, text: &str) {
+    let count = || {
+        let lines = std::fs::read_to_string(cluster.path(log)).unwrap();
+        lines.lines().filter(|line| line.contains("WARN") && line.contains(text)).count()
+    };
+    wait_until(|| count() > 0);
+    assert_eq!(count(), 1, "{log}: {text}");
+}
+
+#[track_caller]
+fn assert_says(said: &(impl ToString + ?Sized), text: &str) {
+    assert!(said.to_string().contains(text), "no {text:?} in: {}", said.to_string());
+}
+
+#[test]
+fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
+    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let line = "cat /proc/$(cut -d' ' -f1 data/sdw2/agent/instances/3.pid)/cmdline";
+    assert!(!cluster.shell(line).ok().contains("--init"));
+    cluster.expect_refusal("recover --content 99 -a", "there is no content 99");
+    cluster.expect_refusal("recover -p sdw9 -a", "there is no host");
+    cluster.expect_refusal("stop </dev/null", "nothing was done");
+    cluster.expect_refusal(
+        "config --coordinator sdw3:7000,sdw3:7070,sdw3:1",
+        "failed: it is an agent",
+    );
+    assert_says(&cluster.ask("kv get nosuch").error(1), "no row \"nosuch\"");
+
+    cluster.kill(3);
+    let failover = "content 1: failover from dbid 3 (sdw2:6000) to dbid 6 (sdw3:8000): ";
+    let logs = [COORDINATOR_LOG, "data/sdw2/etc/agent.log", "data/sdw3/etc/agent.log"];
+    for log in logs {
+        assert_one_warning(&cluster, log, failover);
+        assert_one_warning(&cluster, log, "dbid 3 (sdw2:6000) left the in-sync set: ");
+    }
+    wait_until(|| cluster.ask("catalog gp_configuration_history").ok().contains(failover));
+    // The cause is still known when the agent has started the process again.
+    let out = finding(&cluster, "what", "runs, but is left out");
+    assert_says(&out["where"], "dbid 3 (sdw2:6000)");
+    assert_says(&out["since"], " ago)");
+    assert_says(&out["why"], "signal 9");
+    assert_eq!(out["next"], "`outrigger recover`");
+    let has_colours =
+        |env| cluster.shell(&format!("{env} outrigger state -e")).out.contains('\x1b');
+    assert!(has_colours("NO_COLOR= CLICOLOR_FORCE=1"));
+    assert!(!has_colours("CLICOLOR_FORCE=") && !has_colours("NO_COLOR=1 CLICOLOR_FORCE=1"));
+    assert_says(&cluster.ask("recover -r -a").out, "content 1: dbid 3 excluded; run `outrigger");
+    cluster.ask("recover -a").ok();
+    for log in logs {
+        assert_one_warning(&cluster, log, "dbid 3 (sdw2:6000) is back in the in-sync set");
+    }
+
+    cluster.kill_host(3);
+    assert_says(&finding(&cluster, "where", "host sdw3")["next"], "start outrigger-agent");
+    assert_eq!(cluster.state().unwrap()["primaries"]["processes_found"], 2);
+    finding(&cluster, "where", "dbid 4");
+    assert_says(&cluster.ask("recover -a --timeout 1").out, "the agent of sdw3");
+}
+
+#[test]
+fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
+    let mut cluster = Hosts::new((3, 3), KEYS);
+    (1..=3).for_each(|host| cluster.start_agent(host));
+    let foreign = ["data/sdw1/coordinator/foreign", "data/sdw2/standby/foreign"];
+    for (path, (code, who)) in foreign.into_iter().zip([(2, "on sdw1"), (1, "dbid 8 (sdw2:7000)")])
+    {
+        std::fs::create_dir_all(cluster.path(path)).unwrap();
+        let error = cluster.ask("init cluster.toml -a --timeout 30").error(code);
+        assert_says(&error, who);
+        assert_says(&error, "is not empty");
+        std::fs::remove_dir(cluster.path(path)).unwrap();
+    }
+    cluster.wait_in_sync();
+    cluster.ask("stop -a").ok();
+    cluster.expect_refusal("init cluster.toml -a", "exists already, and is stopped");
+    assert_says(&cluster.ask("state").out, "was stopped; start it with `outrigger start --agent");
+
+    cluster.shell("mv data/sdw1/coordinator away").ok();
+    wait_until(|| {
+        let error = cluster.ask("start --cluster cluster.toml --timeout 0.5").err;
+        error.contains("(dbid 1 on sdw1) is down") && error.contains("sdw1/coordinator")
+    });
+    cluster.shell("mv -T away data/sdw1/coordinator").ok();
+    (2..=3).for_each(|host| cluster.kill_host(host));
+    let start = "start --agent sdw1:7070 --timeout 0.5";
+    wait_until(|| cluster.ask(start).err.contains("needs 2 of 3 voting agents"));
+}
+
+#[test]
+fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
+    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    cluster.kill_host(2);
+    cluster.ask("config --set fts_probe_interval_ms=90 --timeout 60").ok();
+    cluster.kill_host(1);
+    cluster.start_agent(2);
+    let activate = cluster.localize("activate-standby --standby sdw2:7000");
+    wait_until(|| cluster.ask("config").error(2).contains(&activate));
+    let shown = cluster.ask("state").out;
+    assert_says(&shown, "start the agent of sdw1");
+    assert_says(&shown, "sdw3");
+
+    cluster.ask(&format!("{activate} --force -a")).ok();
+    let line =
+        "dbid 8 (sdw2:7000) replaces dbid 1 (sdw1:7000) as the coordinator: an administrator";
+    cluster.start_agent(1);
+    for log in ["sdw2/agent/instances/8.log", "sdw1/etc/agent.log", "sdw3/etc/agent.log"] {
+        assert_one_warning(&cluster, &format!("data/{log}"), line);
+    }
+    assert_says(&finding(&cluster, "why", "cannot follow the coordinator")["next"], "init-standby");
+}
