@@ -88,6 +88,8 @@ def a_primary_dies_and_cannot_start():
     shows("the agent is unhealthy", lambda: health("sdw3", 7070), "503 .*dbid 4")
     shows("the page follows by itself", lambda: phone.text(PRIMARY_OF_CONTENT_2), "sdw1:8000")
     shows("top follows", top.text, r"(?s)needs attention.*\n2 +sdw1:8000")
+    shows("the page says since when, and what to type", lambda: phone.text("#problems"),
+          r"(?s)Since: \d.*outrigger recover")
     alerts("ReplicaOut", "PrimaryChanged", "RolesSwitched", "ProcessUnhealthy")
     check_layout("failover")
     away.rename(data)

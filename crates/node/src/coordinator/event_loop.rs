@@ -194,7 +194,9 @@ impl EventLoop {
             let older = state.history.len().saturating_sub(HISTORY_ENTRIES.into());
             state.history.iter().skip(older).cloned().collect()
         });
-        Some(ClusterReport::Active { state: Box::new(self.coordinator.cluster_state()), history })
+        let diagnostics = self.catalog.read(|state| self.event_log.diagnostics(state));
+        let state = Box::new(self.coordinator.cluster_state());
+        Some(ClusterReport::Active { state, diagnostics, history })
     }
 
     /// Writes new events to the log and the history, and sends them to the agents concerned.

@@ -13,7 +13,7 @@ mod replica;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::admin::{ClusterState, Diagnostics};
 use outrigger_cluster::catalog::tables::{Dbid, HistoryEntry};
 use parking_lot::Mutex;
 
@@ -63,6 +63,8 @@ pub enum ClusterReport {
     Active {
         /// The state of the cluster.
         state: Box<ClusterState>,
+        /// Since when something is wrong, and why.
+        diagnostics: Diagnostics,
         /// The latest entries, the oldest first.
         history: Vec<HistoryEntry>,
     },

@@ -191,21 +191,15 @@ impl Page {
         self.parts.iter().map(|part| text_of(part, colours)).collect::<Vec<_>>().join("\n")
     }
 
-    /// Returns remarks and tables for narrow screens: each heading, with a line for each row.
+    /// Returns the blocks for a live view: the first value as a heading, the others as its lines.
     pub(super) fn paragraphs(&self) -> Vec<(String, Vec<String>)> {
-        let line = |columns: &[Label], row: &Row| {
-            let cells = columns.iter().zip(&row.cells);
-            let cells = cells.map(|((name, _), cell)| format!("{name}: {}", cell.text()));
-            cells.collect::<Vec<_>>().join(", ")
-        };
-        let paragraph = |part: &Part| match part {
-            Part::Remark { text, .. } => Some((text.clone(), Vec::new())),
-            Part::Rows { title, columns, rows, .. } => {
-                Some((title.clone(), rows.iter().map(|row| line(columns, row)).collect()))
-            }
-            Part::Line(_) | Part::Rule | Part::Facts { .. } | Part::Blocks { .. } => None,
-        };
-        self.parts.iter().filter_map(paragraph).collect()
+        let blocks = self.parts.iter().flat_map(|part| match part {
+            Part::Blocks { blocks, .. } => &blocks[..],
+            _ => &[],
+        });
+        let line = |((name, _), cell): &Fact| format!("{name}: {}", cell.text());
+        let blocks = blocks.filter_map(|facts| facts.split_first());
+        blocks.map(|((_, first), rest)| (first.text(), rest.iter().map(line).collect())).collect()
     }
 
     /// Returns the page as one JSON object.

@@ -1,13 +1,15 @@
 //! The cluster at a glance, as texts for people. `top` and the status page only lay them out.
 
 use indicatif::HumanBytes;
-use outrigger_cluster::admin::{ClusterState, HostState};
+use outrigger_cluster::admin::{ClusterState, Diagnostics, HostState};
+use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, HistoryEntry};
 use serde::Serialize;
 
 use super::rates::Rates;
-use crate::cli::state::problems;
+use crate::cli::page::Page;
 use crate::cli::state::replicas::{CATALOG, Pair, ReplicaEntry, pairs};
+use crate::cli::state::{findings, problems};
 use crate::cli::time::utc;
 
 #[derive(Debug, Serialize)]
@@ -15,7 +17,7 @@ pub(super) struct Overview {
     pub(super) level: Level,
     pub(super) headline: &'static str,
     pub(super) summary: String,
-    /// What `state -e` says: headings, each with its lines.
+    /// The findings of `state -e`: headings, each with its lines.
     pub(super) problems: Vec<(String, Vec<String>)>,
     pub(super) tables: [Table; 3],
 }
@@ -43,9 +45,16 @@ pub(super) struct Row {
 }
 
 impl Overview {
-    pub(super) fn new(state: &ClusterState, history: &[HistoryEntry], rates: &Rates) -> Self {
+    pub(super) fn new(
+        state: &ClusterState,
+        diagnostics: &Diagnostics,
+        history: &[HistoryEntry],
+        rates: &Rates,
+    ) -> Self {
         let pairs = pairs(state);
-        let (report, has_problems) = problems::page(state, Vec::new());
+        let mut report = Page::default();
+        let has_problems =
+            findings::add(&mut report, state, diagnostics) || problems::has_problems(state);
         let (level, headline) = if state.run_state == ClusterRunState::Stopped {
             (Level::Warning, "The cluster is stopped")
         } else if !pairs.iter().all(is_available) {
@@ -81,7 +90,11 @@ impl Overview {
                 rows: history.iter().rev().map(history_row).collect(),
             },
         ];
-        let problems = if has_problems { report.paragraphs() } else { Vec::new() };
+        let mut problems = report.paragraphs();
+        // Instances without an agent have no findings.
+        if has_problems && problems.is_empty() {
+            problems.push(("see the tables of `outrigger state -e`".to_owned(), Vec::new()));
+        }
         Self { level, headline, summary, problems, tables }
     }
 }
@@ -104,6 +117,10 @@ fn shard_row(pair: &Pair<'_>, rates: &Rates) -> Row {
         Level::Warning
     };
     let place = |replica: &ReplicaEntry<'_>| {
+        if let Some(&ProcessState::Rebuilding { done_bytes, total_bytes }) = replica.process() {
+            let percent = problems::percent(done_bytes, total_bytes).unwrap_or(0);
+            return format!("{}:{} ({percent}% copied)", replica.host(), replica.port());
+        }
         let condition = match (replica.is_alive(), replica.in_sync()) {
             (true, true) => "",
             _ if replica.is_recovering() => " (recovering)",

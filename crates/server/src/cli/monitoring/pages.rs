@@ -125,8 +125,8 @@ impl Site {
             ("/", _) => Response::ok("text/html", include_str!("status.html")),
             ("/status.css", _) => Response::ok("text/css", include_str!("status.css")),
             ("/status.js", _) => Response::ok("text/javascript", include_str!("status.js")),
-            ("/status.json", Some(ClusterReport::Active { state, history })) => {
-                json(json!(Overview::new(state, history, &self.rates.lock())))
+            ("/status.json", Some(ClusterReport::Active { state, diagnostics, history })) => {
+                json(json!(Overview::new(state, diagnostics, history, &self.rates.lock())))
             }
             ("/status.json", Some(ClusterReport::Standby { coordinator })) => {
                 json(json!({ "coordinator": page_address(coordinator, self.port_offset) }))

@@ -10,6 +10,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Tabs, Wrap};
 
 use super::overview::{Level, Overview, Table};
+use crate::colour::Colours;
 
 const TABS: [&str; 5] = ["All", "Contents", "Hosts", "Problems", "History"];
 const PAGE_LINES: usize = 10;
@@ -18,7 +19,7 @@ const OUTDATED_SECONDS: u64 = 3;
 
 #[derive(Default, Debug)]
 pub(super) struct Screen {
-    has_colors: bool,
+    has_colours: bool,
     latest: Option<(Instant, Overview)>,
     /// Why the last request failed.
     error: Option<String>,
@@ -27,8 +28,8 @@ pub(super) struct Screen {
 }
 
 impl Screen {
-    pub(super) fn new(has_colors: bool) -> Self {
-        Self { has_colors, ..Self::default() }
+    pub(super) fn new(colours: Colours) -> Self {
+        Self { has_colours: colours == Colours::On, ..Self::default() }
     }
 
     /// Takes an answer. After an error the last overview stays, marked as outdated.
@@ -127,7 +128,7 @@ impl Screen {
     fn style(&self, level: Level) -> Style {
         match level {
             Level::Ok => Style::new(),
-            _ if !self.has_colors => Style::new().bold(),
+            _ if !self.has_colours => Style::new().bold(),
             Level::Warning => Color::Yellow.into(),
             Level::Critical => Color::Red.into(),
         }

@@ -15,6 +15,7 @@ function setChildren(parent, nodes) {
   nodes.forEach((node, at) => {
     const old = parent.children[at];
     if (!old) parent.append(node);
+    else if (old.id && old.id === node.id) setChildren(old, [...node.children]);
     else if (!old.isEqualNode(node)) old.replaceWith(node);
   });
   while (parent.children.length > nodes.length) parent.lastElementChild.remove();
@@ -25,6 +26,10 @@ function setHeader(level, headline, ...summary) {
   header.className = level;
   setChildren(header, [element("h1", {}, headline), element("p", {}, ...summary)]);
   document.title = `${headline} - Outrigger`;
+}
+
+function withCommands(text) {
+  return text.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
 }
 
 function section(title, ...children) {
@@ -49,7 +54,7 @@ function show(status) {
   setHeader(status.level, status.headline, status.summary);
   const problems = status.problems.flatMap(([heading, lines]) => [
     element("h3", {}, heading),
-    ...lines.map((line) => element("p", {}, line)),
+    ...lines.map((line) => element("p", {}, ...withCommands(line))),
   ]);
   const sections = status.tables.map(table);
   if (problems.length > 0) sections.unshift(section("Problems", ...problems));
@@ -67,8 +72,8 @@ async function update() {
   } catch (error) {
     main.className = "outdated";
     const age = updated.textContent && ` This page was ${updated.textContent}.`;
-    const advice = "Open the standby's page, or run `outrigger state`.";
-    setHeader("critical", "The coordinator does not answer", `${error.message}.${age} ${advice}`);
+    const advice = withCommands(" Open the standby's page, or run `outrigger state`.");
+    setHeader("critical", "The coordinator does not answer", `${error.message}.${age}`, ...advice);
   }
   setTimeout(update, INTERVAL_MS);
 }

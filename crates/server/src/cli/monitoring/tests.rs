@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::admin::{ClusterState, Diagnostics};
 use outrigger_wal::{Lsn, ShardId};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -17,7 +17,7 @@ use crate::cli::state::tests::sample_clusters::{
 };
 
 fn overview(state: &ClusterState) -> Overview {
-    Overview::new(state, &[], &Rates::default())
+    Overview::new(state, &Diagnostics::default(), &[], &Rates::default())
 }
 
 fn draw(screen: &mut Screen, now: Instant, (width, height): (u16, u16)) -> String {
@@ -34,7 +34,7 @@ fn the_overview_names_the_acting_primary_and_what_is_going_on() {
     let cells = &overview(&failed_over()).tables[0].rows[1].cells;
     assert!(cells[1].starts_with("sdw2:") && cells[2].ends_with("(down)"), "{cells:?}");
     assert_eq!(cells[4], "4.00 KiB");
-    assert!(format!("{:?}", overview(&rebuilding()).problems).contains("84%"));
+    assert!(overview(&rebuilding()).tables[0].rows[1].cells[2].contains("84%"));
 }
 
 #[test]

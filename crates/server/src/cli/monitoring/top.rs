@@ -26,6 +26,7 @@ use super::overview::Overview;
 use super::rates::Rates;
 use super::screen::Screen;
 use crate::cli::admin_client::{AdminClient, CoordinatorAddress, parse_seconds};
+use crate::colour::Colours;
 use crate::output::{print_json, print_line};
 
 /// The screen follows the size of its terminal within this time.
@@ -60,7 +61,7 @@ impl Top {
         })?;
         let (answered, mut answers) = unbounded_channel();
         let mut polling = std::pin::pin!(self.poll(answered));
-        let mut screen = Screen::new(std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty()));
+        let mut screen = Screen::new(Colours::of_stdout());
         loop {
             terminal.draw(|frame| screen.draw(Instant::now(), frame))?;
             tokio::select! {
@@ -104,15 +105,17 @@ impl Top {
             let address = CoordinatorAddress { coordinator: address.to_owned() };
             let client = AdminClient { address, ..self.client };
             asked.spawn(async move {
-                (at, tokio::try_join!(client.state(), client.history(HISTORY_ENTRIES.into())))
+                let diagnostics = async { Ok(client.diagnostics().await.unwrap_or_default()) };
+                let history = client.history(HISTORY_ENTRIES.into());
+                (at, tokio::try_join!(client.state(), diagnostics, history))
             });
         }
         let mut errors = BTreeMap::new();
         while let Some(Ok((at, answer))) = asked.join_next().await {
             match answer {
-                Ok((state, history)) => {
+                Ok((state, diagnostics, history)) => {
                     rates.record(Instant::now(), &state);
-                    return Ok(Overview::new(&state, &history, rates));
+                    return Ok(Overview::new(&state, &diagnostics, &history, rates));
                 }
                 Err(error) => drop(errors.insert(at, error)),
             }

@@ -52,7 +52,9 @@ pub(in crate::cli) fn add(
     blocks.extend(findings(state).into_iter().map(describe));
     let hosts = diagnostics.certificates.iter();
     let hosts = hosts.map(|(host, end)| (format!("host {host}"), Expiry::from(end.clone())));
-    let own = identity::process_expiry().map(|own| ("the folder of --tls".to_owned(), own));
+    // On the status page, this process has the certificate of one of the hosts.
+    let own = identity::process_expiry().filter(|own| hosts.clone().all(|(_, it)| it != *own));
+    let own = own.map(|own| ("the folder of --tls".to_owned(), own));
     for (place, expiry) in hosts.chain(own).filter(|(_, expiry)| expiry.is_near(now)) {
         let since = moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now);
         let why = "from that date on, new connections are refused".to_owned();
