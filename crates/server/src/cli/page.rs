@@ -2,11 +2,14 @@
 //!
 //! Both forms hold the same values, and nothing is shortened.
 
+use anstyle::Style;
 use comfy_table::{Table as Grid, presets};
 use outrigger_node::error::Error;
 use outrigger_wal::Lsn;
 use serde_json::{Map, Value, json};
 
+use super::time::rough_duration;
+use crate::colour::{self, Colours};
 use crate::output::{Lines, print_json};
 
 /// Marks table rows that need attention.
@@ -20,6 +23,8 @@ pub(super) enum Cell {
     Number(u64),
     Signed(i64),
     Flag(bool),
+    /// Printed as `3 days`; a number in JSON.
+    Seconds(u64),
     /// Printed as `0/C000000`; a number in JSON.
     Lsn(Lsn),
     /// An unknown value, or one that does not apply. This text is printed; JSON has null.
@@ -57,6 +62,7 @@ impl Cell {
             Self::Number(number) => number.to_string(),
             Self::Signed(number) => number.to_string(),
             Self::Flag(flag) => if *flag { "yes" } else { "no" }.to_owned(),
+            Self::Seconds(seconds) => rough_duration(*seconds),
             Self::Lsn(lsn) => lsn.to_string(),
             Self::Missing(word) => (*word).to_owned(),
         }
@@ -65,7 +71,7 @@ impl Cell {
     fn json(&self) -> Value {
         match self {
             Self::Text(text) => json!(text),
-            Self::Number(number) => json!(number),
+            Self::Number(number) | Self::Seconds(number) => json!(number),
             Self::Signed(number) => json!(number),
             Self::Flag(flag) => json!(flag),
             Self::Lsn(lsn) => json!(lsn.0),
@@ -171,30 +177,29 @@ impl Page {
             return print_json(&self.json());
         }
         let mut lines = Lines::new();
-        lines.text(format_args!("{}", self.text()))?;
+        lines.text(format_args!("{}", self.render(Colours::of_stdout())))?;
         lines.finish()
     }
 
     /// Returns the page as text, without a final line break.
+    #[cfg(test)]
     pub(super) fn text(&self) -> String {
-        self.parts.iter().map(text_of).collect::<Vec<_>>().join("\n")
+        self.render(Colours::Off)
     }
 
-    /// Returns remarks and tables for narrow screens: each heading, with a line for each row.
+    fn render(&self, colours: Colours) -> String {
+        self.parts.iter().map(|part| text_of(part, colours)).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Returns the blocks for a live view: the first value as a heading, the others as its lines.
     pub(super) fn paragraphs(&self) -> Vec<(String, Vec<String>)> {
-        let line = |columns: &[Label], row: &Row| {
-            let cells = columns.iter().zip(&row.cells);
-            let cells = cells.map(|((name, _), cell)| format!("{name}: {}", cell.text()));
-            cells.collect::<Vec<_>>().join(", ")
-        };
-        let paragraph = |part: &Part| match part {
-            Part::Remark { text, .. } => Some((text.clone(), Vec::new())),
-            Part::Rows { title, columns, rows, .. } => {
-                Some((title.clone(), rows.iter().map(|row| line(columns, row)).collect()))
-            }
-            Part::Line(_) | Part::Rule | Part::Facts { .. } | Part::Blocks { .. } => None,
-        };
-        self.parts.iter().filter_map(paragraph).collect()
+        let blocks = self.parts.iter().flat_map(|part| match part {
+            Part::Blocks { blocks, .. } => &blocks[..],
+            _ => &[],
+        });
+        let line = |((name, _), cell): &Fact| format!("{name}: {}", cell.text());
+        let blocks = blocks.filter_map(|facts| facts.split_first());
+        blocks.map(|((_, first), rest)| (first.text(), rest.iter().map(line).collect())).collect()
     }
 
     /// Returns the page as one JSON object.
@@ -238,30 +243,44 @@ fn object_of(facts: &[Fact]) -> Map<String, Value> {
     facts.iter().map(|((_, key), cell)| ((*key).to_owned(), cell.json())).collect()
 }
 
-fn text_of(part: &Part) -> String {
-    match part {
-        Part::Line(text) | Part::Remark { text, .. } => text.clone(),
-        Part::Rule => RULE.to_owned(),
-        Part::Facts { title, facts, .. } => titled(title, &text_of_facts(facts)),
-        Part::Blocks { blocks, .. } => {
-            let blocks: Vec<_> = blocks.iter().map(|facts| text_of_facts(facts)).collect();
-            blocks.join(&format!("\n{RULE}\n"))
-        }
-        Part::Rows { title, columns, rows, .. } => titled(title, &grid(columns, rows)),
+/// Returns the style of the remarks and values under a JSON key.
+fn style_of(key: &str) -> Style {
+    match key {
+        "banners" | "failed" | "left" => colour::BAD,
+        "warnings" | "what" => colour::WARNING,
+        "notes" => colour::GOOD,
+        "next" => colour::COMMAND,
+        _ => Style::new(),
     }
 }
 
-fn titled(title: &str, text: &str) -> String {
-    if title.is_empty() { text.to_owned() } else { format!("{title}\n{text}") }
+fn text_of(part: &Part, colours: Colours) -> String {
+    let titled = |title: &str, text: &str| match title {
+        "" => text.to_owned(),
+        title => format!("{}\n{text}", colours.paint(colour::TITLE, title)),
+    };
+    match part {
+        Part::Line(text) => text.clone(),
+        Part::Remark { key, text } => colours.paint(style_of(key), text),
+        Part::Rule => RULE.to_owned(),
+        Part::Facts { title, facts, .. } => titled(title, &text_of_facts(facts, colours)),
+        Part::Blocks { blocks, .. } => {
+            let blocks: Vec<_> = blocks.iter().map(|facts| text_of_facts(facts, colours)).collect();
+            blocks.join(&format!("\n{RULE}\n"))
+        }
+        Part::Rows { title, columns, rows, .. } => titled(title, &grid(columns, rows, colours)),
+    }
 }
 
-fn text_of_facts(facts: &[Fact]) -> String {
+fn text_of_facts(facts: &[Fact], colours: Colours) -> String {
     let width = facts.iter().map(|((title, _), _)| title.len()).max().unwrap_or(0);
-    let line = |((title, _), cell): &Fact| format!("   {title:width$} = {}", cell.text());
+    let line = |((title, key), cell): &Fact| {
+        format!("   {title:width$} = {}", colours.paint(style_of(key), &cell.text()))
+    };
     facts.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn grid(columns: &[Label], rows: &[Row]) -> String {
+fn grid(columns: &[Label], rows: &[Row], colours: Colours) -> String {
     let mut grid = Grid::new();
     grid.load_preset(presets::NOTHING);
     grid.set_header(columns.iter().map(|(title, _)| *title));
@@ -270,6 +289,9 @@ fn grid(columns: &[Label], rows: &[Row]) -> String {
         grid.add_row(row.cells.iter().map(Cell::text).chain(bad));
     }
     let lines = grid.lines().map(|line| format!("  {}", line.trim_end()));
+    let lines = lines.map(|line| {
+        if line.ends_with(BAD_ROW_MARK) { colours.paint(colour::BAD, &line) } else { line }
+    });
     lines.collect::<Vec<_>>().join("\n")
 }
 
