@@ -4,6 +4,8 @@
 //! Metrics are updated once per write, never once per record. Without a recorder, each update costs
 //! a branch. The recorder must be installed before the log is opened.
 
+use std::time::Duration;
+
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 use crate::disk::method::WriteMethod;
@@ -20,10 +22,10 @@ pub(super) struct WalMetrics {
     stored_bytes: Counter,
     writes: Counter,
     records_per_write: Histogram,
-    write_micros: Histogram,
-    sync_micros: Histogram,
+    write_seconds: Histogram,
+    sync_seconds: Histogram,
     stalls: Counter,
-    stall_micros: Histogram,
+    stall_seconds: Histogram,
     pending_bytes: Gauge,
     segments_ready: Gauge,
     /// Id and start of each operation, and whether it is only a sync.
@@ -39,10 +41,10 @@ impl WalMetrics {
             stored_bytes: counter!("outrigger_wal_stored_bytes_total"),
             writes: counter!("outrigger_wal_writes_total"),
             records_per_write: histogram!("outrigger_wal_records_per_write"),
-            write_micros: histogram!("outrigger_wal_write_micros"),
-            sync_micros: histogram!("outrigger_wal_sync_micros"),
+            write_seconds: histogram!("outrigger_wal_write_seconds"),
+            sync_seconds: histogram!("outrigger_wal_sync_seconds"),
             stalls: counter!("outrigger_wal_stalls_total"),
-            stall_micros: histogram!("outrigger_wal_stall_micros"),
+            stall_seconds: histogram!("outrigger_wal_stall_seconds"),
             pending_bytes: gauge!("outrigger_wal_pending_bytes"),
             segments_ready: gauge!("outrigger_wal_segments_ready"),
             in_flight: Vec::new(),
@@ -75,8 +77,8 @@ impl WalMetrics {
         };
         let (_, began, is_sync) = self.in_flight.swap_remove(at);
         let took = now.since(began);
-        let histogram = if is_sync { &self.sync_micros } else { &self.write_micros };
-        histogram.record(f64::from(u32::try_from(took).unwrap_or(u32::MAX)));
+        let histogram = if is_sync { &self.sync_seconds } else { &self.write_seconds };
+        histogram.record(Duration::from_micros(took));
         if took > SLOW_MICROS {
             tracing::warn!(
                 took_ms = took / 1000,
@@ -98,6 +100,6 @@ impl WalMetrics {
 
     pub(super) fn record_stall(&self, micros: u64) {
         self.stalls.increment(1);
-        self.stall_micros.record(f64::from(u32::try_from(micros).unwrap_or(u32::MAX)));
+        self.stall_seconds.record(Duration::from_micros(micros));
     }
 }
