@@ -65,6 +65,7 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
     assert_says(&out["since"], " ago)");
     assert_says(&out["why"], "signal 9");
     assert_eq!(out["next"], "`outrigger recover`");
+    assert_says(&cluster.ask("start").ok(), "Next  = `outrigger recover`");
     let has_colours =
         |env| cluster.shell(&format!("{env} outrigger state -e")).out.contains('\x1b');
     assert!(has_colours("NO_COLOR= CLICOLOR_FORCE=1"));
@@ -120,6 +121,7 @@ fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
     cluster.start_agent(2);
     let activate = cluster.localize("activate-standby --standby sdw2:7000");
     wait_until(|| cluster.ask("config").error(2).contains(&activate));
+    cluster.expect_refusal("top", &activate);
     let shown = cluster.ask("state").out;
     assert_says(&shown, "start the agent of sdw1");
     assert_says(&shown, "sdw3");

@@ -27,6 +27,8 @@ use crate::wait_progress::WaitProgress;
 
 /// Time between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a start waits for the standby and the first heartbeats, once all contents are served.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct Start {
@@ -268,6 +270,7 @@ async fn wait_until_up(client: &AdminClient) -> Result<(Page, bool), Error> {
     let stall_limit = client.timeouts.stall();
     let mut changed = Instant::now();
     let mut before = Vec::new();
+    let mut served_since = None;
     let progress = WaitProgress::new("waiting for the instances", !client.json);
     loop {
         let state = client.state().await;
@@ -287,12 +290,31 @@ async fn wait_until_up(client: &AdminClient) -> Result<(Page, bool), Error> {
             }
             let is_served = pairs.iter().all(|pair| pair.is_usable());
             if missing.is_empty() && is_served && state.run_state == ClusterRunState::Running {
+                let has_problems = problems::has_problems(state);
+                let may_settle = pairs.iter().all(|pair| {
+                    !pair.roles_are_switched() && pair.replicas.iter().all(ReplicaEntry::in_sync)
+                });
+                if has_problems
+                    && may_settle
+                    && served_since.get_or_insert_with(Instant::now).elapsed() < SETTLE_TIMEOUT
+                {
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
                 // A replica that was excluded before is still excluded: a warning, not a failed
                 // start.
                 let mut page = Page::default();
                 page.remark("notes", "the cluster is up");
-                if problems::has_problems(state) {
-                    page.remark("warnings", "warning: see `outrigger state -e`");
+                if has_problems {
+                    page.remark(
+                        "warnings",
+                        "warning: every content is served, but problems remain",
+                    );
+                    findings::add(
+                        &mut page,
+                        state,
+                        &client.diagnostics().await.unwrap_or_default(),
+                    );
                 }
                 return Ok((page, false));
             }

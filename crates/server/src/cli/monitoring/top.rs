@@ -120,6 +120,15 @@ impl Top {
                 Err(error) => drop(errors.insert(at, error)),
             }
         }
-        Err(errors.into_values().next().unwrap_or_else(|| Error::Partial("no answer".to_owned())))
+        // The standby's answer says what to do, so no address hides another one.
+        let all = errors.into_values().reduce(|mut all, other| {
+            if let (Error::Peer { cause: causes, .. }, Error::Peer { address, cause, .. }) =
+                (&mut all, other)
+            {
+                *causes = format!("{causes}; {address}: {cause}");
+            }
+            all
+        });
+        Err(all.unwrap_or_else(|| Error::Partial("no answer".to_owned())))
     }
 }
