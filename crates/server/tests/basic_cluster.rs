@@ -170,6 +170,20 @@ fn a_store_failure_stops_the_instance() {
 }
 
 #[test]
+fn a_load_keeps_the_order_of_equal_keys_and_ends_at_a_refused_row() {
+    let cluster = Cluster::start();
+    let file = cluster.path("rows.csv");
+    let rows: String = (0..20_000).map(|n| format!("{},{n}\n", n % 10)).collect();
+    std::fs::write(&file, format!("id,n\n{rows}")).unwrap();
+    cluster.ask(&["kv", "load", &file, "--key", "id"]).ok();
+    assert!(cluster.ask(&["kv", "get", "7"]).ok().contains("19997"));
+    // The first row is too large for this log, and the second one waits for its place.
+    std::fs::write(&file, format!("id,n\na,{}\nb,1\n", "x".repeat(300 << 10))).unwrap();
+    let error = cluster.ask(&["kv", "load", &file, "--key", "id", "--in-flight", "1"]).error(1);
+    assert!(error.contains("the load ended early"), "{error}");
+}
+
+#[test]
 fn all_processes_killed_at_once_come_back_with_every_row() {
     let cluster = Cluster::start();
     cluster.ask(&["kv", "put", "a", "1"]).ok();

@@ -152,7 +152,9 @@ impl Site {
             .hosts
             .iter()
             .filter_map(|it| target(&it.host.agent_addresses, json!({ "host": it.host.name })));
-        let instances = state.instances.iter().filter(|it| it.row.shard != CATALOG);
+        // An embedder's program has metrics of its own, or none.
+        let is_ours = state.hosts.iter().all(|it| it.host.program.is_empty());
+        let instances = state.instances.iter().filter(|it| is_ours && it.row.shard != CATALOG);
         let instances = instances.filter_map(|it| {
             let (content, dbid) = (it.row.shard.to_string(), it.dbid.to_string());
             let labels = json!({ "host": it.row.host, "content": content, "dbid": dbid });
