@@ -132,7 +132,9 @@ impl DemoRun<'_> {
         }
         cluster
             .wait("the loss was not detected", MAX_WAIT, async || {
-                Ok(self.is_excluded(&cluster.state().await?))
+                // Its agent starts a coordinator again, which may be back in sync as the standby.
+                Ok(self.is_excluded(&cluster.state().await?)
+                    || self.victim.kill == Kill::Coordinator)
             })
             .await?;
         let affected = self.victim.affected(cluster.layout());

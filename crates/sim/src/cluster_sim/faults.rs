@@ -74,11 +74,7 @@ impl ClusterSim {
             self.cut_power(host, micros);
         }
         if self.faults.chance(faults.reboot_all) {
-            self.counts.count_row(60);
-            for host in 0..self.hosts.len() {
-                let micros = self.faults.range(100_000..3_000_000);
-                self.cut_power(host, micros);
-            }
+            self.reboot_all();
         }
         if self.faults.chance(faults.both_replicas) {
             let groups: Vec<usize> = self.data_groups().collect();
@@ -237,6 +233,14 @@ impl ClusterSim {
         let report = self.nodes[at].replica.disk.kill();
         self.mix_into_hash(8, at, report.in_flight);
         self.end_process(at, ExitCause::Interrupted, "signal 9");
+    }
+
+    pub(super) fn reboot_all(&mut self) {
+        self.counts.count_row(60);
+        for host in 0..self.hosts.len() {
+            let micros = self.faults.range(100_000..3_000_000);
+            self.cut_power(host, micros);
+        }
     }
 
     /// Cuts the power of a host and everything on it.

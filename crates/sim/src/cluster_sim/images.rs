@@ -95,7 +95,10 @@ impl ClusterSim {
     }
 
     fn take_agent_image(&mut self, host: usize) {
-        if let (None, Some(voter)) = (&self.images.agent, &self.hosts[host].voter) {
+        // An older image would start its instances twice, which only a real disk's lock refuses.
+        let orders = self.hosts[host].agent.as_ref().map_or(0, |agent| agent.state().specs.len());
+        let voter = self.hosts[host].voter.as_ref().filter(|_| orders == self.nodes_on(host).len());
+        if let (None, Some(voter)) = (&self.images.agent, voter) {
             let (state, voter) = (self.hosts[host].agent_state.clone(), voter.acceptor().clone());
             self.images.agent = Some(AgentImage { host, state, voter });
         }
@@ -148,7 +151,8 @@ impl ClusterSim {
         }
     }
 
-    /// Puts a replica back while it is down, if the catalog has recorded that it had more.
+    /// Puts a replica back, if the catalog has recorded that it had more. Often all hosts lose
+    /// power first, so that nothing but that record knows it.
     fn restore_replica(&mut self) {
         let Some(image) = &self.images.replica else { return };
         let node = &self.nodes[image.at];
@@ -167,16 +171,16 @@ impl ClusterSim {
         // An accepted loss gives up the commits or the floors that this relies on.
         let may_lose = self.plan.faults.accept_loss > 0 || self.plan.faults.force_activation > 0;
         let is_mirrored = group.config.as_ref().is_some_and(|it| it.in_sync_set().count() > 1);
-        if may_lose
-            || node.has_process()
-            || !is_mirrored
-            || !self.groups[0].members.iter().any(is_below_floor)
-        {
+        if may_lose || !is_mirrored || !self.groups[0].members.iter().any(is_below_floor) {
             return;
         }
         let Some(ReplicaImage { at, disk, store, mut shadow }) = self.images.replica.take() else {
             return;
         };
+        if self.faults.chance(500) {
+            self.reboot_all();
+        }
+        self.kill(at);
         let replica = &mut self.nodes[at].replica;
         shadow.rolled_back_from = replica.shadow.durable;
         (replica.disk, replica.store, replica.shadow) = (disk, store, shadow);

@@ -307,7 +307,7 @@ impl ClusterPlan {
             self.faults = ClusterFaults { reboot_all: 15, power: 10, ..ClusterFaults::default() };
             self.auto_rejoin_millis = Some(100);
             self.is_unattended = true;
-        } else if rng.chance(40) {
+        } else if self.seed % 25 == 7 {
             self.faults = ClusterFaults::default();
             (self.hosts, self.voters, self.takeover_millis) = (3, 3, Some(300));
             self.fault_micros = 16_000_000;
