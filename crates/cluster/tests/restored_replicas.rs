@@ -3,11 +3,12 @@
 //! This lost acknowledged rows. All hosts lost power, a mirror was put back, and its primary never
 //! returned. The durable floors were in the coordinator's memory only, so the mirror was promoted.
 
-use outrigger_cluster::admin::CaveatKind;
-use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_net::message::{Envelope, Role, SessionId};
+use outrigger_cluster::admin::{CaveatKind, RecoverMode, Request};
+use outrigger_cluster::agent::ExitCause;
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
+use outrigger_net::message::{Envelope, Message, Role, SessionId};
 use outrigger_replica::core::LinkId;
-use outrigger_wal::{Epoch, ShardId};
+use outrigger_wal::{Epoch, Lsn, ShardId};
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};
 use crate::support::{CLUSTER, hello};
@@ -16,6 +17,29 @@ const WRITTEN: u64 = 40_960;
 
 fn caveats(fleet: &mut Fleet) -> Vec<(Dbid, CaveatKind)> {
     fleet.state().caveats.iter().map(|caveat| (caveat.dbid, caveat.kind)).collect()
+}
+
+/// A replica connects with the recorded configuration, and reports a log of this epoch.
+fn report(
+    fleet: &mut Fleet,
+    (link, is_mirror): (u64, bool),
+    epoch: Epoch,
+    lsn: u64,
+) -> Vec<(Dbid, CaveatKind)> {
+    let (config, at) = (fleet.config(0), Lsn(lsn));
+    let envelope = Envelope {
+        cluster: CLUSTER,
+        shard: ShardId(0),
+        epoch: config.epoch,
+        version: config.version,
+        session: SessionId(link),
+        coordinator_epoch: 3,
+    };
+    fleet.world.frame(LinkId(link), envelope, hello(Role::Instance, instance_of(0, is_mirror)));
+    let report = Message::Report { durable: at, commit: at, applied: at, truncated_to: None };
+    fleet.world.frame(LinkId(link), Envelope { epoch, ..envelope }, report);
+    fleet.carry_out();
+    caveats(fleet)
 }
 
 /// Returns a pair after a power failure. Only the mirror is back, with this much log.
@@ -51,6 +75,34 @@ fn a_promotion_that_only_the_recorded_floor_vouches_for_is_said() {
 }
 
 #[test]
+fn a_replica_that_boots_later_than_the_others_rejoins_without_a_person() {
+    let mut fleet = after_power_failure(WRITTEN);
+    assert!(fleet.config(0).is_excluded(instance_of(0, false)));
+    fleet.fake(0, false).silent = false;
+    fleet.settle();
+    assert_eq!((fleet.note(0), caveats(&mut fleet)), ("ok".to_owned(), Vec::new()));
+}
+
+#[test]
+fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_unasked() {
+    let mut fleet = after_power_failure(WRITTEN);
+    let dbid = dbid_of(0, false);
+    let found = report(&mut fleet, (501, false), Epoch { number: 1, nonce: 7 }, 2 * WRITTEN);
+    assert_eq!(found, [(dbid, CaveatKind::HasLostCommits)]);
+    fleet.fake(0, false).fails = Some((ExitCause::Failed, "needs a base backup".to_owned()));
+    fleet.kill(dbid);
+    let recover = |mode| Request::RecoverReplicas { shards: Vec::new(), mode, max_rate_bytes: 0 };
+    fleet.done(&recover(RecoverMode::Auto));
+    fleet.settle();
+    assert_eq!(fleet.row(dbid).desired_state, DesiredState::Up);
+    fleet.fake(0, false).fails = None;
+    fleet.fake(0, false).silent = false;
+    fleet.done(&recover(RecoverMode::Full));
+    fleet.settle();
+    assert_eq!(caveats(&mut fleet), []);
+}
+
+#[test]
 fn an_ordinary_failover_has_no_caveat() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
     fleet.restart(4, false);
@@ -72,18 +124,10 @@ fn floors_are_recorded_only_while_they_move() {
 fn two_epochs_with_one_number_show_in_the_state_until_the_replica_is_replaced() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
     let config = fleet.config(0);
-    let mut connect = |link, epoch| {
-        let (shard, version, session) = (ShardId(0), config.version, SessionId(link));
-        let envelope =
-            Envelope { cluster: CLUSTER, shard, epoch, version, session, coordinator_epoch: 3 };
-        fleet.world.frame(LinkId(link), envelope, hello(Role::Instance, instance_of(0, true)));
-        fleet.carry_out();
-        caveats(&mut fleet)
-    };
     for link in [501, 502] {
-        let found = connect(link, Epoch { nonce: 99, ..config.epoch });
+        let found = report(&mut fleet, (link, true), Epoch { nonce: 99, ..config.epoch }, 4_096);
         assert_eq!(found, [(dbid_of(0, true), CaveatKind::EpochConflict)]);
     }
-    assert_eq!(connect(503, config.epoch), []);
+    assert_eq!(report(&mut fleet, (503, true), config.epoch, 4_096), []);
     assert_eq!(fleet.history("two epochs have one number"), 1);
 }

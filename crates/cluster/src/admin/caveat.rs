@@ -31,6 +31,8 @@ pub enum CaveatKind {
     EpochConflict,
     /// It knows a coordinator or a configuration that this catalog lacks (S8).
     AheadOfCatalog,
+    /// It has commits that its primary lacks. Only an administrator has it rebuilt.
+    HasLostCommits,
 }
 
 pub(super) fn put_caveats(put: &mut FieldWriter, caveats: &[Caveat]) {
@@ -40,6 +42,7 @@ pub(super) fn put_caveats(put: &mut FieldWriter, caveats: &[Caveat]) {
             CaveatKind::BelowFloor => 2,
             CaveatKind::EpochConflict => 3,
             CaveatKind::AheadOfCatalog => 4,
+            CaveatKind::HasLostCommits => 5,
         });
         put.u16(caveat.dbid.0);
         put.u64(caveat.since_micros);
@@ -55,6 +58,7 @@ pub(super) fn take_caveats(take: &mut FieldReader<'_>) -> Result<Vec<Caveat>, Co
                 2 => CaveatKind::BelowFloor,
                 3 => CaveatKind::EpochConflict,
                 4 => CaveatKind::AheadOfCatalog,
+                5 => CaveatKind::HasLostCommits,
                 _ => return Err(CodecError::Malformed { what: "an unknown caveat" }),
             },
             dbid: Dbid(take.u16()?),

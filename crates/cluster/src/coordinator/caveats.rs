@@ -1,7 +1,7 @@
 //! What the coordinator cannot prove about a replica, or has found to contradict its catalog.
 //!
-//! Each caveat enters the history once, and shows in the state while it holds. None decides
-//! anything: S0, S6 and S8 are enforced elsewhere.
+//! Each caveat enters the history once, and shows in the state while it holds. S0, S6 and S8 are
+//! enforced elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use super::Coordinator;
 use super::event::Action;
+use super::replica_reports::ReportedProgress;
 use crate::admin::{Caveat, CaveatKind};
 use crate::catalog::CatalogState;
 use crate::failover::Decision;
@@ -19,7 +20,7 @@ use crate::failover::Decision;
 #[derive(Debug, Default)]
 pub(super) struct Caveats {
     found: BTreeMap<InstanceId, Caveat>,
-    /// The replicas that were in sync when the coordinator began, and have not connected since,
+    /// The replicas that were in sync when the coordinator began, and have not reported since,
     /// with the epoch of their shard at that time.
     unheard: BTreeMap<InstanceId, Epoch>,
 }
@@ -29,14 +30,7 @@ impl Caveats {
         let configs = state.shards.values().filter_map(|shard| shard.register.config());
         let begun = configs.filter(|config| config.epoch.number > 0);
         let unheard = begun.flat_map(|config| config.in_sync_set().map(|at| (at, config.epoch)));
-        Self { found: BTreeMap::new(), unheard: unheard.collect() }
-    }
-
-    /// Records that an instance has passed the fence, so it contradicts the catalog no more.
-    pub(super) fn admitted(&mut self, instance: InstanceId) {
-        self.unheard.remove(&instance);
-        self.clear(instance, CaveatKind::EpochConflict);
-        self.clear(instance, CaveatKind::AheadOfCatalog);
+        Self { unheard: unheard.collect(), ..Self::default() }
     }
 
     fn clear(&mut self, instance: InstanceId, kind: CaveatKind) {
@@ -51,12 +45,47 @@ impl Caveats {
         found.map(|(_, caveat)| caveat.clone()).collect()
     }
 
-    fn has(&self, instance: InstanceId, kind: CaveatKind) -> bool {
+    pub(super) fn has(&self, instance: InstanceId, kind: CaveatKind) -> bool {
         self.found.get(&instance).is_some_and(|caveat| caveat.kind == kind)
     }
 }
 
 impl Coordinator {
+    /// Compares a report that has passed the fence with what the primary had in its epoch.
+    ///
+    /// A replica that was only late after a restart of the cluster is readmitted here, whatever
+    /// `auto_rejoin` says: hosts never boot at the same moment.
+    pub(super) fn compare_report(
+        &mut self,
+        (shard, instance): (ShardId, InstanceId),
+        report: ReportedProgress,
+        out: &mut Vec<Action>,
+    ) {
+        self.caveats.unheard.remove(&instance);
+        let is_late = self.caveats.has(instance, CaveatKind::NotCompared);
+        for kind in [CaveatKind::NotCompared, CaveatKind::EpochConflict, CaveatKind::AheadOfCatalog]
+        {
+            self.caveats.clear(instance, kind);
+        }
+        let config = self.catalog.config(shard).filter(|config| !config.is_in_sync(instance));
+        let Some(config) = config else { return };
+        let had = config.replica(config.primary).map(|it| it.durable).unwrap_or_default();
+        let is_accepted = config.accepted_loss.is_some_and(|loss| loss.epoch > report.epoch);
+        let should_run = |state: &CatalogState| {
+            state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
+        };
+        if report.epoch < had.epoch && report.commit > had.lsn && !is_accepted {
+            let text = format!(
+                "has commits up to {}, but its primary went on from {} or earlier, as after a \
+                 restore from an image: this replica holds acknowledged rows that are not served",
+                report.commit, had.lsn
+            );
+            self.add_caveat((shard, instance), CaveatKind::HasLostCommits, &text, out);
+        } else if is_late && !is_accepted && self.catalog.read(should_run) {
+            self.recovery.await_verification(vec![shard]);
+        }
+    }
+
     /// Notes an instance that was refused because it knows what the catalog does not.
     pub(super) fn note_contradiction(
         &mut self,
@@ -97,7 +126,7 @@ impl Coordinator {
         for replica in &config.replicas {
             let (instance, kind) = (replica.instance, CaveatKind::NotCompared);
             if replica.in_sync {
-                self.caveats.clear(instance, kind);
+                self.caveats.clear(instance, CaveatKind::HasLostCommits);
             } else if self.caveats.unheard.remove(&instance).is_some_and(|at| at != config.epoch) {
                 let primary = self.catalog.dbid_of(config.primary);
                 let text = format!(

@@ -107,7 +107,6 @@ impl Coordinator {
         let peer = Peer { role, shard, instance: from, session };
         fence(&self.catalog, &peer, &envelope)?;
         if role == Role::Instance {
-            self.caveats.admitted(from);
             // Only the newest connection of an instance counts.
             let older: Vec<_> = self.connections.to(shard, from).collect();
             older.into_iter().for_each(|link| self.close_link(link, out));

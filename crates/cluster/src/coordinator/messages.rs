@@ -44,6 +44,7 @@ impl Coordinator {
                 let epoch = envelope.epoch.number;
                 let progress = ReportedProgress { epoch, durable, commit, applied };
                 let replica = (shard, instance);
+                self.compare_report(replica, progress, out);
                 if !self.reports.record(replica, progress, &self.catalog, self.now) {
                     self.counters.stale_reports = self.counters.stale_reports.saturating_add(1);
                 }

@@ -22,7 +22,7 @@ use super::replica_changes::set_replicas;
 use super::served_catalog::ServedCatalog;
 use super::standby::standby_recovery;
 use super::{CATALOG, Coordinator};
-use crate::admin::RecoverMode;
+use crate::admin::{CaveatKind, RecoverMode};
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
@@ -184,6 +184,12 @@ impl Coordinator {
         well.into_iter().for_each(|dbid| self.recovery.forget(dbid));
         let mut changes = Vec::new();
         for (dbid, row, cause) in exited {
+            // The only replica of acknowledged rows is not overwritten unasked.
+            if row.desired_state == DesiredState::Up
+                && self.caveats.has(row.instance, CaveatKind::HasLostCommits)
+            {
+                continue;
+            }
             let Some(config) = self.catalog.config(row.shard) else { continue };
             let is_source_up = self.is_reachable(row.shard, config.primary);
             let tried = (row.desired_state, row.run);

@@ -77,6 +77,10 @@ fn caveat(state: &ClusterState, caveat: &Caveat, now: SystemTime) -> Vec<Fact> {
         CaveatKind::BelowFloor => {
             ("a replica lacks commits", "bring the host of the other replica back")
         }
+        CaveatKind::HasLostCommits => (
+            "acknowledged rows are not served",
+            "move its data directory aside and keep it, then `outrigger recover -F`",
+        ),
         CaveatKind::EpochConflict => (
             "two primaries have served",
             "move its data directory aside and keep it, then `outrigger recover -F`",
