@@ -167,7 +167,8 @@ impl ClusterSim {
     fn may_be_rebuilt_again(&self, at: usize) -> bool {
         let node = &self.nodes[at];
         let config = self.groups[node.group].config.as_ref();
-        node.last_rebuild_run > 0
+        // A replica from an image streams its own blocks too, in production as well.
+        (node.last_rebuild_run > 0 || node.replica.shadow.rolled_back_from > Lsn::ZERO)
             && config.is_some_and(|config| !config.is_in_sync(node.replica.instance))
     }
 
