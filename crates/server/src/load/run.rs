@@ -119,7 +119,10 @@ pub(crate) async fn run(
                 break;
             }
         };
-        while loader.open_rows >= in_flight || loader.open_bytes >= MAX_OPEN_BYTES {
+        // The rows of a write that failed stay open, and no further result may come.
+        while loader.is_writing()
+            && (loader.open_rows >= in_flight || loader.open_bytes >= MAX_OPEN_BYTES)
+        {
             loader.wait_result(&control).await?;
         }
         let wait = rate_limiter.next_delay(began.elapsed());
