@@ -92,9 +92,10 @@ impl DirLock {
                 }
             }
         }
-        file.set_len(0).map_err(failed)?;
-        file.rewind().map_err(failed)?;
-        file.write_all(format!("{}\n", std::process::id()).as_bytes()).map_err(failed)?;
+        // The id is only for messages, so a full disk must not prevent the lock.
+        let id = format!("{}\n", std::process::id());
+        let written = file.rewind().and_then(|()| file.write_all(id.as_bytes()));
+        file.set_len(written.map_or(0, |()| id.len() as u64)).ok();
         Ok(Self { dir: dir.to_owned(), _folder: folder, _file: file })
     }
 
