@@ -13,7 +13,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::tcp::{TcpOptions, connect};
+use super::resolver::Resolver;
+use super::tcp::{TcpOptions, connect_to, no_address};
 
 /// Delay after which the next attempt starts too.
 const STAGGER: Duration = Duration::from_millis(50);
@@ -99,6 +100,15 @@ pub async fn connect_to_any_with(
     timeout(deadline, first_success(attempts, none))
         .await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// Connects to `host:port`, at the first address of the host that answers.
+pub(super) async fn connect(address: &str, options: &TcpOptions) -> io::Result<TcpStream> {
+    let mut attempts = Vec::new();
+    for to in Resolver::system().resolve(address).await? {
+        attempts.push(connect_to(to, options));
+    }
+    first_success(attempts, no_address()).await
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ mod happy_eyeballs;
 mod listener;
 mod outbox;
 mod path_failover;
+mod resolver;
 mod staggered_dial;
 mod tcp;
 #[cfg(feature = "tls")]
@@ -42,6 +43,7 @@ pub use happy_eyeballs::{connect_to_any, connect_to_any_with, first_success};
 pub use listener::{Counters, Listener};
 pub use outbox::{Outbox, OutboxFull};
 pub use path_failover::{LastReceived, wait_for_path_failover};
+pub use resolver::{Resolver, join_address, split_address};
 pub use tcp::{TcpOptions, run_tcp};
 
 use crate::error::Error;

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::connection::timed_out;
 use super::connection_task::ConnectionObserver;
-use super::{TcpOptions, TransportConfig, tcp};
+use super::{TcpOptions, TransportConfig, happy_eyeballs};
 use crate::error::Error;
 
 /// How long an address delays the next one when path failover is configured.
@@ -78,7 +78,7 @@ async fn connect_timed(
     deadline: Duration,
 ) -> Result<DialledStream, Error> {
     let began = Instant::now();
-    let stream = timeout(deadline, tcp::connect(&address, &sockets))
+    let stream = timeout(deadline, happy_eyeballs::connect(&address, &sockets))
         .await
         .map_err(|_| timed_out("connecting", deadline))?
         .map_err(|source| Error::Io { doing: "connecting", source })?;

@@ -147,27 +147,16 @@ fn multipath(to: SocketAddr) -> Option<Socket> {
         .ok()
 }
 
-fn no_address() -> io::Error {
+pub(super) fn no_address() -> io::Error {
     io::Error::new(io::ErrorKind::AddrNotAvailable, "the host name has no address")
 }
 
-/// Connects to `host:port`.
-pub(super) async fn connect(address: &str, options: &TcpOptions) -> io::Result<TcpStream> {
-    if !options.multipath {
-        return TcpStream::connect(address).await;
+/// Connects to one address.
+pub(super) async fn connect_to(to: SocketAddr, options: &TcpOptions) -> io::Result<TcpStream> {
+    match options.multipath.then(|| multipath(to)).flatten() {
+        Some(socket) => TcpSocket::from_std_stream(socket.into()).connect(to).await,
+        None => TcpStream::connect(to).await,
     }
-    let mut last_error = no_address();
-    for to in lookup_host(address).await? {
-        let connected = match multipath(to) {
-            Some(socket) => TcpSocket::from_std_stream(socket.into()).connect(to).await,
-            None => TcpStream::connect(to).await,
-        };
-        match connected {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
 }
 
 /// Listens on `host:port`; an MPTCP socket also accepts plain TCP.
@@ -194,8 +183,8 @@ mod tests {
 
     async fn pair(ours: &TcpOptions, theirs: &TcpOptions) -> (TcpStream, TcpStream) {
         let listener = listen("127.0.0.1:0", theirs).await.unwrap();
-        let at = listener.local_addr().unwrap().to_string();
-        let (here, there) = tokio::join!(connect(&at, ours), listener.accept());
+        let at = listener.local_addr().unwrap();
+        let (here, there) = tokio::join!(connect_to(at, ours), listener.accept());
         (here.unwrap(), there.unwrap().0)
     }
 

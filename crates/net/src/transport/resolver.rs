@@ -1,0 +1,228 @@
+//! Host names and their last known addresses, for all connections of a process.
+//!
+//! A name that was resolved once keeps its addresses while look-ups fail or hang. Each look-up runs
+//! in a thread of its own, and there is at most one for each name. Only the first one is waited for
+//! to its end.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+
+/// Time after which a name that is in use is looked up again.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a connection waits for a look-up, from its start, if older addresses are known.
+const CONNECT_WAIT: Duration = Duration::from_millis(20);
+/// The same for [`Resolver::resolve_blocking`].
+const BLOCKING_WAIT: Duration = Duration::from_millis(500);
+
+type LookUp = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
+
+/// A cache in front of a name service. Its methods take addresses as `host:port`.
+pub struct Resolver {
+    look_up: Box<LookUp>,
+    names: Mutex<BTreeMap<String, Entry>>,
+    wake_threads: Condvar,
+    wake_tasks: Notify,
+}
+
+#[derive(Default)]
+struct Entry {
+    addresses: Vec<IpAddr>,
+    last_error: String,
+    started: Option<Instant>,
+    is_pending: bool,
+}
+
+impl Resolver {
+    /// Returns the resolver of this process, which asks the operating system.
+    #[must_use]
+    pub fn system() -> &'static Arc<Self> {
+        static SYSTEM: LazyLock<Arc<Resolver>> = LazyLock::new(|| {
+            Resolver::new(|name| Ok((name, 0).to_socket_addrs()?.map(|at| at.ip()).collect()))
+        });
+        &SYSTEM
+    }
+
+    fn new(look_up: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
+            look_up: Box::new(look_up),
+            names: Mutex::default(),
+            wake_threads: Condvar::new(),
+            wake_tasks: Notify::new(),
+        })
+    }
+
+    /// Sets the addresses of a name until a look-up of it succeeds.
+    pub fn remember(&self, name: &str, addresses: Vec<IpAddr>) {
+        self.lock().entry(name.to_owned()).or_insert(Entry { addresses, ..Entry::default() });
+    }
+
+    /// Returns the last known addresses at once, and starts a look-up if they are old.
+    ///
+    /// # Errors
+    /// The address is malformed, or no look-up of its name has succeeded yet.
+    pub fn last_known(self: &Arc<Self>, address: &str) -> io::Result<Vec<SocketAddr>> {
+        self.refresh(address, REFRESH_INTERVAL, Duration::ZERO);
+        self.cached(address)
+    }
+
+    /// Returns the addresses to connect to.
+    ///
+    /// # Errors
+    /// As for [`Self::last_known`].
+    pub async fn resolve(self: &Arc<Self>, address: &str) -> io::Result<Vec<SocketAddr>> {
+        if let Some((name, wait)) = self.refresh(address, REFRESH_INTERVAL, CONNECT_WAIT) {
+            let finished = async {
+                loop {
+                    let woken = self.wake_tasks.notified();
+                    if !is_pending(&self.lock(), name) {
+                        return;
+                    }
+                    woken.await;
+                }
+            };
+            tokio::time::timeout(wait, finished).await.ok();
+        }
+        self.cached(address)
+    }
+
+    /// Blocks while it looks the name up. A slow look-up yields the last known addresses.
+    ///
+    /// # Errors
+    /// As for [`Self::last_known`].
+    pub fn resolve_blocking(self: &Arc<Self>, address: &str) -> io::Result<Vec<SocketAddr>> {
+        if let Some((name, wait)) = self.refresh(address, Duration::ZERO, BLOCKING_WAIT) {
+            drop(
+                self.wake_threads.wait_timeout_while(self.lock(), wait, |it| is_pending(it, name)),
+            );
+        }
+        self.cached(address)
+    }
+
+    /// Starts a look-up if one is due. While one is pending, returns the name and how long to wait.
+    fn refresh<'a>(
+        self: &Arc<Self>,
+        address: &'a str,
+        max_age: Duration,
+        max_wait: Duration,
+    ) -> Option<(&'a str, Duration)> {
+        let name = split_address(address)?.0;
+        if is_numeric(name) {
+            return None;
+        }
+        let mut names = self.lock();
+        let entry = names.entry(name.to_owned()).or_default();
+        if !entry.is_pending && entry.started.is_none_or(|at| at.elapsed() >= max_age) {
+            let (resolver, name) = (Arc::clone(self), name.to_owned());
+            let thread = std::thread::Builder::new().name("resolve".to_owned());
+            entry.is_pending = thread.spawn(move || resolver.run_look_up(name)).is_ok();
+            entry.started = Some(Instant::now());
+        }
+        let max_wait = if entry.addresses.is_empty() { Duration::MAX } else { max_wait };
+        let wait = max_wait.checked_sub(entry.started?.elapsed())?;
+        entry.is_pending.then_some((name, wait))
+    }
+
+    fn run_look_up(&self, name: String) {
+        let found = (self.look_up)(&name);
+        let mut names = self.lock();
+        let entry = names.entry(name.clone()).or_default();
+        let was_resolved = entry.last_error.is_empty() && !entry.addresses.is_empty();
+        entry.is_pending = false;
+        entry.last_error = found.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let failure = found.map(|addresses| entry.addresses = addresses).err();
+        drop(names);
+        self.wake_threads.notify_all();
+        self.wake_tasks.notify_waiters();
+        if let Some(error) = failure.filter(|_| was_resolved) {
+            tracing::warn!(%name, %error, "a name cannot be resolved; using its last addresses");
+        }
+    }
+
+    fn cached(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
+        let Some((name, port)) = split_address(address) else {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "invalid socket address"));
+        };
+        if is_numeric(name) {
+            return Ok((name, port).to_socket_addrs()?.collect());
+        }
+        let mut names = self.lock();
+        let entry = names.entry(name.to_owned()).or_default();
+        if entry.addresses.is_empty() {
+            let text = format!("the name {name} cannot be resolved here ({})", entry.last_error);
+            return Err(io::Error::new(io::ErrorKind::NotFound, text));
+        }
+        Ok(entry.addresses.iter().map(|ip| SocketAddr::new(*ip, port)).collect())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn is_pending(names: &BTreeMap<String, Entry>, name: &str) -> bool {
+    names.get(name).is_some_and(|entry| entry.is_pending)
+}
+
+/// Returns whether a host is an IP address, possibly with a zone.
+fn is_numeric(host: &str) -> bool {
+    host.split('%').next().is_some_and(|ip| ip.parse::<IpAddr>().is_ok())
+}
+
+/// Returns `host:port`, with brackets around an IPv6 address.
+#[must_use]
+pub fn join_address(host: &str, port: u16) -> String {
+    let host = host.trim_matches(['[', ']']);
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Returns the host of `host:port`, without brackets, and the port.
+#[must_use]
+pub fn split_address(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_keeps_its_addresses_while_look_ups_hang_or_fail() {
+        let (answer, answers) = mpsc::channel();
+        let answers = Mutex::new(answers);
+        let resolver = Resolver::new(move |_| {
+            answers.lock().unwrap().recv().ok().flatten().ok_or_else(|| io::Error::other("down"))
+        });
+        let [old, new] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 6000)));
+        answer.send(None).unwrap();
+        let error = resolver.resolve("sdw2:6000").await.unwrap_err().to_string();
+        assert_eq!(error, "the name sdw2 cannot be resolved here (down)");
+
+        resolver.remember("sdw1", vec![old.ip()]);
+        assert_eq!(resolver.last_known("sdw1:6000").unwrap(), [old]);
+        assert_eq!(resolver.resolve("sdw1:6000").await.unwrap(), [old]);
+        answer.send(None).unwrap();
+        drop(resolver.wake_threads.wait_while(resolver.lock(), |it| is_pending(it, "sdw1")));
+        assert_eq!(resolver.resolve_blocking("sdw1:6000").unwrap(), [old]);
+
+        answer.send(Some(vec![new.ip()])).unwrap();
+        drop(resolver.wake_threads.wait_while(resolver.lock(), |it| is_pending(it, "sdw1")));
+        assert_eq!(resolver.last_known("sdw1:6000").unwrap(), [new]);
+    }
+
+    #[test]
+    fn an_ipv6_address_has_brackets_before_its_port() {
+        assert_eq!(join_address("fd00::1", 7000), "[fd00::1]:7000");
+        assert_eq!(join_address("sdw1", 7000), "sdw1:7000");
+        for address in ["[fd00::1]:7000", "fd00::1:7000"] {
+            assert_eq!(split_address(address), Some(("fd00::1", 7000)));
+        }
+    }
+}
