@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
+use outrigger_cluster::detect::DiskVerdict;
 use outrigger_net::frame::{Limits, encode};
 use outrigger_net::handshake::{LocalIdentity, check_welcome};
 use outrigger_net::message::{
@@ -154,6 +155,11 @@ impl CoordinatorClient {
         match message {
             Message::Welcome { .. } => self.on_welcome(envelope, &message),
             Message::Request { op, body } if self.is_for_this_connection(envelope) => {
+                if let Some(DiskVerdict(mirror)) = DiskVerdict::decode(&body)
+                    && let Some(sink) = self.config_sink(envelope)
+                {
+                    return sink.mirror_disk_failed(mirror);
+                }
                 let beat = self.heartbeats.get().and_then(|answers| answers(&body));
                 if let Some(body) = beat {
                     let response = |_| Message::Response { op, body };

@@ -3,12 +3,13 @@
 
 use outrigger_sim::disk::Latency;
 use outrigger_sim::shard_sim::ShardSim;
+use outrigger_wal::InstanceId;
 
 use crate::scripted::{append_records, assert_converges, in_sync_pair};
 
 /// The default options, in milliseconds.
 const GRACE: u64 = 200;
-const STALL: u64 = 5_000;
+const STALL: u64 = 2_000;
 
 /// Hangs the disk of node 1 after all earlier writes are committed.
 fn hang_mirror_disk(cluster: &mut ShardSim) {
@@ -83,6 +84,20 @@ fn a_connected_replica_that_makes_no_progress_leaves_the_in_sync_set() {
         hang_mirror_disk(&mut cluster);
         let waited = measure_commit_millis(&mut cluster, 2 * STALL + GRACE + 1_000, 50, |_| ());
         assert!(waited >= STALL, "seed {seed}: {waited} ms");
+        assert!(!cluster.is_in_sync(1), "seed {seed}");
+    }
+}
+
+#[test]
+fn after_the_verdict_on_its_disk_a_mirror_delays_a_commit_like_a_dead_one() {
+    let verdict = |cluster: &mut ShardSim| cluster.deliver_disk_verdict(0, InstanceId(2));
+    for seed in 0..5 {
+        let mut cluster = in_sync_pair(seed);
+        append_records(&mut cluster, 0, 5);
+        measure_commit_millis(&mut cluster, 100, 10, verdict);
+        hang_mirror_disk(&mut cluster);
+        assert!(cluster.is_in_sync(1), "seed {seed}: a mirror that keeps up stays");
+        measure_commit_millis(&mut cluster, GRACE + 200, 50, verdict);
         assert!(!cluster.is_in_sync(1), "seed {seed}");
     }
 }

@@ -103,6 +103,7 @@ impl Coordinator {
             Decision::Shutdown { instance, reason } => {
                 self.shut_down(shard, *instance, *reason, out)
             }
+            Decision::MirrorDown { mirrors } => self.report_failed_disks(shard, mirrors, out),
             Decision::DropMirror { mirror, attempts } => {
                 self.drop_mirror(shard, *mirror, *attempts, out);
             }
@@ -117,6 +118,25 @@ impl Coordinator {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Tells the primary about in-sync mirrors whose disk has failed. They stay connected, so it
+    /// would wait longer for them than for dead ones.
+    fn report_failed_disks(
+        &mut self,
+        shard: ShardId,
+        mirrors: &[InstanceId],
+        out: &mut Vec<Action>,
+    ) {
+        let Some(config) = self.catalog.config(shard) else { return };
+        let Some(link) = self.connections.to(shard, config.primary).next() else { return };
+        for mirror in mirrors.iter().filter(|mirror| config.is_in_sync(**mirror)) {
+            let health = self.detection.observation(*mirror).map(|seen| seen.health);
+            if let Some(detect::Health::Dead { reason: detect::FailureReason::Disk, .. }) = health {
+                let body = detect::DiskVerdict(*mirror).encode();
+                self.send(link, Message::Request { op: 0, body }, out);
+            }
         }
     }
 
@@ -143,8 +163,8 @@ impl Coordinator {
         }
         let dbid = self.catalog.dbid_of(mirror);
         let text = format!(
-            "dbid {dbid} connected {attempts} times and never caught up; it stays excluded until \
-             `outrigger recover`"
+            "dbid {dbid} connected {attempts} times and never caught up, as when large packets are \
+             lost (MTU); it stays excluded until `outrigger recover`"
         );
         let reports = self.reports.take_unrecorded(shard);
         let swap = Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports };

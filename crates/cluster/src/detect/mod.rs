@@ -19,6 +19,7 @@
 //! - `monitor`: the monitor of one instance
 //! - `health`: the health of an instance
 
+mod disk_verdict;
 mod event;
 mod health;
 mod monitor;
@@ -29,6 +30,7 @@ use std::collections::BTreeMap;
 use outrigger_net::heartbeat::Heartbeat;
 use outrigger_wal::{ClusterId, InstanceId, Micros, ShardId};
 
+pub use disk_verdict::DiskVerdict;
 pub use event::{Action, Counters, Input, Observation};
 pub use health::{FailureReason, Health};
 pub use options::DetectOptions;

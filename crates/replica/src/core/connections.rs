@@ -7,7 +7,7 @@ use bytes::Bytes;
 use outrigger_net::message::{
     Capabilities, Envelope, Message, RefusalReason, Role as PeerRole, SessionId,
 };
-use outrigger_wal::{Error, Fetch, Lsn};
+use outrigger_wal::{Error, Fetch, InstanceId, Lsn};
 
 use super::ReplicaCore;
 use super::event::{Action, Event, LinkId};
@@ -235,6 +235,20 @@ impl ReplicaCore {
         let mut output = self.output(out);
         if let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) {
             peers.poll_paths(config, &self.options, &mut self.links, &mut output);
+        }
+    }
+
+    /// Ends the grace period of a mirror that holds up commits. It then leaves the in-sync set as
+    /// any lost replica does, by a recorded configuration (S2).
+    pub(super) fn on_mirror_disk_failed(&mut self, mirror: InstanceId, out: &mut Vec<Action>) {
+        let (Some(primary), Some(config)) = (self.phase.primary(), &self.config) else { return };
+        let at = (self.log.end(), self.now);
+        let Some(link) = primary.peers.stalled_link(mirror, config, &self.options, at) else {
+            return;
+        };
+        self.drop_connection(link, "the disk of the replica has failed", out);
+        if let Some(peers) = self.phase.peers_mut() {
+            peers.end_grace(mirror);
         }
     }
 

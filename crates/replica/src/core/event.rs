@@ -26,6 +26,8 @@ pub enum Input {
     Io(OpId, Result<DiskOutput, DiskError>),
     /// Records were appended, or a deadline has passed.
     Tick,
+    /// The failure detector has found that the disk of this mirror fails or hangs.
+    MirrorDiskFailed(InstanceId),
     /// A dialled connection is established.
     Connected(LinkId),
     /// A message arrived.

@@ -269,6 +269,7 @@ impl ReplicaCore {
                     out.push(Action::SwitchoverFailed { to: request.to, reason });
                 }
             }
+            Input::MirrorDiskFailed(mirror) => self.on_mirror_disk_failed(mirror, out),
             Input::Applied(to) => self.apply_queue.on_applied(to),
             Input::AwaitLevel { epoch, level, end } => {
                 if let Some(primary) = self.phase.primary_in(epoch) {

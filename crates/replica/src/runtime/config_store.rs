@@ -88,6 +88,14 @@ impl ConfigSink {
         }
     }
 
+    /// Tells a primary that the disk of a mirror fails or hangs. If commits wait for that mirror,
+    /// the primary asks for its removal from the in-sync set. The call may be repeated.
+    pub fn mirror_disk_failed(&self, mirror: InstanceId) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.push(Input::MirrorDiskFailed(mirror));
+        }
+    }
+
     /// Returns whether the replica still exists.
     #[must_use]
     pub fn is_alive(&self) -> bool {

@@ -6,6 +6,7 @@
 //! epoch begins. The replica core decides on requests, the coordinator on responses.
 
 use bytes::Bytes;
+use outrigger_cluster::detect::DiskVerdict;
 use outrigger_net::handshake::{LocalIdentity, check_welcome};
 use outrigger_net::heartbeat::HeartbeatRequest;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
@@ -228,6 +229,10 @@ impl ClusterSim {
         match message {
             Message::Welcome { .. } => self.on_welcome(at, link, &envelope, &message),
             Message::Request { op, body } => {
+                if let Some(DiskVerdict(mirror)) = DiskVerdict::decode(&body) {
+                    self.counts.count("verdicts on disks of mirrors");
+                    return self.deliver(at, NodeInput::Core(Input::MirrorDiskFailed(mirror)));
+                }
                 let request = HeartbeatRequest::decode(&body).ok();
                 let beat = request.and_then(|request| self.open_heartbeat(at, &request));
                 if let Some(beat) = beat {

@@ -294,6 +294,11 @@ impl ShardSim {
         true
     }
 
+    /// Tells a primary that the disk of the mirror with this id has failed.
+    pub fn deliver_disk_verdict(&mut self, primary: usize, mirror: outrigger_wal::InstanceId) {
+        self.deliver(primary, Input::MirrorDiskFailed(mirror));
+    }
+
     /// Appends a record of `bytes` bytes at a node on behalf of client 0. Returns `false` if the
     /// node refuses it.
     pub fn append(&mut self, node: usize, bytes: usize) -> bool {

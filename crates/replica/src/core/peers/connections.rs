@@ -83,6 +83,30 @@ impl Peers {
         Some(instance)
     }
 
+    /// Returns the connection of a replica that commits wait for, unless its stream has advanced
+    /// within the grace period. `end` is the end of the log.
+    pub(in crate::core) fn stalled_link(
+        &self,
+        instance: InstanceId,
+        config: &ShardConfig,
+        options: &CoreOptions,
+        (end, now): (Lsn, Micros),
+    ) -> Option<LinkId> {
+        let peer = self.by_instance.get(&instance)?;
+        let up = peer.connection()?;
+        let grace = options.replica_grace_millis.saturating_mul(1000);
+        let since = if peer.is_streaming() { up.last_progress } else { peer.lost_at };
+        let is_behind = peer.blocks_commits(config, instance) && peer.observed_durable < end;
+        (is_behind && now.since(since) >= grace).then_some(up.link)
+    }
+
+    /// Lets a disconnected replica leave the in-sync set at once.
+    pub(in crate::core) fn end_grace(&mut self, instance: InstanceId) {
+        if let Some(peer) = self.by_instance.get_mut(&instance) {
+            (peer.lost_at, peer.grace_until) = (Micros(0), Micros(0));
+        }
+    }
+
     /// Returns whether a replica waits to hear where streaming starts.
     pub(in crate::core) fn is_start_due(&self) -> bool {
         let is_due = |up: &ConnectedPeer| !up.is_start_sent && up.history.is_some();
