@@ -35,7 +35,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::connector::{Connector, Route};
-use super::protocol::{Answer, BucketOwners, Change, CommitPosition, Request, Token};
+use super::protocol::{
+    Answer, BucketOwners, Change, CommitPosition, ReadConsistency, Request, Token,
+};
 
 /// Maximum distance between the oldest undecided write and the newest. The store remembers this
 /// many writes per client.
@@ -206,6 +208,7 @@ impl Client {
         changes: Vec<Change>,
     ) -> PendingWrite {
         let shared = &self.shared;
+        let refusal = self.check_owner(&changes).await.err();
         let sequence = shared.next_sequence().await;
         let deadline = Instant::now() + shared.request_timeout;
         let connection = shared.current_connection();
@@ -213,13 +216,12 @@ impl Client {
             Some(connection) => Some(connection),
             None => shared.connection(deadline).await.ok(),
         };
-        let may_write = shared.connector.may_write(&changes).await;
         // After connecting, because a new connection reports the current map version.
         let map_version = shared.connector.map_version();
         let request =
             write_request(level, shared.id, sequence.number, map_version, changes.clone());
         let (body, encode_error) = match request.encode() {
-            _ if !may_write => (None, Some(moved_message())),
+            _ if refusal.is_some() => (None, refusal),
             Ok(body) => (Some(body), None),
             Err(error) => (None, Some(error.to_string())),
         };
@@ -238,6 +240,28 @@ impl Client {
             response,
             encode_error,
         }
+    }
+
+    /// Checks that a direct write goes to the shard that owns its rows. Without a coordinator, only
+    /// a row that exists there proves that.
+    async fn check_owner(&self, changes: &[Change]) -> Result<(), String> {
+        if let Some(owns) = self.shared.connector.owns(changes).await {
+            return if owns { Ok(()) } else { Err(moved_message()) };
+        }
+        for change in changes {
+            let key = Bytes::copy_from_slice(change.key());
+            let get = Request::Read { key, consistency: ReadConsistency::Local, timeout_millis: 0 };
+            let found = self.read(&get).await.map_err(|error| match error {
+                ClientError::Refused(text) => text,
+                error => error.to_string(),
+            })?;
+            if !matches!(found, Answer::Value(Some(_))) {
+                return Err("no coordinator says which content owns this new row; name it with \
+                            --coordinator, or start it with `outrigger start`"
+                    .to_owned());
+            }
+        }
+        Ok(())
     }
 
     /// Sends a write and waits until it is committed.

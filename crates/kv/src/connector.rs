@@ -11,8 +11,7 @@ use outrigger::cluster::{ShardLocation, locate_shard};
 use outrigger::rpc::{Role, RpcConnection, RpcError, RpcTarget, first_success};
 use outrigger::wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::protocol::{Answer, BucketOwners, Change, Request};
 
@@ -57,9 +56,8 @@ pub(super) struct Connector {
     map_version: AtomicU64,
     /// Location of the shard, as the coordinator reported it last.
     last_location: Mutex<Option<ShardLocation>>,
-    /// Owners of the buckets at the first write of a direct route. `None` inside if no coordinator
-    /// answered.
-    bucket_owners: OnceCell<Option<BucketOwners>>,
+    /// Owners of the buckets, for a direct route, and when the coordinators were asked for them.
+    bucket_owners: tokio::sync::Mutex<(Option<BucketOwners>, Option<Instant>)>,
 }
 
 impl Connector {
@@ -70,7 +68,7 @@ impl Connector {
             next: AtomicUsize::new(0),
             map_version: AtomicU64::new(0),
             last_location: Mutex::default(),
-            bucket_owners: OnceCell::new(),
+            bucket_owners: tokio::sync::Mutex::default(),
         }
     }
 
@@ -94,13 +92,23 @@ impl Connector {
         matches!(self.route, Route::AnyReplica { .. })
     }
 
-    /// Whether the shard of a direct route owns all these rows. Without a coordinator only the
-    /// shard itself can refuse a row, and it knows the buckets that it has given away.
-    pub(super) async fn may_write(&self, changes: &[Change]) -> bool {
-        let Route::Direct { shard, .. } = self.route else { return true };
-        let owners = self.bucket_owners.get_or_init(|| self.ask_bucket_owners()).await;
+    /// Whether the shard of a direct route owns all these rows; `None` if no coordinator answers. A
+    /// client that was given no coordinator places its rows itself.
+    pub(super) async fn owns(&self, changes: &[Change]) -> Option<bool> {
+        let Route::Direct { shard, .. } = self.route else { return Some(true) };
+        if self.coordinators.is_empty() {
+            return Some(true);
+        }
         let owns = |it: &BucketOwners| changes.iter().all(|at| it.owner(at.key()) == shard.0);
-        owners.as_ref().is_none_or(owns)
+        let mut known = self.bucket_owners.lock().await;
+        let (owners, asked) = &mut *known;
+        // The shard refuses rows that it has given away, so only a refusal needs a fresh map.
+        let is_stale = asked.is_none_or(|at| at.elapsed() >= ADDRESS_TIMEOUT);
+        if is_stale && !owners.as_ref().is_some_and(owns) {
+            *owners = self.ask_bucket_owners().await.or(owners.take());
+            *asked = Some(Instant::now());
+        }
+        owners.as_ref().map(owns)
     }
 
     async fn ask_bucket_owners(&self) -> Option<BucketOwners> {
