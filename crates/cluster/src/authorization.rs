@@ -94,6 +94,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::CreateCluster(_)
             | Request::RecoverReplicas { .. }
             | Request::Rebalance
+            | Request::Readdress { .. }
             | Request::Start
             | Request::Stop { .. }
             | Request::AddReplicas { .. }
@@ -120,6 +121,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | AgentRequest::Claim { .. }
             | AgentRequest::CreateVoter { .. } => operator || instance,
             AgentRequest::SetRunning { .. }
+            | AgentRequest::SurveyNetwork { .. }
             | AgentRequest::Inspect
             | AgentRequest::Forget { .. } => operator,
         },

@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
+use std::time::Duration;
 
 use outrigger_replica::control::ControlError;
 use outrigger_replica::runtime::{Replica, ReplicaError};
@@ -20,6 +21,8 @@ use crate::process::replica_error;
 /// Holds the instance id while `--init` is unfinished. The file is durable before the id is sent to
 /// anybody.
 pub const INIT_MARKER: &str = "newborn";
+/// How often a process checks that its log still exists.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Entries that exist before the control file does. Until then they hold nothing that was
 /// acknowledged.
 const PARTIAL_ENTRIES: [&str; 3] = ["wal", "store", "control-new"];
@@ -112,6 +115,22 @@ pub(crate) fn finish(dir: &Path) -> Result<(), Error> {
             Err(Error::file("cannot be removed", &path, cause))
         }
         _ => Ok(()),
+    }
+}
+
+/// Returns when the log of a running process has been deleted. Its open files would go on
+/// accepting writes that nobody can read again.
+pub(crate) async fn removed(dir: &Path) -> Error {
+    loop {
+        tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
+        let log = dir.join("wal");
+        if let Ok(Ok(false)) = tokio::task::spawn_blocking(move || log.try_exists()).await {
+            return Error::Path {
+                path: dir.to_owned(),
+                cause: "was deleted or moved while its process ran".to_owned(),
+                advice: "put it back, or run `outrigger recover`",
+            };
+        }
     }
 }
 

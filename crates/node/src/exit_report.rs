@@ -6,8 +6,10 @@
 use std::process::Command;
 
 use outrigger_cluster::agent::ExitCause;
+use outrigger_replica::control::ControlError;
 use outrigger_replica::runtime::ReplicaError;
 use outrigger_replica::store::StoreError;
+use outrigger_wal::Error as LogError;
 use outrigger_wal::disk::DiskError;
 use serde::{Deserialize, Serialize};
 
@@ -68,10 +70,21 @@ const fn is_environmental(error: &Error) -> bool {
             | Error::File { .. }
             | Error::Config { .. }
             | Error::PlaintextExposed { .. }
-            | Error::Store { error: StoreError::DiskFull { .. }, .. }
+            | Error::Store {
+                error: StoreError::DiskFull { .. } | StoreError::NewerFormat { .. },
+                ..
+            }
             | Error::Replica {
                 error: ReplicaError::Locked(_)
                     | ReplicaError::System { .. }
+                    | ReplicaError::Control { cause: ControlError::UnknownVersion(_), .. }
+                    | ReplicaError::Log(
+                        LogError::Io(DiskError::NoSpace { .. })
+                            | LogError::NewerFormat { .. }
+                            | LogError::UnknownFeature { .. }
+                            | LogError::Config { .. }
+                            | LogError::Locked { .. }
+                    )
                     | ReplicaError::Disk(DiskError::NoSpace { .. })
                     | ReplicaError::Store(StoreError::DiskFull { .. }),
                 ..
@@ -85,7 +98,8 @@ pub(crate) fn request(command: &mut Command) {
 }
 
 /// Returns whether an agent has started this process.
-pub(crate) fn is_child_of_agent() -> bool {
+#[must_use]
+pub fn is_child_of_agent() -> bool {
     std::env::var_os(REQUESTED).is_some()
 }
 

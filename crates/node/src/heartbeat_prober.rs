@@ -1,10 +1,8 @@
 //! The coordinator's side of the heartbeats: one connected UDP socket for each address of each
 //! instance.
 //!
-//! One thread serves all sockets, each with its own task, so a name that does not resolve delays no
-//! other address, and keeps its last one. If a name has several addresses, as for IPv4 and IPv6,
-//! they are tried in turn until one answers. An instance on several networks is probed on all of
-//! them at once, so a lost network costs no time.
+//! One thread serves all sockets, each with its own task. A request goes to every last known
+//! address of every name at once. So neither a look-up nor a lost network costs time.
 //!
 //! Under TLS only datagrams signed with the instance's key count ([`super::heartbeat_auth`]). A
 //! closed port is reported only if every other address refuses too or is silent. An address that is
@@ -19,9 +17,10 @@ use std::thread;
 
 use outrigger_cluster::coordinator::Input;
 use outrigger_net::heartbeat::{DATAGRAM_BYTES, Heartbeat, HeartbeatRequest};
+use outrigger_net::transport::Resolver;
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
-use tokio::net::{UdpSocket, lookup_host};
+use tokio::net::UdpSocket;
 use tokio::sync::mpsc::{
     Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
 };
@@ -32,7 +31,7 @@ use crate::heartbeat_auth::{self, HeartbeatKey, SIGNED_BYTES};
 
 /// Requests that may wait for one socket. Further ones are dropped, as the network might do.
 const MAX_QUEUED_REQUESTS: usize = 4;
-/// Unanswered requests after which an address is resolved again and no longer counts as alive.
+/// Unanswered requests after which an address gets a new socket and no longer counts as alive.
 const MAX_UNANSWERED: u32 = 3;
 /// Unanswered requests after which an address is reported as silent, if another one answers.
 const SILENT_AFTER: u32 = 5;
@@ -54,9 +53,12 @@ struct ProbeRequest {
     ping: HeartbeatRequest,
 }
 
+/// An address as it is configured, and one of its IP addresses if any is known.
+type Target = (String, Option<SocketAddr>);
+
 /// An instance that is being probed.
 struct ProbedInstance {
-    addresses: Vec<String>,
+    addresses: Vec<Target>,
     /// One queue for each address.
     senders: Vec<Sender<[u8; DATAGRAM_BYTES]>>,
 }
@@ -126,7 +128,7 @@ struct ProberTask {
 impl ProberTask {
     async fn run(mut self, mut queue: UnboundedReceiver<ProbeRequest>) {
         while let Some(ProbeRequest { addresses, ping }) = queue.recv().await {
-            let line = self.instance(ping.to, addresses);
+            let line = self.instance(ping.to, targets(addresses));
             for questions in &line.senders {
                 if questions.try_send(ping.encode()).is_err() {
                     tracing::debug!(to = %ping.to, "dropped a heartbeat request, because earlier \
@@ -136,10 +138,10 @@ impl ProberTask {
         }
     }
 
-    fn instance(&mut self, instance: InstanceId, addresses: Vec<String>) -> &ProbedInstance {
+    fn instance(&mut self, instance: InstanceId, addresses: Vec<Target>) -> &ProbedInstance {
         let same = self.instances.get(&instance).is_some_and(|line| line.addresses == addresses);
-        if !same {
-            self.instances.remove(&instance);
+        if !same && self.instances.remove(&instance).is_some() {
+            (self.on_event)(Input::UnreachableAddresses { instance, addresses: Vec::new() });
         }
         let (source, tell, seals) = (self.source, &self.on_event, &self.keys);
         self.instances.entry(instance).or_insert_with(|| {
@@ -161,8 +163,6 @@ impl ProberTask {
                     source,
                     unanswered: 0,
                     socket: None,
-                    resolved: Vec::new(),
-                    current: 0,
                     keys: seals,
                 };
                 tokio::spawn(talk.run(queue));
@@ -171,6 +171,18 @@ impl ProberTask {
             ProbedInstance { senders: questions.collect(), addresses }
         })
     }
+}
+
+fn targets(addresses: Vec<String>) -> Vec<Target> {
+    let mut targets = Vec::new();
+    for address in addresses {
+        let mut known = Resolver::system().last_known(&address).unwrap_or_default();
+        // A name service may rotate its answers.
+        known.sort_unstable();
+        targets.extend(known.iter().map(|at| (address.clone(), Some(*at))));
+        targets.extend(known.is_empty().then_some((address, None)));
+    }
+    targets
 }
 
 /// The known state of one address of an instance.
@@ -203,14 +215,14 @@ fn silent_addresses(statuses: &[AddressStatus]) -> Vec<usize> {
 /// State shared by the probes of all addresses of an instance.
 struct SharedStatus {
     instance: InstanceId,
-    addresses: Vec<String>,
+    addresses: Vec<Target>,
     on_event: EventSink,
     status: Mutex<ProbeStatus>,
 }
 
 struct ProbeStatus {
     statuses: Vec<AddressStatus>,
-    reported_silent: Vec<usize>,
+    reported_silent: Vec<String>,
 }
 
 impl SharedStatus {
@@ -226,15 +238,21 @@ impl SharedStatus {
             (self.on_event)(Input::ConnectionRefused { instance: self.instance });
         }
         let silent = silent_addresses(&probe.statuses);
-        if silent != probe.reported_silent {
-            let names = silent.iter().filter_map(|at| self.addresses.get(*at)).cloned().collect();
+        // A name is silent only if all of its addresses are.
+        let all = self.addresses.iter().map(|(name, _)| name);
+        let is_silent = |name: &&String| {
+            all.clone().enumerate().all(|(at, other)| other != *name || silent.contains(&at))
+        };
+        let mut names: Vec<_> = all.clone().filter(is_silent).cloned().collect();
+        names.dedup();
+        if names != probe.reported_silent {
             tracing::warn!(instance = %self.instance, silent = ?names, "the set of addresses at which \
                 an instance does not answer has changed");
             (self.on_event)(Input::UnreachableAddresses {
                 instance: self.instance,
-                addresses: names,
+                addresses: names.clone(),
             });
-            probe.reported_silent = silent;
+            probe.reported_silent = names;
         }
     }
 }
@@ -247,9 +265,6 @@ struct AddressProbe {
     /// Requests on this socket since the last response.
     unanswered: u32,
     socket: Option<UdpSocket>,
-    /// The addresses of the name when it was last resolved, and the one in use.
-    resolved: Vec<SocketAddr>,
-    current: usize,
     keys: Option<InstanceKeys>,
 }
 
@@ -286,7 +301,7 @@ impl AddressProbe {
             .update(self.index, |status| status.unanswered = status.unanswered.saturating_add(1));
         let socket = match self.socket.take() {
             Some(socket) => socket,
-            None => match self.connect().await {
+            None => match self.connect() {
                 Ok(socket) => socket,
                 Err(error) => return self.on_error(&error),
             },
@@ -295,10 +310,6 @@ impl AddressProbe {
         if sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
             // The error belongs to the previous request; this one was not sent.
             self.on_refused();
-            if self.resolved.len() > 1 {
-                // The next request goes to another address of the name.
-                return;
-            }
             sent = socket.send(request).await;
         }
         self.socket = Some(socket);
@@ -349,28 +360,15 @@ impl AddressProbe {
 
     fn on_refused(&mut self) {
         self.shared.update(self.index, |status| status.refused = true);
-        if self.resolved.len() > 1 {
-            self.reset_socket();
-        }
     }
 
-    /// Continues at the next address of the name.
     fn reset_socket(&mut self) {
         self.socket = None;
         self.unanswered = 0;
-        self.current = self.current.wrapping_add(1);
     }
 
-    async fn connect(&mut self) -> io::Result<UdpSocket> {
-        let address = self.shared.addresses.get(self.index);
-        let address = address.ok_or_else(|| io::Error::other("the instance has no address"))?;
-        match lookup_host(address).await {
-            Ok(found) => self.resolved = found.collect(),
-            Err(error) if self.resolved.is_empty() => return Err(error),
-            Err(error) => tracing::debug!(%address, %error, "a name is not resolved now; its last \
-                                                             address is used"),
-        }
-        let to = self.resolved.get(self.current % self.resolved.len().max(1)).copied();
+    fn connect(&self) -> io::Result<UdpSocket> {
+        let to = self.shared.addresses.get(self.index).and_then(|(_, to)| *to);
         let to = to.ok_or_else(|| io::Error::other("the host name has no address"))?;
         let any = if to.is_ipv4() {
             IpAddr::from(Ipv4Addr::UNSPECIFIED)
@@ -485,6 +483,21 @@ mod tests {
         };
         assert_eq!(told, silent);
         assert!(beats > 0);
+    }
+
+    #[test]
+    fn one_request_reaches_every_last_known_address_of_a_name() {
+        let first = Plain::bind("127.0.0.2:0").unwrap();
+        let port = first.local_addr().unwrap().port();
+        let sockets = [first, Plain::bind(("127.0.0.3", port)).unwrap()];
+        let ips = sockets.iter().map(|socket| socket.local_addr().unwrap().ip());
+        Resolver::system().remember("two.invalid", ips.collect());
+        let (prober, _heard) = start(false);
+        prober.probe(vec![format!("two.invalid:{port}")], &ping(1));
+        for socket in sockets {
+            socket.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+            assert_eq!(socket.recv(&mut [0; SIGNED_BYTES]).unwrap(), DATAGRAM_BYTES);
+        }
     }
 
     const ANSWERS: AddressStatus = AddressStatus { unanswered: 1, refused: false };

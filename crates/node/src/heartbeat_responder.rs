@@ -8,7 +8,7 @@
 //! ([`super::heartbeat_auth`]).
 
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -146,12 +146,12 @@ impl HeartbeatListener {
         let socket = bind(listen)?;
         let mut wake = socket.local_addr()?;
         if wake.ip().is_unspecified() {
-            wake.set_ip(Ipv4Addr::LOCALHOST.into());
-            tracing::warn!(
-                listen,
-                "the instance listens on all addresses, so heartbeats are answered from the one \
-                 that the system prefers; configure a single address instead"
-            );
+            let own = if wake.is_ipv4() {
+                Ipv4Addr::LOCALHOST.into()
+            } else {
+                Ipv6Addr::LOCALHOST.into()
+            };
+            wake.set_ip(own);
         }
         socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
         let state = Arc::clone(state);

@@ -74,6 +74,7 @@ pub fn run(
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
+    crate::known_addresses::inherit();
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
@@ -86,10 +87,10 @@ pub fn run(
             }
         })?;
     }
-    let running = match open(config, config_path, listen, incarnation, open_application) {
+    let running = match open(config, config_path, &ports, incarnation, open_application) {
         Err(error) if is_log_corruption(&error) && is_sole_in_sync(dir) => {
             runtime.block_on(repair_log(dir, error))?;
-            open(config, config_path, listen, incarnation, open_application)?
+            open(config, config_path, &ports, incarnation, open_application)?
         }
         opened => opened?,
     };
@@ -98,6 +99,8 @@ pub fn run(
         tokio::select! {
             () = keep_connected(config, config_path, &running.coordinator) => Ok(Stop::Terminated),
             () = keep_registered(config, &running) => Ok(Stop::Terminated),
+            () = crate::set_aside::remove_when_in_sync(dir, &running.replica) => Ok(Stop::Terminated),
+            removed = data_dir::removed(dir) => Err(removed),
             () = keep_reporting(config, &running) => Ok(Stop::Terminated),
             failed = wait_for_failure(dir, &running.replica) => Err(failed),
             needs = running.rebuild_signal.wait(config, &running.replica) => Err(needs),
@@ -215,7 +218,7 @@ impl EmbeddedInstance {
         let ports = ReservedPorts::reserve(&config.listen)?;
         let listen = ports.addresses();
         runtime.block_on(create(config, listen))?;
-        let running = open(config, Path::new(""), listen, None, open_application)?;
+        let running = open(config, Path::new(""), &ports, None, open_application)?;
         let _within = runtime.enter();
         let dialer = running.coordinator.connect(config.coordinator.clone());
         Ok(Self { dir: config.data_dir.clone(), running, dialer })
@@ -255,11 +258,12 @@ impl EmbeddedInstance {
 fn open(
     config: &InstanceConfig,
     config_path: &Path,
-    listen: &[String],
+    ports: &ReservedPorts,
     incarnation: Option<u64>,
     open_application: OpenApplication<'_>,
 ) -> Result<Running, Error> {
     let dir = &config.data_dir;
+    let listen = ports.bound();
     let failed = |error| replica_error(dir, error);
     let identity = Replica::read_identity(dir).map_err(failed)?;
     let lock = Replica::lock(dir).map_err(failed)?;
@@ -337,7 +341,7 @@ fn open(
     let rebuild_needed = RebuildSignal { notify: rebuild_needed };
     Ok(Running {
         replica,
-        listen: listen.to_vec(),
+        listen: ports.addresses().to_vec(),
         coordinator,
         identity,
         rebuild_signal: rebuild_needed,

@@ -30,6 +30,8 @@
 //! - [`routing_table`]: where the primary of each shard is; [`partition_map_writer`]: records which
 //!   shards hold which rows
 //! - [`data_dir`]: creates data directories; `reserved_ports`: keeps ports reserved during startup
+//! - `known_addresses`: the addresses of hosts, for starts while the name service is down
+//! - `set_aside`: keeps the old data of a rebuilt replica until it is in sync
 //! - [`exit_report`]: how a child process reports its error to the agent
 //! - [`process`], [`signals`], [`error`]: what these processes share
 #![forbid(unsafe_code)]
@@ -56,6 +58,7 @@ mod heartbeat_prober;
 mod heartbeat_responder;
 pub mod identity;
 pub mod instance;
+mod known_addresses;
 pub mod monitoring;
 pub mod partition_map_writer;
 pub mod process;
@@ -64,6 +67,7 @@ pub mod repair_worker;
 mod reserved_ports;
 pub mod routing_table;
 pub mod rpc;
+mod set_aside;
 pub mod signals;
 pub mod state_machine;
 mod store_check;

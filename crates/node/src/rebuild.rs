@@ -23,7 +23,9 @@ use crate::application::OpenStore;
 use crate::config::InstanceConfig;
 use crate::data_dir;
 use crate::error::{Error, Verdict};
+use crate::exit_report::is_child_of_agent;
 use crate::repair_worker::{OfflineRepair, repair_offline};
+use crate::reserved_ports::ReservedPorts;
 use crate::rpc::{PendingResponse, RpcConnection, RpcTarget};
 use crate::signals::Signals;
 
@@ -92,6 +94,9 @@ pub fn run(config: &InstanceConfig, options: &Options) -> Result<Verdict, Error>
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
+    crate::known_addresses::inherit();
+    // Each attempt of a recovery would copy the data again, only to fail at the port.
+    let _ports = is_child_of_agent().then(|| ReservedPorts::reserve(&config.listen)).transpose()?;
     data_dir::create_dir(dir)?;
     let _lock = DirLock::acquire(dir)?;
     runtime.block_on(async {
@@ -130,7 +135,7 @@ pub(crate) async fn rebuild(
     let mut plan = Plan::new(identity);
     plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
-    plan.keep_old = options.keep_old;
+    plan.keep_old = options.keep_old || is_child_of_agent();
     plan.from_mirror = !options.primary.is_empty();
     let mut target = Target::open(&mut staging, plan).map_err(failed)?;
     let mut source = SourceClient::new(&options.from, identity);
@@ -141,7 +146,12 @@ pub(crate) async fn rebuild(
     loop {
         reporter.report(&target)?;
         match target.next(now(), &mut staging).map_err(failed)? {
-            NextAction::Ready => return reporter.finish(&target),
+            NextAction::Ready => {
+                if is_child_of_agent() {
+                    crate::set_aside::keep_until_in_sync(dir);
+                }
+                return reporter.finish(&target);
+            }
             NextAction::Continue => tokio::task::yield_now().await,
             NextAction::Wait(until) => {
                 source.check_timeout(target.waiting_for(), options)?;

@@ -4,9 +4,10 @@
 //! was drawn for `:0`.
 
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
+use outrigger_net::transport::Resolver;
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with};
 
@@ -17,6 +18,7 @@ use crate::error::Error;
 #[derive(Debug)]
 pub(crate) struct ReservedPorts {
     addresses: Vec<String>,
+    bound: Vec<String>,
     _sockets: Vec<OwnedFd>,
 }
 
@@ -26,35 +28,58 @@ impl ReservedPorts {
     /// # Errors
     /// [`Error::Peer`]: an address is in use or cannot be bound.
     pub(crate) fn reserve(listen: &[String]) -> Result<Self, Error> {
-        let (mut addresses, mut sockets) = (Vec::new(), Vec::new());
+        let (mut addresses, mut bound, mut sockets) = (Vec::new(), Vec::new(), Vec::new());
         for address in listen {
-            let (at, socket) = reserve_address(address).map_err(|cause| Error::Peer {
-                address: address.clone(),
-                what: "cannot be listened on",
-                cause: cause.to_string(),
-                advice: "stop the process that uses it, or choose another address",
-            })?;
+            let found = reserve_address(address).map_err(|cause| listen_error(address, &cause))?;
             // A host name is kept as it is, because other hosts are told this address.
-            addresses.push(if address.ends_with(":0") { at.to_string() } else { address.clone() });
-            sockets.push(socket);
+            let drawn = found.first().filter(|_| address.ends_with(":0"));
+            addresses.push(drawn.map_or_else(|| address.clone(), |(at, _)| at.to_string()));
+            for (at, socket) in found {
+                if !bound.contains(&at.to_string()) {
+                    bound.push(at.to_string());
+                }
+                sockets.push(socket);
+            }
         }
-        Ok(Self { addresses, _sockets: sockets })
+        Ok(Self { addresses, bound, _sockets: sockets })
     }
 
+    /// Returns the addresses as they were given, with the ports that were drawn.
     pub(crate) fn addresses(&self) -> &[String] {
         &self.addresses
     }
+
+    /// Returns the IP addresses to listen on, with their ports.
+    pub(crate) fn bound(&self) -> &[String] {
+        &self.bound
+    }
 }
 
-fn reserve_address(address: &str) -> io::Result<(SocketAddr, OwnedFd)> {
-    let mut why = io::Error::new(io::ErrorKind::AddrNotAvailable, "the host name has no address");
-    for at in address.to_socket_addrs()? {
+/// Reserves every address of a name that this host has: others may know only one of them.
+fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
+    let (mut found, mut why) = (Vec::new(), io::ErrorKind::AddrNotAvailable.into());
+    for at in Resolver::system().resolve_blocking(address)? {
         match bind_shared(at) {
-            Ok(sockets) => return Ok(sockets),
+            Ok(socket) if at.port() == 0 => return Ok(vec![socket]),
+            Ok(socket) => found.push(socket),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
             Err(error) => why = error,
         }
     }
-    Err(why)
+    if found.is_empty() { Err(why) } else { Ok(found) }
+}
+
+fn listen_error(address: &str, cause: &io::Error) -> Error {
+    let advice = match cause.kind() {
+        io::ErrorKind::NotFound => "check DNS and /etc/hosts on this host",
+        io::ErrorKind::AddrNotAvailable => {
+            "it is no address of this host; after a change of addresses, run `outrigger start \
+             --cluster NEW.toml --readdress`"
+        }
+        _ => "stop the process that uses it, or choose another address",
+    };
+    let (address, cause) = (address.to_owned(), cause.to_string());
+    Error::Peer { address, what: "cannot be listened on", cause, advice }
 }
 
 fn bind_shared(at: SocketAddr) -> io::Result<(SocketAddr, OwnedFd)> {
@@ -91,5 +116,15 @@ mod tests {
         let address = taken.local_addr().unwrap().to_string();
         let error = ReservedPorts::reserve(std::slice::from_ref(&address)).unwrap_err().to_string();
         assert!(error.contains(&address), "{error}");
+    }
+
+    #[test]
+    fn every_address_of_a_name_that_the_host_has_is_listened_on() {
+        let drawn = ReservedPorts::reserve(&["0.0.0.0:0".to_owned()]).unwrap();
+        let port = drawn.bound()[0].parse::<SocketAddr>().unwrap().port();
+        let ips = ["192.0.2.1", "127.0.0.2", "127.0.0.3"];
+        Resolver::system().remember("own.invalid", ips.map(|ip| ip.parse().unwrap()).into());
+        let ports = ReservedPorts::reserve(&[format!("own.invalid:{port}")]).unwrap();
+        assert_eq!(ports.bound(), &ips.map(|ip| format!("{ip}:{port}"))[1..]);
     }
 }

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use outrigger_cluster::register::{DurableReport, Initiator};
 use outrigger_cluster::voters::{
-    Action, Event, Input, QuorumClient, QuorumOptions, RegisterValue, VoterChange, VoterId,
-    VoterList, VoterReply, VoterRequest,
+    Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
+    VoterId, VoterList, VoterReply, VoterRequest,
 };
 use outrigger_cluster::{Denial, agent};
 use outrigger_net::message::Role;
@@ -85,6 +85,8 @@ enum TaskCommand {
     Attach(ConfigSink),
     /// The voters exist. These are asked first, also at the addresses where they were seen.
     Begin(VoterList, Option<OwnVoter>, BTreeMap<VoterId, String>),
+    /// A voter answers at an address that the recorded list does not have.
+    Found(VoterId, String),
     /// The replica has closed or failed.
     Stop,
     Input(Input),
@@ -123,6 +125,8 @@ impl VoterClient {
             connections: BTreeMap::new(),
             own_voter: None,
             places: BTreeMap::new(),
+            configured: Vec::new(),
+            next_search: Instant::now(),
             commands: commands.clone(),
             activations: BTreeMap::new(),
             last_op: AtomicU64::new(0),
@@ -218,6 +222,9 @@ struct VoterTask {
     /// The connections to voters in other processes.
     connections: BTreeMap<VoterId, Arc<VoterConnection>>,
     own_voter: Option<OwnVoter>,
+    /// The addresses of the voters with which this process was started.
+    configured: Vec<String>,
+    next_search: Instant,
     places: BTreeMap<VoterId, String>,
     commands: UnboundedSender<TaskCommand>,
     activations: BTreeMap<u64, oneshot::Sender<Result<String, Denial>>>,
@@ -258,6 +265,7 @@ impl VoterTask {
             }
             TaskCommand::Begin(voters, own_voter, places) => {
                 (self.own_voter, self.places) = (own_voter, places);
+                self.configured = voters.iter().flat_map(|(_, at)| at.to_vec()).collect();
                 self.has_begun = true;
                 self.quorum.step(self.now(), Input::Voters(voters), &mut Vec::new());
                 Some(Input::Read)
@@ -271,7 +279,14 @@ impl VoterTask {
                 Some(Input::Activate { op, force })
             }
             TaskCommand::VoterResponse(Ok(say)) => Some(Input::Reply(say)),
-            TaskCommand::VoterResponse(Err(voter)) => Some(Input::Unreachable(voter)),
+            TaskCommand::VoterResponse(Err(voter)) => {
+                self.search_moved_voters(voter);
+                Some(Input::Unreachable(voter))
+            }
+            TaskCommand::Found(voter, address) => {
+                self.places.insert(voter, address);
+                None
+            }
         }
     }
 
@@ -326,6 +341,28 @@ impl VoterTask {
             // This is repeated until the change is decided.
             Event::Undecided => tracing::debug!("the voters have not decided a change yet"),
             event => tracing::info!(?event, "voters"),
+        }
+    }
+
+    /// Asks who votes at the configured addresses that the recorded list does not have. After hosts
+    /// were renumbered, only these lead to the majority that can record them.
+    fn search_moved_voters(&mut self, voter: VoterId) {
+        if Instant::now() < self.next_search {
+            return;
+        }
+        let Identity { cluster, instance: from, .. } = self.identity;
+        let is_new = |at: &&String| !self.quorum.voters().iter().any(|(_, it)| it.contains(at));
+        for address in self.configured.iter().filter(is_new).cloned() {
+            self.next_search = Instant::now() + VOTE_TIMEOUT;
+            let connection = VoterConnection::new(self.identity, vec![address.clone()]);
+            let request = VoterRequest { cluster, voter, from, op: 0, request: PaxosRequest::Read };
+            let commands = self.commands.clone();
+            tokio::spawn(async move {
+                let reply = connection.ask_in_time(&request).await;
+                if let Some(reply) = reply.filter(|reply| reply.cluster == cluster) {
+                    drop(commands.send(TaskCommand::Found(reply.voter, address)));
+                }
+            });
         }
     }
 

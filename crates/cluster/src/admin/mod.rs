@@ -103,6 +103,12 @@ pub enum Request {
         /// The host; `None`: the whole cluster.
         host: Option<String>,
     },
+    /// Give hosts and their instances other addresses. The instances with data stop until the next
+    /// [`Request::Start`].
+    Readdress {
+        /// Hosts of the catalog. Only their names and addresses count.
+        hosts: Vec<Host>,
+    },
     /// Add mirrors, or a standby. They are rebuilt from their primaries.
     AddReplicas {
         /// Hosts that the catalog may not know yet.
@@ -324,6 +330,10 @@ impl Request {
                 put.u8(10);
                 put.option(host.as_ref(), |put, host| put.text(NAME, MAX_ROW_TEXT_BYTES, host));
             }
+            Self::Readdress { hosts } => {
+                put.u8(28);
+                rows::put_hosts(&mut put, hosts);
+            }
             Self::AddReplicas { hosts, rows } => {
                 put.u8(11);
                 rows::put_hosts(&mut put, hosts);
@@ -414,6 +424,7 @@ impl Request {
             8 => Self::Rebalance,
             9 => Self::Start,
             10 => Self::Stop { host: take.option(|take| take.text(NAME, MAX_ROW_TEXT_BYTES))? },
+            28 => Self::Readdress { hosts: rows::take_hosts(&mut take)? },
             11 => Self::AddReplicas {
                 hosts: rows::take_hosts(&mut take)?,
                 rows: rows::take_instances(&mut take)?,

@@ -15,6 +15,7 @@ use super::message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
     InstanceSpec, InstanceStatus, ProcessState, StoredCatalogBackup,
 };
+use super::network_view::{NetworkView, put_names, take_names};
 use crate::catalog::rows::{put_desired_state, take_desired_state};
 use crate::catalog::tables::{Dbid, MAX_INSTANCES, MAX_ROW_TEXT_BYTES};
 use crate::denial::{put_denial, take_denial};
@@ -129,6 +130,10 @@ pub(super) fn encode_request(request: &AgentRequest) -> Result<Bytes, CodecError
             put.u8(4);
             put.u64(*seen);
         }
+        AgentRequest::SurveyNetwork { names } => {
+            put.u8(16);
+            put_names(&mut put, names);
+        }
         AgentRequest::CheckDataDirs => put.u8(5),
         AgentRequest::LogEvent { text } => {
             put.u8(40);
@@ -168,6 +173,7 @@ pub(super) fn decode_request(bytes: &[u8]) -> Result<AgentRequest, CodecError> {
         },
         3 => AgentRequest::SetRunning { dbid: Dbid(take.u16()?), up: take.flag()? },
         4 => AgentRequest::Watch { known_generation: take.u64()? },
+        16 => AgentRequest::SurveyNetwork { names: take_names(&mut take)? },
         5 => AgentRequest::CheckDataDirs,
         40 => AgentRequest::LogEvent { text: take_text(&mut take, REASON)? },
         41 => AgentRequest::Certificate,
@@ -319,6 +325,10 @@ pub(super) fn encode_response(response: &AgentResponse) -> Result<Bytes, CodecEr
                 put_process(put, &seen.process);
             });
         }
+        AgentResponse::Network(view) => {
+            put.u8(16);
+            view.put(&mut put);
+        }
         AgentResponse::Certificate(end) => {
             put.u8(41);
             put.option(end.as_ref(), |put, end| end.put(put));
@@ -372,6 +382,7 @@ pub(super) fn decode_response(bytes: &[u8]) -> Result<AgentResponse, CodecError>
                 })
             })?,
         },
+        16 => AgentResponse::Network(NetworkView::take(&mut take)?),
         41 => AgentResponse::Certificate(take.option(CertificateEnd::take)?),
         5 => AgentResponse::Voted { body: take_body(&mut take)? },
         4 => AgentResponse::DataDirsChecked {

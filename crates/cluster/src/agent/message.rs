@@ -14,6 +14,7 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
 use super::certificate::CertificateEnd;
 use super::codec;
+use super::network_view::NetworkView;
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::denial::Denial;
 
@@ -85,6 +86,11 @@ pub enum AgentRequest {
         coordinator_epoch: u64,
         /// The instance, of shard -1.
         dbid: Dbid,
+    },
+    /// Resolve these names or addresses on this host. Nothing changes.
+    SurveyNetwork {
+        /// Names or IP addresses, without ports.
+        names: Vec<String>,
     },
     /// Return the status as soon as its generation differs from this one; 0 returns it at once.
     Watch {
@@ -166,11 +172,12 @@ pub enum ExitCause {
     Completed,
     /// It ended while no agent could see its exit code.
     Unobserved,
-    /// A signal or an administrator ended it, or its host went down.
+    /// A signal or an administrator ended it, or its host went down. Also an error whose cause
+    /// lies outside of the data, such as a taken port.
     Interrupted,
     /// It was a rebuild, and no replica served it a base backup.
     SourceUnavailable,
-    /// It ended with an error, or could not be started.
+    /// It ended with an error that may lie in its data.
     Failed,
 }
 
@@ -291,6 +298,8 @@ pub enum AgentResponse {
         /// Its instances.
         instances: Vec<InstanceInventory>,
     },
+    /// The network, as this host sees it.
+    Network(NetworkView),
     /// The current status.
     Status {
         /// Increases with every change of the status.

@@ -17,12 +17,14 @@
 //!
 //! # Layout
 //! - [`message`]: requests and responses
+//! - `network_view`: the network as a host sees it
 //! - `codec`: their encoding, and that of the persistent state
 //! - `certificate`: the end of the host's certificate
 
 pub(crate) mod certificate;
 mod codec;
 pub mod message;
+mod network_view;
 
 use std::collections::BTreeMap;
 
@@ -33,6 +35,7 @@ pub use message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
     InstanceSpec, InstanceStatus, ProcessState, StoredCatalogBackup,
 };
+pub use network_view::{NetworkView, ResolvedAddress};
 
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::denial::{Denial, DenialReason};
@@ -391,9 +394,12 @@ impl Agent {
                 let text = "this agent has no voter".to_owned();
                 out.push(Action::Respond { op, response: AgentResponse::Denied(text.into()) });
             }
-            AgentRequest::LogEvent { .. } | AgentRequest::Certificate => {
+            AgentRequest::LogEvent { .. }
+            | AgentRequest::Certificate
+            | AgentRequest::SurveyNetwork { .. } => {
                 // The driver handles these requests itself, too.
-                let response = AgentResponse::Denied("this agent has no log or certificate".into());
+                let response =
+                    AgentResponse::Denied("this agent has no log, certificate or network".into());
                 out.push(Action::Respond { op, response });
             }
             AgentRequest::CheckDataDirs => {

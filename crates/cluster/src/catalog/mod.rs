@@ -13,6 +13,7 @@
 //!
 //! [`crate::coordinator`] decides who may request a change and whom to notify.
 
+pub mod addresses;
 mod backup;
 mod image;
 mod partition_map;

@@ -6,6 +6,7 @@
 //! contradict each other.
 
 use outrigger_net::codec::truncated;
+use outrigger_net::transport::split_address;
 use outrigger_wal::{InstanceId, ShardId};
 
 pub use crate::placement::Dbid;
@@ -109,7 +110,7 @@ impl Instance {
     /// Returns the first address without its port.
     #[must_use]
     pub fn address(&self) -> &str {
-        let address = self.addresses.first().and_then(|address| address.rsplit_once(':'));
+        let address = self.addresses.first().and_then(|address| split_address(address));
         address.map_or("", |(address, _)| address)
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use outrigger_net::codec::CodecError;
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::transport::join_address;
 use outrigger_replica::control::Identity;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
 
@@ -237,7 +238,7 @@ fn place_coordinator(
     let port = port.ok_or_else(|| no("the coordinator's port is unknown"))?;
     let addresses = match same {
         Some((_, row)) => row.addresses.clone(),
-        None => row.addresses.iter().map(|address| format!("{address}:{port}")).collect(),
+        None => row.addresses.iter().map(|address| join_address(address, port)).collect(),
     };
     let dbid = was.map_or(Dbid(1), |(dbid, _)| *dbid);
     let coordinator = Instance {

@@ -58,8 +58,8 @@ impl Coordinator {
                 self.settle_start(out);
             }
             AgentResponse::Voted { body } => self.voter_read(host, &body, out),
-            // Only the recovery of a catalog asks for this.
-            AgentResponse::Inventory { .. } => {}
+            // Only commands ask for these.
+            AgentResponse::Inventory { .. } | AgentResponse::Network(_) => {}
             // The driver asks for this itself.
             AgentResponse::Certificate(_) => {}
         }

@@ -67,6 +67,7 @@ impl Coordinator {
             Request::Rebalance => self.rebalance(requester, out),
             Request::Start => self.start(requester, out),
             Request::Stop { host } => self.stop(requester, host, out),
+            Request::Readdress { hosts } => self.readdress(requester, &hosts, out),
             Request::AddReplicas { hosts, rows } => self.add_replicas(requester, hosts, rows, out),
             Request::DropReplicas { dbids } => self.drop_replicas(requester, &dbids, out),
             Request::RemoveHost { host } => self.remove_host(requester, &host, out),

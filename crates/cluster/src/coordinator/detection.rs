@@ -18,7 +18,7 @@ use crate::failover::ReplicaView;
 use crate::register::Register;
 
 /// Answers over a connection after which the network is shown to drop datagrams.
-const LINK_ONLY_ANSWERS: u32 = 20;
+const LINK_ONLY_ANSWERS: u32 = 10;
 
 /// The watched instances, and what is known about them.
 #[derive(Debug)]
@@ -151,6 +151,13 @@ impl Detection {
         self.observation(instance).is_some_and(|at| at.health.is_up())
     }
 
+    pub(super) fn has_failed_on_full_disk(&self, instance: InstanceId) -> bool {
+        self.observation(instance).is_some_and(|seen| {
+            matches!(seen.health, detect::Health::Dead { reason: detect::FailureReason::Disk, .. })
+                && seen.last_heartbeat.is_some_and(|beat| beat.free_mib == Some(0))
+        })
+    }
+
     /// Returns whether an instance must be asked over its connection, too.
     pub(super) fn needs_link(&self, instance: InstanceId, now: Micros) -> bool {
         let heard = self.observation(instance).and_then(|seen| seen.last_heard);
@@ -170,7 +177,8 @@ impl Detection {
     /// Returns whether an instance answers over its connection, and to no datagram. A few lost
     /// datagrams, as while it starts, do not count.
     pub(super) fn is_link_only(&self, instance: InstanceId) -> bool {
-        self.link_only.get(&instance).is_some_and(|answers| *answers >= LINK_ONLY_ANSWERS)
+        self.is_up(instance)
+            && self.link_only.get(&instance).is_some_and(|answers| *answers >= LINK_ONLY_ANSWERS)
     }
 
     pub(super) fn set_unreachable_addresses(&mut self, instance: InstanceId, at: Vec<String>) {

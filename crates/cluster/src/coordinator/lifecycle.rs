@@ -68,12 +68,26 @@ impl Coordinator {
         match self.catalog.read(|state| check.result(state)) {
             Err(denial) => self.deny(requester, denial, out),
             Ok(mut changes) => {
+                changes.extend(self.catalog.read(|state| self.standby_start(state)));
                 changes.push(Change::SetRunState(ClusterRunState::Running));
                 self.is_stopping_cluster = false;
                 let text = "the cluster is starting".to_owned();
                 self.submit_changes(changes, Some(requester), text, out);
             }
         }
+    }
+
+    /// Returns the change that starts a stopped standby. The administrator's command may not reach
+    /// its agent, as when DNS is down.
+    fn standby_start(&self, state: &CatalogState) -> Option<Change> {
+        state.instances.iter().find_map(|(dbid, row)| {
+            let seen = self.agents.status(*dbid, row)?;
+            let is_standby =
+                row.shard == CATALOG && row.instance != self.catalog.identity().instance;
+            let row = Instance { run: row.run.max(seen.run), ..row.clone() };
+            (is_standby && row.desired_state.should_run() && seen.process == ProcessState::Stopped)
+                .then(|| reissue(*dbid, &row, row.desired_state))
+        })
     }
 
     /// Stops the whole cluster in order, or one host.

@@ -64,6 +64,7 @@ mod messages;
 mod pending_records;
 mod primary_changes;
 mod random_bits;
+mod readdressing;
 mod rebalance;
 mod recovery_schedule;
 mod registration;

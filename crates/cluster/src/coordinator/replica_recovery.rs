@@ -167,6 +167,7 @@ impl Coordinator {
         let asked_for = asked_for.into_iter().map(|shard| (shard, Initiator::Operator));
         for (shard, by) in by_policy.chain(asked_for) {
             let Some(config) = self.catalog.config(shard) else { continue };
+            self.detection.forget_flapping(&config);
             let how = (by, RecoverMode::Auto, 0);
             self.catalog.read(|state| {
                 self.readmission_changes(state, (shard, &config), how, &mut changes);

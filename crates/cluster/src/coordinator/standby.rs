@@ -171,6 +171,11 @@ fn next_step(
             let row = Instance { desired_state: DesiredState::Up, ..row.clone() };
             Some(Step::Row(Change::PutInstance { dbid, row }))
         }
+        (_, Some(replica)) if replica.addresses != row.addresses => {
+            let moved = new.replicas.iter_mut().find(|replica| replica.instance == row.instance)?;
+            moved.addresses.clone_from(&row.addresses);
+            Some(Step::CatalogConfig(own.version, new))
+        }
         (wanted, None) if wanted.should_run() => {
             new.replicas.push(new_replica(row.instance, &row.addresses));
             Some(Step::CatalogConfig(own.version, new))

@@ -58,7 +58,10 @@ impl Coordinator {
             Some(Health::Dead { .. }) => InstanceCondition::Dead,
             _ => InstanceCondition::Other,
         };
-        let seen = waits.unwrap_or_else(|| health_text(health, process.as_ref()));
+        let mut seen = waits.unwrap_or_else(|| health_text(health, process.as_ref()));
+        if self.detection.has_failed_on_full_disk(row.instance) {
+            seen.push_str(", because it is full; free some space");
+        }
         InstanceState {
             dbid,
             row: row.clone(),
@@ -276,7 +279,10 @@ fn health_text(observed: Option<Health>, process: Option<&ProcessState>) -> Stri
             }
             Health::Recovering { advancing: true, .. } => "recovering".to_owned(),
             Health::Recovering { .. } => "recovering, no progress".to_owned(),
-            Health::Dead { reason: why, .. } => format!("dead: {}", why.as_str()),
+            Health::Dead { reason, .. } => match process {
+                Some(ProcessState::Exited { text, .. }) => format!("dead: {text}"),
+                _ => format!("dead: {}", reason.as_str()),
+            },
         };
     }
     match process {

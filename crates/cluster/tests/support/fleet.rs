@@ -48,6 +48,7 @@ pub(crate) struct FakeInstance {
     pub(crate) quiet: bool,
     /// Its disk probe has not succeeded for a long time.
     pub(crate) disk_hangs: bool,
+    pub(crate) flapping: Option<outrigger_net::heartbeat::FlappingReplica>,
     pub(crate) free_mib: Option<u32>,
     /// Time since it last heard its primary.
     pub(crate) stream_age: Option<u64>,
@@ -490,7 +491,7 @@ impl Fleet {
         host.is_some_and(|host| self.hosts.get(&host) == Some(&true))
     }
 
-    fn beat(&self, fake: &FakeInstance, counter: u64) -> Option<Heartbeat> {
+    pub(crate) fn beat(&self, fake: &FakeInstance, counter: u64) -> Option<Heartbeat> {
         if !matches!(fake.process, ProcessState::Running { .. }) || fake.silent {
             return None;
         }
@@ -517,7 +518,7 @@ impl Fleet {
             stream_age_micros: fake.stream_age,
             probe_age_micros: Some(if fake.disk_hangs { 60_000_000 } else { 0 }),
             recovering_at: None,
-            flapping: None,
+            flapping: fake.flapping,
             liveness_counter: 0,
             free_mib: fake.free_mib,
         })
@@ -564,6 +565,7 @@ impl Fleet {
             quiet: false,
             disk_hangs: false,
             free_mib: None,
+            flapping: None,
             stream_age: Some(0),
             starts: 0,
             fails: None,
@@ -619,7 +621,7 @@ impl Fleet {
         }
     }
 
-    fn send_message(&mut self, fake: &FakeInstance, message: Message) {
+    pub(crate) fn send_message(&mut self, fake: &FakeInstance, message: Message) {
         let Some(link) = fake.link else { return };
         let envelope = self.envelope(fake, link);
         self.world.frame(link, envelope, message);

@@ -6,7 +6,7 @@
 //! in time is killed.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -20,8 +20,8 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::AgentEvent;
 use super::instance_config::{self, InheritedConfig};
+use super::{AgentEvent, log_files, obstacles};
 use crate::config::AgentConfig;
 use crate::error::Error;
 use crate::exit_report::{self, ExitReport};
@@ -29,8 +29,6 @@ use crate::exit_report::{self, ExitReport};
 /// Pause before an instance that has ended is started again: the first one, and the longest.
 const MIN_START_PAUSE: Duration = Duration::from_secs(1);
 const MAX_START_PAUSE: Duration = Duration::from_secs(60);
-/// Size at which the log file of an instance is replaced. The file before it is kept.
-const MAX_LOG_BYTES: u64 = 64 << 20;
 /// How often a stopping agent checks whether its instances have ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -167,18 +165,10 @@ impl ChildProcesses {
         })
     }
 
-    /// Keeps the log files of the instances small. The processes append to them, so the content is
-    /// moved, and not the file.
+    /// Keeps the log files of the instances small.
     pub(super) fn limit_logs(&self) {
-        for dbid in self.running.keys() {
-            let path = self.log_path(*dbid);
-            if fs::metadata(&path).is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
-                let emptied = fs::copy(&path, path.with_extension("log.1"))
-                    .and_then(|_| File::options().write(true).open(&path)?.set_len(0));
-                if let Err(error) = emptied {
-                    tracing::warn!(%dbid, %error, "a log file cannot be replaced, and grows on");
-                }
-            }
+        for dbid in self.running.keys().chain(self.starts.keys()) {
+            log_files::limit(&self.log_path(*dbid));
         }
     }
 
@@ -203,7 +193,7 @@ impl ChildProcesses {
             }
             Err(error) => {
                 tracing::error!(%dbid, %error, "an instance cannot be started");
-                Some(Input::Exited { dbid, cause: ExitCause::Failed, text: error.to_string() })
+                Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text: error.to_string() })
             }
         }
     }
@@ -212,9 +202,8 @@ impl ChildProcesses {
         let folder = self.dir.join("instances");
         let config = instance_config::write(&folder, dbid, self.cluster, spec, &self.inherited)?;
         self.configured.insert(dbid, spec.clone());
-        let path = self.log_path(dbid);
-        let log = File::options().create(true).append(true).open(&path);
-        let log = log.map_err(|cause| Error::file("cannot be opened", &path, cause))?;
+        let log = log_files::open(&self.log_path(dbid));
+        let data_dir = PathBuf::from(&spec.data_dir);
         let (program, arguments) = match self.program.split_first() {
             Some((program, arguments)) if spec.shard.0 >= 0 => (program.into(), arguments),
             _ => (own_program(), &[][..]),
@@ -252,6 +241,7 @@ impl ChildProcesses {
             _ => {}
         }
         exit_report::request(&mut command);
+        crate::known_addresses::pass_on(&self.dir, &mut command);
         if self.die_with_agent {
             command.args(["--die-with", &std::process::id().to_string()]);
         }
@@ -268,6 +258,9 @@ impl ChildProcesses {
         let events = self.events.clone();
         let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
         let waiting = spawn_named(dbid, move || {
+            if let Some(error) = obstacles::full_disk(&data_dir) {
+                tracing::warn!(%dbid, %error, "an instance starts on a full disk");
+            }
             let mut report = None;
             if let Some(out) = out {
                 for line in BufReader::new(out).lines().map_while(Result::ok) {
@@ -278,14 +271,21 @@ impl ChildProcesses {
                     }
                 }
             }
-            let event = exit_event(dbid, child.wait(), report);
+            let mut event = exit_event(dbid, child.wait(), report);
+            if let Input::Exited { cause: cause @ ExitCause::Failed, text, .. } = &mut event
+                && let Some(obstacle) = obstacles::find(&data_dir)
+            {
+                (*cause, *text) = (ExitCause::Interrupted, obstacle.to_string());
+            }
             drop(events.send(AgentEvent::Agent(event)));
         });
         let pid = i32::try_from(id).ok().and_then(Pid::from_raw);
         let pid = pid.filter(|_| waiting).ok_or_else(|| {
             Error::file("cannot be watched", &config, io::ErrorKind::Other.into())
         })?;
-        self.write_pid(dbid, pid)?;
+        if let Err(error) = self.write_pid(dbid, pid) {
+            tracing::warn!(%dbid, %error, "an instance runs without a PID file");
+        }
         self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
         Ok(id)
     }
@@ -481,6 +481,11 @@ fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitRep
         Some(report) if cause == ExitCause::Failed => {
             Input::Exited { dbid, cause: report.cause(), text: format!("{how}: {}", report.error) }
         }
+        // Only the process itself can find its data unfit. It may not even have been loaded.
+        None if cause == ExitCause::Failed => {
+            let text = format!("{how} and gave no reason; see instances/{dbid}.log of its agent");
+            Input::Exited { dbid, cause: ExitCause::Interrupted, text }
+        }
         _ => Input::Exited { dbid, cause, text: how },
     }
 }
@@ -524,6 +529,12 @@ mod tests {
     #[test]
     fn a_killed_process_is_no_failure_of_its_replica() {
         let event = exit_event(Dbid(2), Ok(ExitStatus::from_raw(9)), None);
+        assert!(matches!(event, Input::Exited { cause: ExitCause::Interrupted, .. }), "{event:?}");
+    }
+
+    #[test]
+    fn a_missing_library_is_no_failure_of_the_replica() {
+        let event = exit_event(Dbid(2), Ok(ExitStatus::from_raw(127 << 8)), None);
         assert!(matches!(event, Input::Exited { cause: ExitCause::Interrupted, .. }), "{event:?}");
     }
 }

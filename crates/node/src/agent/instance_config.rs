@@ -3,11 +3,12 @@
 //! Their contents follow from the coordinator's specification and the agent's own configuration.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use outrigger_cluster::agent::InstanceSpec;
 use outrigger_cluster::catalog::tables::Dbid;
+use outrigger_net::transport::{join_address, split_address};
 use outrigger_wal::disk::plain;
 
 use crate::config::{AgentConfig, TcpConfig};
@@ -52,10 +53,15 @@ pub(super) fn write(
 ) -> Result<PathBuf, Error> {
     let path = folder.join(format!("{dbid}.toml"));
     let failed = |cause| Error::file("cannot be written", &path, cause);
+    let text = toml_text(cluster, spec, inherited);
+    // A full disk has no room for a new file.
+    if fs::read_to_string(&path).is_ok_and(|present| present == text) {
+        return Ok(path);
+    }
     fs::create_dir_all(folder).map_err(failed)?;
     // The file is replaced atomically, because a process that is starting may be reading it.
     let new = folder.join(format!("{dbid}.toml.new"));
-    fs::write(&new, toml_text(cluster, spec, inherited)).map_err(failed)?;
+    fs::write(&new, text).map_err(failed)?;
     plain::replace(&new, &path)
         .map_err(|fault| failed(std::io::Error::other(fault.to_string())))?;
     Ok(path)
@@ -69,7 +75,7 @@ fn toml_text(
     let mut text = String::from("# Written by the agent at each start: changes are lost.\n");
     let mut key = |name: &str, value: String| text.push_str(&format!("{name} = {value}\n"));
     key("data_dir", quoted(&spec.data_dir));
-    key("listen", list(&listen_addresses(&spec.addresses)));
+    key("listen", list(&listen_addresses(&spec.addresses, both_families())));
     key("advertise", list(&spec.addresses));
     let identity = format!(
         "{{ cluster = {}, content = {}, instance = {}, log = {} }}",
@@ -116,19 +122,25 @@ fn toml_text(
 /// With more than one address it listens on all that the host has. A network that comes up later is
 /// then served without a restart, and a missing one does not keep the instance from starting. On
 /// loopback other hosts may use the same port, so the instance listens only on its own addresses.
-fn listen_addresses(addresses: &[String]) -> Vec<String> {
-    let of = |address: &String| address.parse::<SocketAddr>().ok();
-    let is_shared = |at: SocketAddr| at.ip().is_loopback();
-    let port = addresses.first().and_then(|first| first.rsplit_once(':'));
-    match (addresses, port) {
-        ([_, _, ..], Some((_, port)))
-            if !addresses.iter().any(|address| of(address).is_some_and(is_shared)) =>
-        {
-            let v6 = addresses.iter().any(|address| of(address).is_some_and(|at| at.is_ipv6()));
-            let any = if v6 { "[::]" } else { "0.0.0.0" };
-            vec![format!("{any}:{port}")]
+fn listen_addresses(addresses: &[String], both_families: &[&str]) -> Vec<String> {
+    let mut ips = addresses.iter().map(|at| split_address(at)?.0.parse::<IpAddr>().ok());
+    let is_shared = ips.clone().flatten().any(|ip| ip.is_loopback());
+    match addresses.first().and_then(|first| split_address(first)) {
+        Some((_, port)) if addresses.len() > 1 && !is_shared => {
+            let is_ipv4 = ips.all(|ip| ip.is_some_and(|ip| ip.is_ipv4()));
+            let wildcards = if is_ipv4 { &["0.0.0.0"] } else { both_families };
+            wildcards.iter().map(|any| join_address(any, port)).collect()
         }
         _ => addresses.to_vec(),
+    }
+}
+
+/// Returns the wildcard addresses that together cover IPv4 and IPv6, as far as this host has them.
+fn both_families() -> &'static [&'static str] {
+    match UdpSocket::bind("[::]:0").map(rustix::net::sockopt::ipv6_v6only) {
+        Ok(Ok(false)) => &["::"],
+        Ok(Ok(true)) => &["0.0.0.0", "::"],
+        _ => &["0.0.0.0"],
     }
 }
 
@@ -204,10 +216,11 @@ mod tests {
     fn a_configuration_can_be_read_while_it_is_rewritten() -> Result<(), Box<dyn std::error::Error>>
     {
         let folder = tempfile::tempdir()?;
-        let again = || write(folder.path(), Dbid(2), ClusterId(0xC), &spec(3), &inherited());
-        let path = again()?;
+        let again =
+            |shard| write(folder.path(), Dbid(2), ClusterId(0xC), &spec(shard), &inherited());
+        let path = again(3)?;
         let read = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| (0..500).try_for_each(|_| again().map(drop)));
+            let writer = scope.spawn(|| (0..500).try_for_each(|shard| again(shard).map(drop)));
             let mut read = Vec::new();
             while !writer.is_finished() {
                 read.push(crate::config::read::<crate::config::InstanceConfig>(&path).map(drop));
@@ -224,10 +237,14 @@ mod tests {
     #[test]
     fn an_instance_on_two_networks_listens_on_both() {
         let at = |addresses: &[&str]| {
-            listen_addresses(&addresses.iter().map(|at| (*at).to_owned()).collect::<Vec<_>>())
+            listen_addresses(
+                &addresses.iter().map(|at| (*at).to_owned()).collect::<Vec<_>>(),
+                &["::"],
+            )
         };
         assert_eq!(at(&["10.0.0.1:6000", "10.0.1.1:6000"]), ["0.0.0.0:6000"]);
-        assert_eq!(at(&["a:6000", "b:6000"]), ["0.0.0.0:6000"]);
+        assert_eq!(at(&["a:6000", "b:6000"]), ["[::]:6000"], "a name may be of either family");
+        assert_eq!(at(&["fd00:1::1:6000", "fd00:2::1:6000"]), ["[::]:6000"]);
         assert_eq!(at(&["[fd00::1]:6000", "10.0.1.1:6000"]), ["[::]:6000"]);
         // A single address is used as configured. On loopback other hosts may use the same port.
         assert_eq!(at(&["10.0.0.1:6000"]), ["10.0.0.1:6000"]);

@@ -19,6 +19,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::AgentEvent;
 use crate::error::Error;
+use crate::reserved_ports::ReservedPorts;
 
 /// A client with more unread bytes of answers is disconnected.
 const SEND_WINDOW_BYTES: u64 = 4 << 20;
@@ -63,9 +64,10 @@ impl AgentListener {
             tls: crate::identity::process_tls(),
             ..TransportConfig::default()
         };
+        let ports = ReservedPorts::reserve(addresses)?;
         let to = Arc::clone(&shared);
         let listener =
-            Listener::bind_all(addresses, settings, Arc::new(move |event| to.on_event(event)));
+            Listener::bind_all(ports.bound(), settings, Arc::new(move |event| to.on_event(event)));
         let listener = listener.await.map_err(|error| Error::Peer {
             address: addresses.join(", "),
             what: "cannot be listened on",
@@ -94,7 +96,7 @@ impl AgentListener {
 }
 
 impl Shared {
-    fn on_event(&self, event: PeerEvent) {
+    fn on_event(self: &Arc<Self>, event: PeerEvent) {
         match event {
             PeerEvent::Connected { outbox, .. } => {
                 self.connections
@@ -112,7 +114,7 @@ impl Shared {
         }
     }
 
-    fn on_message(&self, id: ConnectionId, envelope: Envelope, message: Message) {
+    fn on_message(self: &Arc<Self>, id: ConnectionId, envelope: Envelope, message: Message) {
         let greeted =
             self.connections.lock().get(&id).is_some_and(|connection| connection.hello.is_some());
         match message {
@@ -137,6 +139,14 @@ impl Shared {
                     let text = "this certificate does not permit it".to_owned();
                     let body = AgentResponse::Denied(text.into()).encode().unwrap_or_default();
                     self.send(id, &Message::Response { op, body });
+                }
+                Ok(AgentRequest::SurveyNetwork { names }) => {
+                    let shared = Arc::clone(self);
+                    tokio::task::spawn_blocking(move || {
+                        let view = AgentResponse::Network(super::network_survey::survey(&names));
+                        let body = view.encode().unwrap_or_default();
+                        shared.send(id, &Message::Response { op, body });
+                    });
                 }
                 Ok(AgentRequest::LogEvent { text }) => {
                     tracing::warn!(target: crate::EVENT_TARGET, "{}", text.replace(char::is_control, " "));

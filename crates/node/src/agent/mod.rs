@@ -8,6 +8,8 @@
 //! # Layout
 //! - `children`: the child processes
 //! - `instance_config`: their configuration files
+//! - `log_files`: their output; `obstacles`: what keeps them from using sound data
+//! - `network_survey`: the network as this host sees it
 //! - `inspection`: reads their control files
 //! - `listener`: the connections to the agent
 //! - `voter`: its vote
@@ -16,6 +18,9 @@ mod children;
 mod inspection;
 mod instance_config;
 mod listener;
+mod log_files;
+mod network_survey;
+mod obstacles;
 mod voter;
 
 use std::time::{Duration, Instant};
@@ -24,6 +29,7 @@ use outrigger_cluster::agent::{Action, Agent, AgentRequest, AgentState, Input};
 use outrigger_cluster::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
 use outrigger_cluster::voters::Acceptor;
 use outrigger_wal::disk::lock::DirLock;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use self::children::ChildProcesses;
@@ -34,6 +40,7 @@ use crate::config::AgentConfig;
 use crate::data_dir;
 use crate::error::{Error, Verdict};
 use crate::identity::{self, ProcessKind};
+use crate::known_addresses::KnownAddresses;
 use crate::monitoring::report_agent;
 use crate::process::exit_result;
 use crate::signals::{Signals, Stop};
@@ -61,6 +68,7 @@ pub fn run(
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
+    let mut addresses = KnownAddresses::load(dir);
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     identity::init(config.tls.as_deref(), ProcessKind::Agent)?;
     data_dir::create_dir(dir)?;
@@ -88,7 +96,11 @@ pub fn run(
         on_listening(listener.local_addr());
         agent_loop.listener = Some(listener);
         agent_loop.start()?;
-        let stop = agent_loop.run(queue, &mut signals).await?;
+        let stop = agent_loop.run(queue, &mut signals, &mut addresses).await?;
+        let Some(stop) = stop else {
+            tracing::info!("SIGHUP: the agent ends, and its instances keep running");
+            return Ok(Verdict::Good);
+        };
         agent_loop.children.stop_all(config.stop_timeout_ms).await;
         exit_result(stop)
     })
@@ -112,11 +124,15 @@ impl AgentLoop {
         self.perform(out)
     }
 
+    /// Returns the signal that stops the instances, too; `None` after SIGHUP.
     async fn run(
         &mut self,
         mut queue: UnboundedReceiver<AgentEvent>,
         signals: &mut Signals,
-    ) -> Result<Stop, Error> {
+        addresses: &mut KnownAddresses,
+    ) -> Result<Option<Stop>, Error> {
+        // Without a handler, the signal would be ignored under `nohup` and in a container.
+        let mut hangup = signal(SignalKind::hangup()).ok();
         let mut last_watch = Instant::now();
         let restarts = metrics::counter!("outrigger_agent_restarts_total");
         loop {
@@ -125,7 +141,8 @@ impl AgentLoop {
             let mut out = Vec::new();
             tokio::select! {
                 biased;
-                stop = signals.next() => return Ok(stop),
+                stop = signals.next() => return Ok(Some(stop)),
+                Some(()) = async { hangup.as_mut()?.recv().await } => return Ok(None),
                 heard = queue.recv() => match heard {
                     Some(AgentEvent::Agent(Input::Request { op, request }))
                         if AgentVoter::handles(&request) => out.extend(self.ask_voter(op, request)),
@@ -138,7 +155,7 @@ impl AgentLoop {
                         let event = self.children.on_event(event);
                         self.agent.step(event, &mut out);
                     }
-                    None => return Ok(Stop::Terminated),
+                    None => return Ok(Some(Stop::Terminated)),
                 },
                 () = tokio::time::sleep(wait) => {}
             }
@@ -150,6 +167,7 @@ impl AgentLoop {
             if last_watch.elapsed() >= WATCH_INTERVAL {
                 last_watch = Instant::now();
                 self.children.limit_logs();
+                addresses.update(self.agent.state());
                 report_agent(&self.agent);
                 self.agent.notify_all_watchers(&mut out);
             }

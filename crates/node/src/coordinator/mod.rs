@@ -93,6 +93,7 @@ pub fn run(
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
+    crate::known_addresses::inherit();
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
@@ -107,7 +108,7 @@ pub fn run(
         identity: coordinator_identity,
         routes,
         voter_client,
-    } = open(config, ports.addresses(), &events, start_router)?;
+    } = open(config, ports.bound(), &events, start_router)?;
     on_listening(catalog_replica.local_addr());
     let mut options = CoordinatorOptions::default();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -164,6 +165,7 @@ pub fn run(
                 cause: failed,
                 advice: "check the disk, then start the coordinator again",
             }),
+            removed = data_dir::removed(dir) => Err(removed),
             stop = signals.next() => Ok(stop),
             from = base_backup::needed_from(&catalog_replica) => {
                 backup_source = Some(from);

@@ -27,12 +27,12 @@ mod expiry;
 mod folder;
 mod issue;
 
-use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use outrigger_net::transport::Resolver;
 use outrigger_net::transport::tls::{Credentials, Tls};
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
@@ -140,7 +140,7 @@ pub fn check_exposure(
 }
 
 fn is_loopback(address: &str) -> bool {
-    let found = address.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+    let found = Resolver::system().resolve_blocking(address).unwrap_or_default();
     !found.is_empty() && found.iter().all(|at| at.ip().is_loopback())
 }
 

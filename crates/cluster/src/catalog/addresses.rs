@@ -1,0 +1,48 @@
+//! New addresses for hosts, and what follows from them for their instances.
+
+use outrigger_net::transport::join_address;
+
+use super::CatalogState;
+use super::tables::{Host, Instance};
+
+/// Returns the catalog in which these hosts and their instances have other addresses. Ports stay,
+/// and so do the configurations of the shards.
+///
+/// # Errors
+/// A host is unknown, has no address, or takes the present address of another host's agent.
+pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState, String> {
+    let mut new = state.clone();
+    for host in hosts {
+        let name = &host.name;
+        let Some(row) = new.hosts.get_mut(name) else {
+            return Err(format!("there is no host {name:?}; hosts keep their names"));
+        };
+        if host.addresses.is_empty() || host.agent_addresses.is_empty() {
+            return Err(format!("host {name} has no address"));
+        }
+        // Until the change is recorded, that agent would get the orders for the other host.
+        let is_at = |other: &&Host| {
+            other.agent_addresses.iter().any(|at| host.agent_addresses.contains(at))
+        };
+        if let Some(other) = state.hosts.values().filter(is_at).find(|other| other.name != *name) {
+            return Err(format!(
+                "the agent of {name} takes the old address of the agent of {}; give it another port",
+                other.name
+            ));
+        }
+        for instance in new.instances.values_mut().filter(|instance| instance.host == *name) {
+            instance.addresses = instance_addresses(instance, row, host);
+        }
+        row.addresses.clone_from(&host.addresses);
+        row.agent_addresses.clone_from(&host.agent_addresses);
+    }
+    Ok(new)
+}
+
+/// Returns the addresses of an instance, which keeps the network that it prefers.
+fn instance_addresses(instance: &Instance, old: &Host, new: &Host) -> Vec<String> {
+    let position = |host: &Host| host.addresses.iter().position(|at| at == instance.address());
+    let preferred = position(new).or_else(|| position(old)).and_then(|at| new.addresses.get(at));
+    let others = new.addresses.iter().filter(|address| Some(*address) != preferred);
+    preferred.into_iter().chain(others).map(|at| join_address(at, instance.port())).collect()
+}

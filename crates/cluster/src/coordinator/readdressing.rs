@@ -1,0 +1,58 @@
+//! The change of the addresses of hosts.
+//!
+//! Roles, epochs and in-sync sets stay as they are. An interrupted change can be repeated.
+//! [`super::standby`] brings the new addresses into the catalog's own configuration.
+
+use super::Coordinator;
+use super::change_batches::BatchOrder;
+use super::connections::Requester;
+use super::event::Action;
+use super::replica_changes::set_replicas;
+use crate::catalog::addresses::readdressed;
+use crate::catalog::tables::{ClusterRunState, Dbid, Host};
+use crate::catalog::{CatalogState, Change};
+
+impl Coordinator {
+    pub(super) fn readdress(
+        &mut self,
+        requester: Requester,
+        hosts: &[Host],
+        out: &mut Vec<Action>,
+    ) {
+        match self.catalog.read(|state| changes(state, hosts)) {
+            Ok(changes) => {
+                let text = "the new addresses are recorded".to_owned();
+                let id =
+                    self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
+                self.advance_batch(id, out);
+            }
+            Err(text) => self.deny(requester, text, out),
+        }
+    }
+}
+
+fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, String> {
+    let new = readdressed(state, hosts)?;
+    // A process listens on other addresses only after a start.
+    let mut changes = vec![Change::SetRunState(ClusterRunState::Stopped)];
+    let moved = new.instances.iter().filter(|(dbid, row)| state.instances.get(dbid) != Some(row));
+    changes.extend(moved.map(|(dbid, row)| Change::PutInstance { dbid: *dbid, row: row.clone() }));
+    for (shard, row) in &state.shards {
+        let Some(config) = row.register.config() else { continue };
+        let mut replicas = config.replicas.clone();
+        for replica in &mut replicas {
+            if let Some((_, row)) = new.row_of(replica.instance) {
+                replica.addresses.clone_from(&row.addresses);
+            }
+        }
+        if replicas != config.replicas {
+            changes.push(set_replicas(*shard, config, replicas));
+        }
+    }
+    // ORDER: the hosts come last, so that their rows show that the change is complete.
+    for host in new.hosts.into_values().filter(|host| state.hosts.get(&host.name) != Some(host)) {
+        let text = format!("host {} is now at {}", host.name, host.addresses.join(", "));
+        changes.extend([Change::PutHost(host), Change::Note { dbid: Dbid(0), text }]);
+    }
+    Ok(changes)
+}

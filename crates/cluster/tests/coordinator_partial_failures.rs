@@ -1,0 +1,90 @@
+//! Instances that run while a disk or a channel fails, and recoveries that race with their past.
+
+use outrigger_cluster::admin::{RecoverMode, Request};
+use outrigger_cluster::coordinator::Action;
+use outrigger_cluster::detect::DiskVerdict;
+use outrigger_net::heartbeat::FlappingReplica;
+use outrigger_net::message::Message;
+
+use crate::support::fleet::{Fleet, dbid_of, instance_of};
+
+const RECOVER: Request =
+    Request::RecoverReplicas { shards: Vec::new(), mode: RecoverMode::Auto, max_rate_bytes: 0 };
+
+#[test]
+fn the_primary_is_told_that_the_disk_of_its_mirror_hangs() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let link = fleet.fake(0, false).link.unwrap();
+    let verdict = Message::Request { op: 0, body: DiskVerdict(instance_of(0, true)).encode() };
+    assert!(!fleet.world.sent(link).contains(&verdict));
+    fleet.fake(0, true).disk_hangs = true;
+    fleet.run(200);
+    assert!(fleet.world.sent(link).contains(&verdict));
+}
+
+/// Lets the time pass while the mirror answers only over its connection.
+fn run_without_datagrams(fleet: &mut Fleet, millis: u64) {
+    let mirror = fleet.fake(0, true).clone();
+    fleet.fake(0, true).silent = true;
+    for _ in 0..millis / 50 {
+        let known = fleet.world.out.len();
+        fleet.run(50);
+        let actions = fleet.world.out[known..].to_vec();
+        for action in actions {
+            if let Action::Send { link, message: Message::Request { op, .. }, .. } = action
+                && Some(link) == mirror.link
+            {
+                let body = fleet.beat(&mirror, op).unwrap().encode().to_vec().into();
+                fleet.send_message(&mirror, Message::Response { op, body });
+            }
+        }
+    }
+    fleet.fake(0, true).silent = false;
+}
+
+#[test]
+fn a_mirror_that_answers_only_on_tcp_is_named_and_takes_over() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.shrinks = false;
+    run_without_datagrams(&mut fleet, 3_000);
+    let mirror = fleet.state().instances.into_iter().find(|at| at.dbid == dbid_of(0, true));
+    let silent = mirror.unwrap().unreachable_addresses.concat();
+    assert!(silent.contains("UDP") && silent.contains("TCP"), "{silent}");
+    fleet.kill(dbid_of(0, false));
+    run_without_datagrams(&mut fleet, 1_000);
+    assert_eq!(fleet.primary(0), instance_of(0, true));
+}
+
+#[test]
+fn recover_begins_a_new_count_for_a_flapping_mirror() {
+    let (mut fleet, replica) = (Fleet::with_cluster(1, 2, true), instance_of(0, true));
+    fleet.kill(dbid_of(0, true));
+    fleet.run(2_000);
+    fleet.grows = false;
+    fleet.done(&RECOVER);
+    for attempts in [11, 22] {
+        fleet.run(20_000);
+        assert!(!fleet.config(0).is_excluded(replica));
+        fleet.fake(0, false).flapping = Some(FlappingReplica { replica, attempts });
+        fleet.run(1_000);
+        assert!(fleet.config(0).is_excluded(replica));
+        fleet.done(&RECOVER);
+    }
+    assert_eq!(fleet.history("MTU"), 2);
+}
+
+#[test]
+fn recover_right_behind_the_stop_of_a_host_brings_its_mirror_back() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.shrinks = false;
+    fleet.done(&Request::Stop { host: Some(fleet.host_of(dbid_of(0, true))) });
+    fleet.run(100);
+    fleet.done(&RECOVER);
+    // Only now does the primary give up on the mirror, which is still starting.
+    (fleet.shrinks, fleet.fake(0, true).silent) = (true, true);
+    fleet.run(200);
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    fleet.fake(0, true).silent = false;
+    fleet.run(2_000);
+    assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
+}

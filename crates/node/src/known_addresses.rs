@@ -1,0 +1,88 @@
+//! The last known addresses of the cluster's host names, in a file of the agent.
+//!
+//! With it the agent and its instances can start while the name service is down.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use outrigger_cluster::agent::AgentState;
+use outrigger_cluster::catalog::CatalogBackup;
+use outrigger_net::transport::{Resolver, join_address, split_address};
+use outrigger_wal::disk::plain;
+
+const FILE_NAME: &str = "addresses.json";
+/// Set by an agent for the processes it starts: the path of the file.
+const VARIABLE: &str = "OUTRIGGER_KNOWN_ADDRESSES";
+/// Calls of [`KnownAddresses::update`] after which all names are looked up again.
+const UPDATES_PER_REFRESH: u32 = 10;
+
+type Names = BTreeMap<String, Vec<IpAddr>>;
+
+/// The file, as the agent keeps it.
+pub(crate) struct KnownAddresses {
+    path: PathBuf,
+    saved: Names,
+    updates: u32,
+}
+
+impl KnownAddresses {
+    /// Gives the resolver of this process what the file in the agent's directory has.
+    pub(crate) fn load(dir: &Path) -> Self {
+        let path = dir.join(FILE_NAME);
+        Self { saved: read(&path), path, updates: 0 }
+    }
+
+    /// Saves the addresses of all hosts if they have changed. It waits for no look-up.
+    pub(crate) fn update(&mut self, state: &AgentState) {
+        let Ok(backup) = CatalogBackup::decode(&state.catalog_backup.body) else { return };
+        self.updates = self.updates.wrapping_add(1);
+        let is_due = self.updates.is_multiple_of(UPDATES_PER_REFRESH);
+        let mut names = self.saved.clone();
+        for host in backup.rows.hosts.values() {
+            let agents = host.agent_addresses.iter().filter_map(|at| Some(split_address(at)?.0));
+            for name in agents.chain(host.addresses.iter().map(String::as_str)) {
+                if name.parse::<IpAddr>().is_err()
+                    && (is_due || !names.contains_key(name))
+                    && let Ok(found) = Resolver::system().last_known(&join_address(name, 0))
+                {
+                    names.insert(name.to_owned(), found.iter().map(SocketAddr::ip).collect());
+                }
+            }
+        }
+        if names != self.saved {
+            match self.write(&names) {
+                Ok(()) => self.saved = names,
+                Err(error) => tracing::warn!(%error, "the addresses of the hosts cannot be saved"),
+            }
+        }
+    }
+
+    fn write(&self, names: &Names) -> Result<(), Box<dyn std::error::Error>> {
+        let new = self.path.with_extension("new");
+        std::fs::write(&new, serde_json::to_vec(names)?)?;
+        Ok(plain::replace(&new, &self.path)?)
+    }
+}
+
+/// Tells a process that is about to start where the file of the agent in `dir` is.
+pub(crate) fn pass_on(dir: &Path, command: &mut Command) {
+    command.env(VARIABLE, dir.join(FILE_NAME));
+}
+
+/// Gives the resolver of this process what its agent knows.
+pub(crate) fn inherit() {
+    if let Some(path) = std::env::var_os(VARIABLE) {
+        read(Path::new(&path));
+    }
+}
+
+fn read(path: &Path) -> Names {
+    let bytes = std::fs::read(path).unwrap_or_default();
+    let names: Names = serde_json::from_slice(&bytes).unwrap_or_default();
+    for (name, addresses) in &names {
+        Resolver::system().remember(name, addresses.clone());
+    }
+    names
+}
