@@ -8,6 +8,7 @@ mod cluster_expansion;
 mod coordinator_takeover;
 mod demo_command;
 mod embedders_program;
+mod host_troubles;
 mod init_interruption;
 mod init_plan;
 mod network_loss;

@@ -337,6 +337,27 @@ fn commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(cluster: &Hosts,
 }
 
 #[test]
+fn all_addresses_can_change() {
+    let mut cluster = Hosts::cluster((3, 3), &mirrored());
+    let mut moved = situation("The addresses change");
+    moved.run(&mut cluster, "stop -a");
+    (1..=3).for_each(|host| cluster.kill_host(host));
+    let _old = cluster.renumber(3, &mirrored());
+    (1..=3).for_each(|host| cluster.start_agent(host));
+    moved.run(&mut cluster, "--readdress");
+    cluster.wait_in_sync();
+    moved.run(&mut cluster, "state -e");
+    cluster.ask("start --cluster cluster.toml --readdress").ok();
+    cluster.write(20);
+    // The standby and the voters have moved, too.
+    cluster.kill_host(1);
+    cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
+    cluster.wait_for_state("-e", "Roles Switched");
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
+
+#[test]
 fn a_lost_catalog_is_rebuilt() {
     let mut cluster = Hosts::cluster((4, 4), &mirrored());
     cluster.expect_refusal("rebuild-catalog --agent sdw3:7070 -a", "serves");

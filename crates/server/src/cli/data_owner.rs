@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use outrigger_node::error::Error;
+use outrigger_node::exit_report::is_child_of_agent;
 
 /// Runs this command again as the owner of a data directory, if root has started it.
 ///
@@ -16,11 +17,12 @@ use outrigger_node::error::Error;
 /// The owner cannot run this program.
 pub(super) fn become_owner(dir: &Path) -> Result<(), Error> {
     let Ok(owner) = std::fs::metadata(dir) else { return Ok(()) };
-    if !rustix::process::geteuid().is_root() || owner.uid() == 0 {
+    if !rustix::process::geteuid().is_root() || owner.uid() == 0 || is_child_of_agent() {
         return Ok(());
     }
-    let program = std::env::current_exe().unwrap_or_else(|_| "/proc/self/exe".into());
-    let cause = Command::new(&program)
+    // The owner may have no access to the directory of the program.
+    let cause = Command::new("/proc/self/exe")
+        .arg0(std::env::args_os().next().unwrap_or_default())
         .args(std::env::args_os().skip(1))
         .gid(owner.gid())
         .uid(owner.uid())

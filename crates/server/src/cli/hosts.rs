@@ -71,6 +71,15 @@ pub(super) async fn claim_agents(
     state: &ClusterState,
     hosts: &[tables::Host],
 ) -> Result<(), Error> {
+    if !hosts.is_empty() {
+        let known = state.hosts.iter().filter(|at| at.agent_connected).map(|at| &at.host);
+        super::network_check::check(
+            &known.chain(hosts).cloned().collect::<Vec<_>>(),
+            &[],
+            client.timeouts.stall(),
+        )
+        .await?;
+    }
     for host in hosts {
         let ask = AgentRequest::Claim { cluster: state.cluster, host: host.name.clone() };
         ask_host(client, host, &ask).await?;

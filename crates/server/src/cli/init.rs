@@ -12,6 +12,7 @@ use outrigger_wal::ShardId;
 use serde::Serialize;
 
 use super::admin_client::Timeouts;
+use super::hosts::hosts_from_file;
 use crate::launcher::{create_cluster_within, plan_cluster};
 use crate::output::{Lines, confirm, print_json, print_line};
 
@@ -99,6 +100,11 @@ impl Init {
             return Ok(Verdict::Wrong);
         }
         let runtime = outrigger_node::process::runtime()?;
+        let hosts: Vec<_> =
+            hosts_from_file(&self.file)?.1.into_iter().map(|(_, row)| row).collect();
+        let places = layout.instances.iter().map(|placed| &placed.location);
+        let ports: Vec<_> = places.map(|place| (place.host.as_str(), place.port)).collect();
+        runtime.block_on(super::network_check::check(&hosts, &ports, self.timeouts.stall()))?;
         let creation = create_cluster_within(&config, &layout, !self.json, self.timeouts.stall());
         let address = runtime.block_on(creation)?;
         if !self.json {

@@ -19,6 +19,7 @@ use outrigger_cluster::placement::{
     Directories, HOST_PLACEHOLDER, HostSpec, InstanceLocation, Layout, Mirroring, PlacedInstance,
     Ports, Role,
 };
+use outrigger_net::transport::join_address;
 use outrigger_node::error::Error;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -224,7 +225,7 @@ pub(super) fn new_row(
         instance: InstanceId(outrigger_node::data_dir::random()?),
         preferred_role: preferred,
         host: place.host.clone(),
-        addresses: addresses.map(|address| format!("{address}:{}", place.port)).collect(),
+        addresses: addresses.map(|address| join_address(address, place.port)).collect(),
         data_dir: place.data_dir.clone(),
         desired_state: DesiredState::Rebuild(Rebuild::Full),
         run: 1,

@@ -32,6 +32,9 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct Start {
+    /// Give the hosts the addresses in the cluster file first; whatever runs is stopped for that
+    #[arg(long, requires = "cluster")]
+    readdress: bool,
     #[command(flatten)]
     agents: Agents,
     #[command(flatten)]
@@ -181,7 +184,11 @@ async fn wait_for_coordinator(client: &AdminClient, hosts: &[tables::Host]) -> R
 }
 
 impl Start {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
+    pub(super) fn run(mut self) -> Result<Verdict, Error> {
+        if self.readdress {
+            let hosts = self.agents.hosts()?;
+            process::runtime()?.block_on(super::readdress::readdress(&mut self.client, hosts))?;
+        }
         process::runtime()?.block_on(start(&self.client, &self.agents))
     }
 }

@@ -40,6 +40,7 @@ pub(super) struct Agent {
 impl Agent {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config: AgentConfig = config::read(&self.config)?;
+        super::data_owner::become_owner(&config.data_dir)?;
         self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
         output::log_to_stderr(&config.log)?;
         pages::serve(&PageOptions {
@@ -56,6 +57,7 @@ impl Agent {
 impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
         let config: CoordinatorConfig = config::read(&self.config)?;
+        super::data_owner::become_owner(&config.data_dir)?;
         self.prepare(&config.log)?;
         pages::serve(&PageOptions {
             listen: &config.listen,
@@ -73,6 +75,7 @@ impl Process {
 
     pub(super) fn instance(self) -> Result<Verdict, Error> {
         let config: InstanceConfig = config::read(&self.config)?;
+        super::data_owner::become_owner(&config.data_dir)?;
         self.prepare(&config.log)?;
         pages::serve(&PageOptions {
             listen: &config.listen,

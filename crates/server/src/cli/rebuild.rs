@@ -78,7 +78,9 @@ enum ProgressArg {
 impl Rebuild {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config: InstanceConfig = config::read(&self.config)?;
-        super::data_owner::become_owner(&config.data_dir)?;
+        // A directory that was lost belongs to the owner of its parent.
+        let existing = config.data_dir.ancestors().take(2).find(|dir| dir.exists());
+        existing.map_or(Ok(()), super::data_owner::become_owner)?;
         self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
         output::log_to_stderr(&config.log)?;
         let identity = match (self.cluster, self.instance, self.log) {

@@ -16,6 +16,7 @@ use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
 use outrigger_cluster::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_cluster::{Denial, DenialReason};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::transport::join_address;
 use outrigger_node::admin_rpc;
 use outrigger_node::agent_rpc::{ask_agent, read_voters};
 use outrigger_node::config::{self, ClusterConfig};
@@ -80,6 +81,7 @@ pub(crate) async fn create_cluster_within(
     report(format!("the coordinator runs at {address}"))?;
     creation.submit_plan(&address).await?;
     let state = wait_in_sync(&address, timeout, show_progress).await?;
+    super::heartbeat_check::wait_for_heartbeats(&address, timeout).await?;
     report(format!(
         "{} instances of {} contents are up and in sync",
         state.instances.len(),
@@ -198,7 +200,7 @@ impl ClusterCreation<'_> {
         let others = others.filter(|address| **address != place.address);
         std::iter::once(&place.address)
             .chain(others)
-            .map(|address| format!("{address}:{}", place.port))
+            .map(|address| join_address(address, place.port))
             .collect()
     }
 

@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod child_process;
+mod heartbeat_check;
 pub(crate) mod host_survey;
 mod local_hosts;
 mod loopback_network;

@@ -55,6 +55,20 @@ impl Hosts {
         cluster
     }
 
+    /// Gives all hosts other addresses, in the files of their agents and in the cluster file.
+    /// Returns the old ones, which no other test may get yet.
+    pub(crate) fn renumber(&mut self, hosts: u8, keys: &str) -> LoopbackNetwork {
+        let new = LoopbackNetwork::reserve(hosts, &PORTS).expect("free addresses");
+        for host in 0..hosts {
+            let (from, to) = (self.network.address(host), new.address(host));
+            self.shell(&format!("sed -i s/{from}:/{to}:/ data/sdw{}/etc/agent.toml", host + 1))
+                .ok();
+        }
+        let old = std::mem::replace(&mut self.network, new);
+        self.write_cluster_file("cluster.toml", hosts, keys);
+        old
+    }
+
     /// Writes a cluster file.
     pub(crate) fn write_cluster_file(&self, name: &str, hosts: u8, keys: &str) {
         let [agent, coordinator, primaries, mirrors] = PORTS;

@@ -160,7 +160,8 @@ impl ReplicaEntry<'_> {
 
     /// Returns the first address without its port.
     pub(in crate::cli) fn address(&self) -> &str {
-        self.first_address().rsplit_once(':').map_or("", |(address, _)| address)
+        outrigger_net::transport::split_address(self.first_address())
+            .map_or("", |(address, _)| address)
     }
 
     pub(in crate::cli) fn port(&self) -> u16 {

@@ -1,0 +1,48 @@
+//! The last step of the creation of a cluster: failure detection must hear every instance.
+
+use std::time::Duration;
+
+use outrigger_cluster::admin::{Answer, InstanceCondition, Request};
+use outrigger_node::admin_rpc;
+use outrigger_node::error::Error;
+use tokio::time::{Instant, sleep};
+
+use crate::output::print_error;
+
+/// Long enough for the coordinator to name the addresses that do not answer.
+const STEADY_PERIOD: Duration = Duration::from_millis(1_200);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits until no instance has been dead for a while, and all answer. Warns of addresses at which
+/// they do not.
+///
+/// # Errors
+/// An instance is still not heard after the time limit.
+pub(super) async fn wait_for_heartbeats(address: &str, timeout: Duration) -> Result<(), Error> {
+    let started = Instant::now();
+    let mut steady_since = started;
+    loop {
+        let Answer::State(state) = admin_rpc::ask(address, &Request::State, timeout).await? else {
+            return Err(Error::Partial("the coordinator sent an unexpected answer".to_owned()));
+        };
+        let find = |condition| state.instances.iter().find(|at| at.condition == condition);
+        let dead = find(InstanceCondition::Dead).inspect(|_| steady_since = Instant::now());
+        match dead.or_else(|| find(InstanceCondition::Suspect)) {
+            Some(at) if started.elapsed() >= timeout => {
+                return Err(Error::Partial(format!(
+                    "dbid {} on {} is in sync, but {}; see `outrigger state -e`",
+                    at.dbid, at.row.host, at.health_text
+                )));
+            }
+            None if steady_since.elapsed() >= STEADY_PERIOD => {
+                for silent in state.instances.iter().flat_map(|at| &at.unreachable_addresses) {
+                    print_error(format_args!(
+                        "warning: no heartbeats from {silent}; check the firewall"
+                    ));
+                }
+                return Ok(());
+            }
+            _ => sleep(POLL_INTERVAL).await,
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! What happens around the processes of a host: ports are taken, files are deleted or cannot be
+//! written, the program is replaced, and root runs a command.
+
+use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+
+use crate::support::hosts::Hosts;
+use crate::support::{BINARY, wait_until};
+
+const KEYS: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000\nmirroring = \"group\"";
+/// The mirror of content 0 in a cluster of two hosts; its dbid is 4.
+const MIRROR: &str = "data/sdw2/mirror/gpseg0";
+const REBUILD: &str =
+    "rebuild --config /data/sdw2/agent/instances/4.toml --mode full --from sdw1:6000";
+
+#[test]
+fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
+    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    cluster.ask("stop --host sdw2 -a").ok();
+    let witness = cluster.path(MIRROR).join("wal");
+    let inode = witness.metadata().unwrap().ino();
+    let taken = TcpListener::bind(cluster.localize("sdw2:8000")).unwrap();
+    cluster.write(20);
+    for way in ["", "-F"] {
+        let line = format!("recover --content 0 -a --timeout 2 {way}");
+        std::thread::scope(|scope| {
+            let recovery = scope.spawn(|| {
+                wait_until(|| cluster.ask(&line).out.contains("8000: cannot be listened on"));
+            });
+            wait_until(|| {
+                cluster.shell("for key in a b c d e f; do outrigger kv delete $key; done").ok();
+                recovery.is_finished()
+            });
+        });
+        assert_eq!(witness.metadata().unwrap().ino(), inode, "{way}");
+    }
+    drop(taken);
+    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn an_idle_primary_whose_directory_is_deleted_fails_over_and_is_recovered() {
+    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    wait_until(|| fs::remove_dir_all(cluster.path("data/sdw2/primary/gpseg1")).is_ok());
+    cluster.wait_for_state("-e", "Roles Switched");
+    cluster.write(20);
+    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    cluster.ask("recover -r -a").ok();
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn replaced_data_stays_aside_until_the_replica_is_in_sync() {
+    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    cluster.ask("stop --host sdw2 -a").ok();
+    cluster.write(20);
+    // As an agent runs it, but without the start that follows.
+    cluster.shell(&format!("OUTRIGGER_EXIT_REPORT=1 outrigger {REBUILD}")).ok();
+    let aside = cluster.path(MIRROR).join("set-aside");
+    assert!(aside.join("wal").is_dir());
+    cluster.ask("recover -a").ok();
+    wait_until(|| !aside.exists());
+}
+
+#[test]
+fn processes_start_with_the_last_known_addresses_of_a_name_that_does_not_resolve() {
+    let mut cluster = Hosts::new((2, 2), KEYS);
+    let ip = format!("[\"{}\"]", cluster.localize("sdw2:").trim_end_matches(':'));
+    let file = fs::read_to_string(cluster.path("cluster.toml")).unwrap();
+    fs::write(cluster.path("cluster.toml"), file.replace(&ip, "[\"sdw2.invalid\"]")).unwrap();
+    for host in 1..=2 {
+        let dir = cluster.path(&format!("data/sdw{host}/agent"));
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("addresses.json"), format!("{{\"sdw2.invalid\": {ip}}}")).unwrap();
+        cluster.start_agent(host);
+    }
+    assert!(cluster.ask("init cluster.toml -a").ok().contains("sdw2.invalid"));
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_direct_write_without_a_coordinator_goes_only_to_the_owner_of_the_row() {
+    let cluster = Hosts::cluster((2, 2), KEYS);
+    let put = "kv put key000001 new --coordinator sdw2:7000 --direct --content";
+    let results =
+        ["0 --at sdw1:6000", "1 --at sdw2:6000"].map(|to| cluster.ask(&format!("{put} {to}")));
+    assert!(results.iter().any(|it| it.err.contains("which content owns this new row")));
+    assert_eq!(cluster.ask("kv get key000001").ok().trim(), "new");
+}
+
+/// An agent whose instances outlive it, unless it is dropped.
+struct Service(Child);
+
+impl Service {
+    fn start(cluster: &Hosts, program: &Path) -> Self {
+        let mut command = Command::new(program);
+        command.args(["agent", "--config"]).arg(cluster.path("data/sdw2/etc/agent.toml"));
+        let service = Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        wait_until(|| std::net::TcpStream::connect(cluster.localize("sdw2:7070")).is_ok());
+        service
+    }
+
+    fn end(&mut self, signal: Signal) {
+        if self.0.try_wait().unwrap().is_none() {
+            kill_process(Pid::from_child(&self.0), signal).unwrap();
+            wait_until(|| self.0.try_wait().unwrap().is_some());
+        }
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        self.end(Signal::TERM);
+    }
+}
+
+#[test]
+fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() {
+    let bin = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let program = bin.path().join("outrigger");
+    fs::hard_link(BINARY, &program).unwrap();
+    let mut cluster = Hosts::new((2, 2), KEYS);
+    cluster.start_agent(1);
+    let mut agent = Service::start(&cluster, &program);
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.write(20);
+    let processes = |cluster: &Hosts| cluster.ask("state -s | grep PID").ok();
+    let before = processes(&cluster);
+
+    cluster.shell("rm data/sdw2/agent/instances/*.pid data/sdw2/*/*/lock").ok();
+    agent.end(Signal::HUP);
+    let _agent = Service::start(&cluster, &program);
+    wait_until(|| processes(&cluster) == before);
+
+    // An upgrade. Meanwhile no new file can be written, as on a full disk.
+    let script = "#!/bin/sh\necho $1 >> /data/upgraded\n";
+    let script = format!("{}exec {BINARY} \"$@\"\n", cluster.localize(script));
+    fs::write(cluster.path("new"), script).unwrap();
+    cluster.shell(&format!("install new {}", program.display())).ok();
+    cluster.shell("cd data/sdw2/agent/instances && rm 4.log && mkdir 4.log 4.pid 4.toml.new").ok();
+    cluster.ask("stop --host sdw2 -a").ok();
+    cluster.ask("recover -a").ok();
+    assert_eq!(fs::read_to_string(cluster.path("data/upgraded")).unwrap(), "instance\ninstance\n");
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_rebuild_by_root_leaves_files_of_the_owner() {
+    if !geteuid().is_root() {
+        // Nobody else can give files away.
+        return;
+    }
+    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    cluster.ask("stop --host sdw2 -a").ok();
+    cluster.write(20);
+    cluster.shell("chmod 755 . && chown -R 65534:65534 data/sdw2").ok();
+    cluster.ask(REBUILD).ok();
+    assert_eq!(cluster.shell(&format!("find {MIRROR} ! -uid 65534")).ok(), "");
+}
+
+#[test]
+fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
+    let mut cluster = Hosts::new((2, 2), KEYS);
+    (1..=2).for_each(|host| cluster.start_agent(host));
+    let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
+    let port = range.split_whitespace().next().unwrap();
+    let own = cluster.localize("sdw2:").replace(':', "\"");
+    let file = fs::read_to_string(cluster.path("cluster.toml")).unwrap();
+    let file = file.replace("= 6000", &format!("= {port}")).replace(&own, "192.0.2.99\"");
+    fs::write(cluster.path("cluster.toml"), file).unwrap();
+    let said = cluster.ask("init cluster.toml -a").err;
+    assert!(said.contains(&format!("on sdw1 may take port {port}")), "{said}");
+    assert!(said.contains("192.0.2.99 is no address of sdw2"), "{said}");
+    assert!(!cluster.path("data/sdw1/coordinator").exists());
+}
