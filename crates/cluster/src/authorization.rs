@@ -96,6 +96,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::Rebalance
             | Request::Switchover { .. }
             | Request::StopMirror { .. }
+            | Request::Readdress { .. }
             | Request::Start
             | Request::Stop { .. }
             | Request::AddReplicas { .. }
@@ -122,6 +123,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | AgentRequest::Claim { .. }
             | AgentRequest::CreateVoter { .. } => operator || instance,
             AgentRequest::SetRunning { .. }
+            | AgentRequest::SurveyNetwork { .. }
             | AgentRequest::Inspect
             | AgentRequest::Forget { .. } => operator,
         },

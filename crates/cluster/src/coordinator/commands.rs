@@ -69,6 +69,7 @@ impl Coordinator {
             Request::StopMirror { dbid } => self.stop_mirror(requester, dbid, out),
             Request::Start => self.start(requester, out),
             Request::Stop { host } => self.stop(requester, host, out),
+            Request::Readdress { hosts } => self.readdress(requester, &hosts, out),
             Request::AddReplicas { hosts, rows } => self.add_replicas(requester, hosts, rows, out),
             Request::DropReplicas { dbids } => self.drop_replicas(requester, &dbids, out),
             Request::RemoveHost { host } => self.remove_host(requester, &host, out),

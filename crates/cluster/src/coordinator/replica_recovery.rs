@@ -22,7 +22,7 @@ use super::replica_changes::set_replicas;
 use super::served_catalog::ServedCatalog;
 use super::standby::standby_recovery;
 use super::{CATALOG, Coordinator};
-use crate::admin::RecoverMode;
+use crate::admin::{CaveatKind, RecoverMode};
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
@@ -167,6 +167,7 @@ impl Coordinator {
         let asked_for = asked_for.into_iter().map(|shard| (shard, Initiator::Operator));
         for (shard, by) in by_policy.chain(asked_for) {
             let Some(config) = self.catalog.config(shard) else { continue };
+            self.detection.forget_flapping(&config);
             let how = (by, RecoverMode::Auto, 0);
             self.catalog.read(|state| {
                 self.readmission_changes(state, (shard, &config), how, &mut changes);
@@ -184,6 +185,12 @@ impl Coordinator {
         well.into_iter().for_each(|dbid| self.recovery.forget(dbid));
         let mut changes = Vec::new();
         for (dbid, row, cause) in exited {
+            // The only replica of acknowledged rows is not overwritten unasked.
+            if row.desired_state == DesiredState::Up
+                && self.caveats.has(row.instance, CaveatKind::HasLostCommits)
+            {
+                continue;
+            }
             let Some(config) = self.catalog.config(row.shard) else { continue };
             let is_source_up = self.is_reachable(row.shard, config.primary);
             let tried = (row.desired_state, row.run);

@@ -119,7 +119,7 @@ pub(crate) async fn run(
                 break;
             }
         };
-        // After a failure, rows stay open although nothing is written any more.
+        // The rows of a write that failed stay open, and no further result may come.
         while loader.is_writing()
             && (loader.open_rows >= in_flight || loader.open_bytes >= MAX_OPEN_BYTES)
         {
