@@ -7,6 +7,9 @@ use outrigger_replica::runtime::{Replica, ReplicaError};
 use crate::error::{Error, Verdict};
 use crate::signals::Stop;
 
+/// How long a mirror may make no progress if no coordinator watches its disk.
+pub(crate) const UNWATCHED_STALL_MILLIS: u64 = 2_000;
+
 /// Stands for `--init` when an agent starts this program. An option would show in `ps` for the
 /// whole life of the process, and from there find its way into service units.
 pub const INIT_VARIABLE: &str = "OUTRIGGER_AGENT_CREATES_INSTANCE";

@@ -9,7 +9,7 @@ use crate::scripted::{append_records, assert_converges, in_sync_pair};
 
 /// The default options, in milliseconds.
 const GRACE: u64 = 200;
-const STALL: u64 = 2_000;
+const STALL: u64 = 5_000;
 
 /// Hangs the disk of node 1 after all earlier writes are committed.
 fn hang_mirror_disk(cluster: &mut ShardSim) {

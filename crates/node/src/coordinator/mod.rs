@@ -300,6 +300,7 @@ fn open(
     let port = ClientPort::new(routes.subscribe(), requests, Some(network));
     let mut listen = listen.iter().cloned();
     let mut options = ReplicaOptions::new(dir, listen.next().unwrap_or_default());
+    options.core.replica_stall_millis = crate::process::UNWATCHED_STALL_MILLIS;
     options.extra_listen = listen.collect();
     // No grace period: failovers wait for the catalog's commits, and a standby that was dropped
     // comes back by itself.

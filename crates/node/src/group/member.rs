@@ -112,6 +112,7 @@ impl Member {
         let voters = voter_client(&config, identity, Arc::clone(&value))?;
         let dispatcher = RequestDispatcher::new(requests);
         let mut options = ReplicaOptions::new(dir, listen);
+        options.core.replica_stall_millis = crate::process::UNWATCHED_STALL_MILLIS;
         // A primary that has just taken over must not wait long for the one that it replaces.
         options.core.startup_grace_millis = options.core.replica_grace_millis;
         options.core.retain_bytes = config.retain_bytes;

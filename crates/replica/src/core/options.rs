@@ -27,7 +27,7 @@ pub struct CoreOptions {
     pub path_timeout_millis: u64,
     /// How long an in-sync replica may stay connected without acknowledging anything new, in
     /// milliseconds. Then its connection is closed, and it leaves the in-sync set unless it catches
-    /// up. Default 2,000.
+    /// up. Default 5,000.
     pub replica_stall_millis: u64,
     /// Interval of messages on an otherwise quiet connection, in milliseconds. Default 100.
     pub keepalive_millis: u64,
@@ -68,7 +68,7 @@ impl Default for CoreOptions {
             startup_grace_millis: 3_000,
             silence_millis: 500,
             path_timeout_millis: 200,
-            replica_stall_millis: 2_000,
+            replica_stall_millis: 5_000,
             keepalive_millis: 100,
             commit_notice_micros: 1_000,
             config_retry_millis: 200,
