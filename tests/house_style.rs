@@ -428,11 +428,14 @@ fn pages_name_only_what_is_there() -> io::Result<()> {
 }
 
 /// Words of an earlier private dialect, in lower case. CONTRIBUTING.md has the words to use.
-const RETIRED: [&str; 32] = [
+const RETIRED: &[&str] = &[
     "anew",
     "ballot",
     "beforehand",
     "council",
+    "damage",
+    "damaged",
+    "fate",
     "handed over",
     "hands over",
     "himself",
@@ -457,6 +460,9 @@ const RETIRED: [&str; 32] = [
     "resign",
     "resigned",
     "resigns",
+    "seat",
+    "seats",
+    "standing",
     "unfounded",
     "whoever",
     "whomever",
@@ -464,7 +470,10 @@ const RETIRED: [&str; 32] = [
 ];
 
 /// Places where a retired word is data, and why.
-const DATA: [(&str, &str, &str); 0] = [];
+const DATA: [(&str, &str, &str); 2] = [
+    ("crates/node/src/store_check.rs", "damaged", "the name of a file"),
+    ("docs/recovery.md", "damaged", "the same name"),
+];
 
 /// The words of a text in lower case: `step_down` and `StepDown` are two words each.
 fn words(line: &str) -> String {

@@ -84,7 +84,7 @@ groups:
 
       - alert: OutriggerLogCorruption
         expr: >-
-          increase(outrigger_wal_scrub_damaged_ranges_total[1h]) > 0
+          increase(outrigger_wal_scrub_corrupt_ranges_total[1h]) > 0
           or increase(outrigger_replica_repaired_ranges_total[1h]) > 0
         labels: { severity: warning }
         annotations:

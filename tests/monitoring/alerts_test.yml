@@ -9,8 +9,8 @@ tests:
       - { series: 'outrigger_replica_free_bytes{instance="good"}', values: 1e11-1e6x30 }
       - { series: 'outrigger_slot_left_seconds{instance="bad"}', values: 4000-60x30 }
       - { series: 'outrigger_slot_left_seconds{instance="good"}', values: 90000-60x30 }
-      - { series: 'outrigger_wal_scrub_damaged_ranges_total{instance="bad"}', values: 0x20 1x9 }
-      - { series: 'outrigger_wal_scrub_damaged_ranges_total{instance="good"}', values: 1x30 }
+      - { series: 'outrigger_wal_scrub_corrupt_ranges_total{instance="bad"}', values: 0x20 1x9 }
+      - { series: 'outrigger_wal_scrub_corrupt_ranges_total{instance="good"}', values: 1x30 }
       - { series: 'process_open_fds{job="outrigger",instance="bad"}', values: 900x30 }
       - { series: 'process_max_fds{job="outrigger",instance="bad"}', values: 1024x30 }
     promql_expr_test:

@@ -149,9 +149,10 @@ impl LocalCluster {
                         process, restore it with `LocalCluster::reopen`";
             return Err(ReplicaError::Down(text.to_owned()));
         }
-        let authority = Arc::new(LocalConfigStore { shared: Arc::clone(&self.shared), instance });
+        let config_store =
+            Arc::new(LocalConfigStore { shared: Arc::clone(&self.shared), instance });
         let options = ReplicaOptions::new(dir, "127.0.0.1:0");
-        let replica = Replica::open(options, store, authority, front)?;
+        let replica = Replica::open(options, store, config_store, front)?;
         self.admit(instance, replica.local_addr().to_string())
             .map_err(|conflict| ReplicaError::Down(conflict.to_string()))?;
         Ok(replica)

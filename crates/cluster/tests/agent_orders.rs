@@ -93,7 +93,7 @@ impl Host {
                         data: orders.into_iter().map(nothing).collect(),
                     });
                 }
-                Action::Respond { op, response: say } => self.said.push((op, say)),
+                Action::Respond { op, response } => self.said.push((op, response)),
             }
         }
     }
@@ -123,8 +123,8 @@ impl Host {
         let op = self.ask_unsaved(ask);
         self.save();
         let at = self.said.iter().position(|(of, _)| *of == op)?;
-        let say = self.said.remove(at).1;
-        Some(AgentResponse::decode(&say.encode().unwrap()).unwrap())
+        let response = self.said.remove(at).1;
+        Some(AgentResponse::decode(&response.encode().unwrap()).unwrap())
     }
 
     fn want(&mut self, epoch: u64, wanted: DesiredState, run: u64) -> Option<AgentResponse> {
@@ -138,7 +138,7 @@ impl Host {
     fn process(&mut self) -> ProcessState {
         match self.agent.status() {
             AgentResponse::Status { instances, .. } => instances.first().unwrap().process.clone(),
-            say => panic!("{say:?}"),
+            response => panic!("{response:?}"),
         }
     }
 }
@@ -381,8 +381,8 @@ fn a_watcher_is_notified_only_of_changes() {
     };
     assert_eq!(host.ask(AgentRequest::Watch { known_generation: generation }), None);
     host.step(Input::Started { dbid: ONE, pid: 77 });
-    let (_, say) = host.said.pop().unwrap();
-    let AgentResponse::Status { generation: later, instances, .. } = say else { panic!() };
+    let (_, response) = host.said.pop().unwrap();
+    let AgentResponse::Status { generation: later, instances, .. } = response else { panic!() };
     assert!(later > generation);
     assert_eq!(instances[0].process, ProcessState::Running { pid: 77 });
 }
@@ -538,7 +538,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     };
     let data = [
         DataDirState::Empty,
-        DataDirState::Unreadable { reason: "damaged".to_owned() },
+        DataDirState::Unreadable { reason: "corrupt".to_owned() },
         DataDirState::Replica(Box::new(ControlState { config: None, ..accepted.clone() })),
         DataDirState::Replica(Box::new(accepted)),
     ];
@@ -548,7 +548,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         process: ProcessState::Running { pid: 1 },
         data,
     };
-    let say = AgentResponse::Inventory {
+    let response = AgentResponse::Inventory {
         cluster: CLUSTER,
         host: "h1".to_owned(),
         coordinator_epoch: 9,
@@ -559,8 +559,8 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         },
         instances: data.into_iter().map(holding).collect(),
     };
-    let bytes = say.encode().unwrap();
-    assert_eq!(AgentResponse::decode(&bytes).unwrap(), say);
+    let bytes = response.encode().unwrap();
+    assert_eq!(AgentResponse::decode(&bytes).unwrap(), response);
     for len in 0..bytes.len() {
         assert!(AgentResponse::decode(&bytes[..len]).is_err());
     }

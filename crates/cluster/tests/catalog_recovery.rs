@@ -224,13 +224,13 @@ fn change(
 fn edit_accepted(
     found: &mut ClusterInventory,
     instance: u128,
-    say: impl FnOnce(&mut ControlState),
+    reply: impl FnOnce(&mut ControlState),
 ) {
     change(found, instance, |holding| {
         let DataDirState::Replica(accepted) = &mut holding.data else {
             panic!("{:?}", holding.data)
         };
-        say(accepted);
+        reply(accepted);
     });
 }
 
@@ -299,19 +299,19 @@ fn the_new_coordinator_reuses_the_location_and_dbid_of_the_old_one() {
     assert_eq!(plan.coordinator.addresses, ["10.0.0.3:5432"], "the port stays the same");
 }
 
-fn plan_at(found: &ClusterInventory, seat: &CoordinatorTarget) -> CatalogRecoveryPlan {
-    plan(found, seat, Force::No).unwrap()
+fn plan_at(found: &ClusterInventory, voter: &CoordinatorTarget) -> CatalogRecoveryPlan {
+    plan(found, voter, Force::No).unwrap()
 }
 
 #[test]
 fn a_coordinator_without_a_usable_location_is_refused() {
     let to = |host: &str, dir: Option<&str>, found: &ClusterInventory| {
-        let seat = CoordinatorTarget {
+        let voter = CoordinatorTarget {
             host: Some(host.to_owned()),
             data_dir: dir.map(str::to_owned),
             instance: FRESH,
         };
-        plan(found, &seat, Force::No).unwrap_err()
+        plan(found, &voter, Force::No).unwrap_err()
     };
     let all = inventory();
     assert!(matches!(to("h9", None, &all), CatalogRecoveryError::UnusableHost { .. }));
@@ -504,9 +504,9 @@ fn agents_without_a_usable_backup_block_the_recovery() {
     let mut unclaimed = inventory();
     unclaimed.hosts.iter_mut().for_each(|host| host.cluster = ClusterId::default());
     assert!(matches!(recovery_error(&unclaimed), CatalogRecoveryError::NoCluster { .. }));
-    let mut damaged = inventory();
-    damaged.hosts.iter_mut().for_each(|host| host.backup.body = Bytes::from_static(b"\x01x"));
-    assert!(matches!(recovery_error(&damaged), CatalogRecoveryError::UnreadableBackup { .. }));
+    let mut corrupt = inventory();
+    corrupt.hosts.iter_mut().for_each(|host| host.backup.body = Bytes::from_static(b"\x01x"));
+    assert!(matches!(recovery_error(&corrupt), CatalogRecoveryError::UnreadableBackup { .. }));
     let mut made = inventory();
     let state = CatalogState { run_state: ClusterRunState::Creating, ..rows() };
     made.hosts.iter_mut().for_each(|host| host.backup = stored_backup(&state, 5, 11));

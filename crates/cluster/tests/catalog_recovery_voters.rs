@@ -14,9 +14,9 @@ struct TestQuorum(Vec<Acceptor>);
 
 impl TestQuorum {
     fn new(voters: u64) -> Self {
-        let voters = VoterList::new((0..voters).map(|seat| vec![format!("h{seat}:1")]));
+        let voters = VoterList::new((0..voters).map(|voter_id| vec![format!("h{voter_id}:1")]));
         let first = RegisterValue { config: inventory().voters.newest, voters };
-        let voter = |seat| Acceptor::create(CLUSTER, seat, first.clone()).unwrap();
+        let voter = |voter_id| Acceptor::create(CLUSTER, voter_id, first.clone()).unwrap();
         Self(first.voters.voter_ids().map(voter).collect())
     }
 
@@ -34,10 +34,10 @@ impl TestQuorum {
                 match act {
                     ProposerAction::Send(ask) if there.contains(&ask.voter.0) => {
                         let voter = &mut self.0[usize::try_from(ask.voter.0).unwrap()];
-                        let (next, say) = voter.step(&ask, Rules::all());
+                        let (next, reply) = voter.step(&ask, Rules::all());
                         *voter = next.unwrap_or_else(|| voter.clone());
                         asked = true;
-                        proposer.receive(say, &mut acts);
+                        proposer.receive(reply, &mut acts);
                     }
                     ProposerAction::Send(_) => {}
                     act => ended.push(act),

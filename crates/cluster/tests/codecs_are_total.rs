@@ -329,7 +329,7 @@ fn a_process() -> impl Strategy<Value = ProcessState> {
 }
 
 fn a_state() -> impl Strategy<Value = ClusterState> {
-    let standing = any::<(bool, bool, bool)>().prop_map(|(primary, synced, up)| SegmentStatus {
+    let health = any::<(bool, bool, bool)>().prop_map(|(primary, synced, up)| SegmentStatus {
         role: if primary { 'p' } else { 'm' },
         mode: if synced { 's' } else { 'n' },
         status: if up { 'u' } else { 'd' },
@@ -337,15 +337,15 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
     let row = (
         any::<u16>(),
         a_row(),
-        proptest::option::of(standing),
+        proptest::option::of(health),
         proptest::option::of(a_process()),
         "\\PC{0,20}",
         vec("\\PC{0,20}", 0..3),
     );
-    let row = row.prop_map(|(dbid, row, standing, process, seen, silent_at)| InstanceState {
+    let row = row.prop_map(|(dbid, row, health, process, seen, silent_at)| InstanceState {
         dbid: Dbid(dbid),
         row,
-        segment_status: standing,
+        segment_status: health,
         process,
         condition: InstanceCondition::Suspect,
         health_text: seen,
@@ -448,7 +448,7 @@ fn assert_total<T>(
 
 proptest! {
     #[test]
-    fn records_round_trip_and_damaged_ones_are_refused(
+    fn records_round_trip_and_corrupt_ones_are_refused(
         record in a_record(), at in any::<usize>(), to in any::<u8>(),
     ) {
         let bytes = record.encode().unwrap();
@@ -457,7 +457,7 @@ proptest! {
     }
 
     #[test]
-    fn requests_round_trip_and_damaged_ones_are_refused(
+    fn requests_round_trip_and_corrupt_ones_are_refused(
         request in a_request(), at in any::<usize>(), to in any::<u8>(),
     ) {
         let bytes = request.encode().unwrap();
@@ -466,7 +466,7 @@ proptest! {
     }
 
     #[test]
-    fn answers_round_trip_and_damaged_ones_are_refused(
+    fn answers_round_trip_and_corrupt_ones_are_refused(
         answer in an_answer(), at in any::<usize>(), to in any::<u8>(),
     ) {
         let bytes = answer.encode().unwrap();

@@ -158,8 +158,8 @@ fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
 fn a_refusing_agent_raises_one_alarm() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     for _ in 0..3 {
-        let say = AgentResponse::Denied(("heard one of epoch 9".to_owned()).into());
-        fleet.world.step(Input::AgentResponse { host: "sdw1".to_owned(), response: say });
+        let reply = AgentResponse::Denied(("heard one of epoch 9".to_owned()).into());
+        fleet.world.step(Input::AgentResponse { host: "sdw1".to_owned(), response: reply });
     }
     assert_eq!(fleet.world.alarms(), 1);
 }

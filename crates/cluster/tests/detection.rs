@@ -11,8 +11,8 @@ use crate::detector_world::{Answers, CLUSTER, World, beat, recovering, shard_of}
 const A: InstanceId = InstanceId(0);
 const B: InstanceId = InstanceId(1);
 
-fn why(standing: Health) -> FailureReason {
-    match standing {
+fn why(health: Health) -> FailureReason {
+    match health {
         Health::Dead { reason: why, .. } => why,
         other => panic!("{other:?} is not dead"),
     }
@@ -125,7 +125,7 @@ fn silence_means_suspect_at_half_the_timeout_and_dead_at_the_timeout() {
     let heard = world.known(A).unwrap().last_heard.unwrap();
     world.run(1_000);
     let changes: Vec<_> =
-        world.changes.iter().map(|(at, _, standing)| (at - heard.0, *standing)).collect();
+        world.changes.iter().map(|(at, _, health)| (at - heard.0, *health)).collect();
     let silent = Health::Dead { reason: FailureReason::Silent, since: heard };
     assert_eq!(changes, [(250_000, Health::Suspect { since: heard }), (500_000, silent)]);
     // It is probed all the time, and responds again.

@@ -33,10 +33,10 @@ fn suspect() -> Health {
     Health::Suspect { since: ago(300) }
 }
 
-fn replica_view(instance: InstanceId, standing: Health) -> ReplicaView {
+fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
     ReplicaView {
         instance,
-        health: standing,
+        health,
         health_since: ago(10_000),
         was_heard: true,
         primary_last_heard: None,
@@ -204,15 +204,15 @@ fn a_primary_is_failed_over_regardless_after_twice_the_timeout() {
 #[test]
 fn the_switchover_target_becomes_the_next_primary() {
     let mut case = Case::of(UP, UP);
-    let gave_up =
+    let stepped_down =
         PrimaryChange::Switchover { to: B, since: ago(10), answer: SwitchoverAnswer::SteppedDown };
-    case.under_way = Some(gave_up);
+    case.under_way = Some(stepped_down);
     assert_eq!(case.decide(), PROMOTE_B);
     // The target died meanwhile, so the old primary takes a new epoch by itself.
     case.replicas[1].health = dead(FailureReason::Exited);
     assert_eq!(case.decide(), Decision::MirrorDown { mirrors: vec![B] });
     case = Case::out_of_sync(UP, UP);
-    case.under_way = Some(gave_up);
+    case.under_way = Some(stepped_down);
     assert_eq!(case.decide(), Decision::Nothing);
 }
 
@@ -256,15 +256,15 @@ fn losing_both_replicas_is_a_double_fault_with_both_lsns() {
 
 #[test]
 fn a_mirror_that_may_lack_commits_is_never_promoted() {
-    for standing in [UP, suspect(), RECOVERING] {
+    for health in [UP, suspect(), RECOVERING] {
         for why in [
             FailureReason::Exited,
             FailureReason::Silent,
             FailureReason::Disk,
             FailureReason::Stalled,
         ] {
-            let case = Case::out_of_sync(dead(why), standing);
-            assert!(matches!(case.decide(), Decision::DoubleFault { .. }), "{standing:?} {why:?}");
+            let case = Case::out_of_sync(dead(why), health);
+            assert!(matches!(case.decide(), Decision::DoubleFault { .. }), "{health:?} {why:?}");
         }
     }
 }
@@ -543,7 +543,7 @@ fn five_pairs_are_decided_independently() {
     assert!(matches!(decided(&world, &shard(4)), Decision::DoubleFault { .. }));
 }
 
-fn standings() -> impl Strategy<Value = Health> {
+fn healths() -> impl Strategy<Value = Health> {
     let whys = vec![
         FailureReason::Exited,
         FailureReason::Refused,
@@ -563,7 +563,7 @@ fn standings() -> impl Strategy<Value = Health> {
 
 prop_compose! {
     fn sights(instance: InstanceId)(
-        health in standings(),
+        health in healths(),
         stood in 0_u64..2_000,
         was_heard: bool,
         hears in prop::option::of(0_u64..2_000),
@@ -617,7 +617,7 @@ proptest! {
         let mirrors = if configured { Mirrors::Configured } else { Mirrors::Absent };
         let catalog_trust = if proved { CatalogTrust::Verified } else { CatalogTrust::Unverified };
         let sight = ShardView { config: &config, replicas: &replicas, pending_change, mirrors, catalog_trust, now: NOW };
-        let gave_up = matches!(
+        let stepped_down = matches!(
             pending_change,
             Some(PrimaryChange::Switchover { answer: SwitchoverAnswer::SteppedDown, .. })
         );
@@ -629,7 +629,7 @@ proptest! {
             Decision::Promote { to } => {
                 let replica = replicas.iter().find(|replica| replica.instance == to).unwrap();
                 prop_assert!(to != A && config.is_in_sync(to) && !replica.below_floor && proved);
-                prop_assert!(gave_up || primary.is_some_and(|it| it.is_dead()));
+                prop_assert!(stepped_down || primary.is_some_and(|it| it.is_dead()));
                 prop_assert!(replica.health == UP || replica.was_heard);
             }
             Decision::SwitchoverThrough { mirror } => {

@@ -39,7 +39,7 @@ struct TestQuorum {
 impl TestQuorum {
     fn new(voters: usize) -> Self {
         let value = RegisterValue { config: pair(), voters: list(voters) };
-        let voter = |seat| Acceptor::create(CLUSTER, seat, value.clone()).unwrap();
+        let voter = |voter_id| Acceptor::create(CLUSTER, voter_id, value.clone()).unwrap();
         Self {
             voters: value.voters.voter_ids().map(voter).collect(),
             now: Micros(0),
@@ -98,16 +98,16 @@ impl TestQuorum {
 
     /// Delivers all requests to these voters, including the ones that follow from their replies;
     /// the rest is lost.
-    fn deliver(&mut self, candidate: &mut Candidate, seats: &[u64]) {
+    fn deliver(&mut self, candidate: &mut Candidate, voter_ids: &[u64]) {
         while !candidate.requests.is_empty() {
-            self.deliver_once(candidate, seats);
+            self.deliver_once(candidate, voter_ids);
         }
     }
 
     /// Delivers the current requests to these voters.
-    fn deliver_once(&mut self, candidate: &mut Candidate, seats: &[u64]) {
+    fn deliver_once(&mut self, candidate: &mut Candidate, voter_ids: &[u64]) {
         for ask in std::mem::take(&mut candidate.requests) {
-            if seats.contains(&ask.voter.0) {
+            if voter_ids.contains(&ask.voter.0) {
                 let say = self.vote(&ask);
                 self.step(candidate, Input::Reply(say));
             }
@@ -120,10 +120,10 @@ impl TestQuorum {
         &mut self,
         candidate: &mut Candidate,
         nonce: u128,
-        seats: &[u64],
+        voter_ids: &[u64],
     ) -> Option<ShardConfig> {
         self.step(candidate, Input::Read);
-        self.deliver(candidate, seats);
+        self.deliver(candidate, voter_ids);
         let told = candidate.recorded()?;
         if told.primary != candidate.me {
             return Some(told);
@@ -131,7 +131,7 @@ impl TestQuorum {
         let epoch = Epoch { number: told.epoch.number + 1, nonce };
         let new = next(&told, |new| new.epoch = epoch);
         self.swap(candidate, &told, &new);
-        self.deliver(candidate, seats);
+        self.deliver(candidate, voter_ids);
         candidate.recorded()
     }
 
@@ -434,9 +434,9 @@ fn a_version_is_never_used_for_two_values() {
     quorum.swap(&mut a, &alone, &given_up);
     assert!(a.requests.is_empty());
     // A voter that gets both keeps the first.
-    let accept = |config: &ShardConfig, seat| VoterRequest {
+    let accept = |config: &ShardConfig, voter_id| VoterRequest {
         cluster: CLUSTER,
-        voter: VoterId(seat),
+        voter: VoterId(voter_id),
         from: A,
         op: 0,
         request: PaxosRequest::Accept {
@@ -465,8 +465,8 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
     quorum.step(&mut b, FORCE);
     quorum.deliver_once(&mut b, &[2]);
     for _ in 0..3 {
-        for seat in [0, 1] {
-            quorum.step(&mut b, Input::Unreachable(VoterId(seat)));
+        for voter_id in [0, 1] {
+            quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
         }
         quorum.deliver_once(&mut b, &[2]);
     }
@@ -522,8 +522,8 @@ fn a_deposed_forced_coordinator_does_not_force_itself_back() {
     let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
     quorum.step(&mut b, FORCE);
     for _ in 0..4 {
-        for seat in [0, 1] {
-            quorum.step(&mut b, Input::Unreachable(VoterId(seat)));
+        for voter_id in [0, 1] {
+            quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
         }
         quorum.deliver_once(&mut b, &[2]);
     }
@@ -548,8 +548,8 @@ fn force_needs_at_least_one_voter() {
     let mut quorum = TestQuorum::new(3);
     let mut b = quorum.candidate(B);
     quorum.step(&mut b, FORCE);
-    for seat in ALL {
-        quorum.step(&mut b, Input::Unreachable(VoterId(seat)));
+    for voter_id in ALL {
+        quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
     }
     quorum.advance(&mut b, 3000);
     assert!(b.denied().unwrap().contains("without any voter"));
@@ -594,11 +594,12 @@ fn force_activates_an_out_of_sync_standby_and_reports_it() {
 
 #[test]
 fn one_voter_is_its_own_majority_and_two_need_both() {
-    for (voters, seats, starts) in [(1, vec![0], true), (2, vec![1], false), (2, vec![0, 1], true)]
+    for (voters, voter_ids, starts) in
+        [(1, vec![0], true), (2, vec![1], false), (2, vec![0, 1], true)]
     {
         let mut quorum = TestQuorum::new(voters);
         let mut a = quorum.candidate(A);
-        assert_eq!(quorum.start(&mut a, 42, &seats).is_some(), starts, "{voters} voters");
+        assert_eq!(quorum.start(&mut a, 42, &voter_ids).is_some(), starts, "{voters} voters");
     }
 }
 

@@ -28,13 +28,13 @@ fn request(question: PaxosRequest) -> VoterRequest {
 }
 
 fn step(voter: &mut Acceptor, question: PaxosRequest) -> (bool, PaxosReply) {
-    let (next, say) = voter.step(&request(question), Rules::all());
-    assert_eq!((say.op, say.voter, say.cluster), (9, VoterId(1), CLUSTER));
+    let (next, response) = voter.step(&request(question), Rules::all());
+    assert_eq!((response.op, response.voter, response.cluster), (9, VoterId(1), CLUSTER));
     let changed = next.is_some();
     if let Some(next) = next {
         *voter = next;
     }
-    (changed, say.reply)
+    (changed, response.reply)
 }
 
 fn promise(voter: &mut Acceptor, epoch: Epoch) -> (bool, PaxosReply) {
@@ -139,10 +139,10 @@ fn a_misdirected_request_changes_nothing() {
         (VoterRequest { voter: VoterId(2), ..promise() }, "this is voter 1"),
     ];
     for (ask, text) in strangers {
-        let (next, say) = voter.step(&ask, Rules::all());
+        let (next, response) = voter.step(&ask, Rules::all());
         assert_eq!(next, None);
         assert!(
-            matches!(say.reply, PaxosReply::Misdirected { text: said, .. } if said.contains(text))
+            matches!(response.reply, PaxosReply::Misdirected { text: said, .. } if said.contains(text))
         );
     }
 }
@@ -159,8 +159,8 @@ fn promises_survive_a_restart() {
     let slots = MemorySlots::default();
     let boxed = || Box::new(slots.clone());
     let mut file = VoterFile::create(boxed(), voter(), Rules::all()).unwrap();
-    let say = file.handle(&request(PaxosRequest::Prepare { epoch: epoch(4) })).unwrap();
-    assert_eq!(say.reply, PaxosReply::Promised { epoch: epoch(4), newest: value(pair()) });
+    let response = file.handle(&request(PaxosRequest::Prepare { epoch: epoch(4) })).unwrap();
+    assert_eq!(response.reply, PaxosReply::Promised { epoch: epoch(4), newest: value(pair()) });
     let again = VoterFile::open(boxed(), Rules::all()).unwrap();
     assert_eq!(again.acceptor(), file.acceptor());
     assert_eq!(again.acceptor().promised(), epoch(4));
@@ -206,7 +206,7 @@ fn sample_replies() -> Vec<VoterReply> {
         PaxosReply::Misdirected { text: "no".to_owned(), newest: None },
         PaxosReply::Misdirected { text: String::new(), newest: Some(value(pair())) },
     ];
-    let say = |reply| VoterReply {
+    let response = |reply| VoterReply {
         cluster: CLUSTER,
         voter: VoterId(2),
         op: 77,
@@ -214,7 +214,7 @@ fn sample_replies() -> Vec<VoterReply> {
         missed_epoch: Some(7),
         reply,
     };
-    replies.into_iter().map(say).collect()
+    replies.into_iter().map(response).collect()
 }
 
 #[test]
@@ -230,9 +230,9 @@ fn messages_round_trip_and_trailing_bytes_are_refused() {
         let longer = [&bytes[..], &[0]].concat();
         assert_eq!(VoterRequest::decode(&longer), Err(CodecError::Trailing));
     }
-    for say in sample_replies() {
-        let bytes = say.encode().unwrap();
-        assert_eq!(VoterReply::decode(&bytes), Ok(say));
+    for response in sample_replies() {
+        let bytes = response.encode().unwrap();
+        assert_eq!(VoterReply::decode(&bytes), Ok(response));
         let newer = [&[3], &bytes[1..]].concat();
         let refused = CodecError::UnknownVersion { found: 3, known: 2 };
         assert_eq!(VoterReply::decode(&newer), Err(refused));
@@ -252,15 +252,15 @@ proptest! {
             if let Ok(ask) = VoterRequest::decode(bytes) {
                 assert_eq!(ask.encode().unwrap(), bytes);
             }
-            if let Ok(say) = VoterReply::decode(bytes) {
-                assert_eq!(say.encode().unwrap(), bytes);
+            if let Ok(response) = VoterReply::decode(bytes) {
+                assert_eq!(response.encode().unwrap(), bytes);
             }
             if let Ok(voter) = Acceptor::decode(bytes) {
                 assert_eq!(voter.encode().unwrap(), bytes);
             }
         };
         total(&bytes);
-        let mut good: Vec<_> = sample_replies().iter().map(|say| say.encode().unwrap().to_vec()).collect();
+        let mut good: Vec<_> = sample_replies().iter().map(|response| response.encode().unwrap().to_vec()).collect();
         good.push(voter().encode().unwrap().to_vec());
         for mut bytes in good {
             let at = at.index(bytes.len());

@@ -251,7 +251,7 @@ impl Arguments {
             keep_old: false,
             source_timeout: SOURCE_TIMEOUT,
             on_progress: Arc::new(|progress| {
-                print_json(&ProgressLine {
+                print_json(&CoreEvent {
                     done_bytes: progress.done_bytes,
                     total_bytes: progress.total_bytes,
                 });
@@ -265,7 +265,7 @@ impl Arguments {
 }
 
 #[derive(Serialize)]
-struct ProgressLine {
+struct CoreEvent {
     done_bytes: u64,
     total_bytes: u64,
 }

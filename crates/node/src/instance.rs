@@ -121,13 +121,13 @@ fn is_log_corruption(error: &Error) -> bool {
 
 /// Repairs the log of a primary that no other replica can replace. Replicas that are behind may
 /// still have the lost range.
-async fn repair_log(dir: &Path, damage: Error) -> Result<(), Error> {
-    tracing::error!(%damage, "the log is corrupt and no in-sync replica can take over; repairing \
+async fn repair_log(dir: &Path, corruption: Error) -> Result<(), Error> {
+    tracing::error!(%corruption, "the log is corrupt and no in-sync replica can take over; repairing \
                               it from the other replicas");
     let _lock = DirLock::acquire(dir)?;
     repair_offline(dir, &[]).await.map(drop).map_err(|why| Error::Path {
         path: dir.to_owned(),
-        cause: format!("{damage}; it could not be repaired: {why}"),
+        cause: format!("{corruption}; it could not be repaired: {why}"),
         advice: "start the other replicas, then this instance again",
     })
 }

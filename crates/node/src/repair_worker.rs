@@ -339,8 +339,8 @@ async fn fetch_from(
         let asked = line.request(ask.encode()).map_err(&mut unasked)?;
         let answer = timeout(RESPONSE_TIMEOUT, asked.wait()).await;
         let answer = answer.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
-        let say = CompareResponse::decode(answer.map_err(&mut unasked)?);
-        job.handle_response(disk, say.map_err(|error| RepairError::Refused(error.to_string()))?)?;
+        let reply = CompareResponse::decode(answer.map_err(&mut unasked)?);
+        job.handle_response(disk, reply.map_err(|error| RepairError::Refused(error.to_string()))?)?;
     }
     Ok(())
 }

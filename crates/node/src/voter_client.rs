@@ -278,7 +278,7 @@ impl VoterTask {
                 self.activations.insert(op, answer);
                 Some(Input::Activate { op, force })
             }
-            TaskCommand::VoterResponse(Ok(say)) => Some(Input::Reply(say)),
+            TaskCommand::VoterResponse(Ok(reply)) => Some(Input::Reply(reply)),
             TaskCommand::VoterResponse(Err(voter)) => {
                 self.search_moved_voters(voter);
                 Some(Input::Unreachable(voter))

@@ -48,8 +48,8 @@ fn run(comparison: Comparison, replicas: [&mut Primary; 2], starts: [Lsn; 2]) ->
         };
         let answers = [0, 1].map(|at| {
             let ask = CompareRequest::decode(asks[at].as_ref()?.encode()).unwrap();
-            let say = servers[at].answer(Micros(0), &mut asked[at], &ask);
-            Some(CompareResponse::decode(say.encode().unwrap()).unwrap())
+            let reply = servers[at].answer(Micros(0), &mut asked[at], &ask);
+            Some(CompareResponse::decode(reply.encode().unwrap()).unwrap())
         });
         comparison.handle_responses(answers).unwrap();
     }

@@ -57,7 +57,7 @@ fn a_missing_segment_that_the_store_needs_is_corruption() {
 
     let told = control.recover_options(Lsn(SEGMENT + 8192));
     let refused = recover(&mut disk, &told).unwrap_err();
-    let Error::Corrupt { lsn, .. } = refused else { panic!("expected damage, not: {refused}") };
+    let Error::Corrupt { lsn, .. } = refused else { panic!("expected corruption, not: {refused}") };
     assert_eq!(lsn, Lsn(3 * SEGMENT));
     assert_eq!(
         disk.blocking().list(Dir::Log).unwrap(),

@@ -63,8 +63,8 @@ fn open(
     let store = Arc::new(MemoryStore::new(SessionLimits::default()));
     let options = ReplicaOptions::new(home, format!("127.0.0.1:{port}"));
     let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
-    let authority: Arc<dyn ConfigStore> = register.clone();
-    (Replica::open(options, state, authority, None).expect("opens"), store)
+    let config_store: Arc<dyn ConfigStore> = register.clone();
+    (Replica::open(options, state, config_store, None).expect("opens"), store)
 }
 
 fn put(replica: &Replica, key: &str) -> PendingCommit {

@@ -588,8 +588,8 @@ fn open_request(target: u128) -> BackupRequest {
     })
 }
 
-fn session_of(say: BackupResponse) -> u64 {
-    let BackupResponse::SessionOpened(opened) = say else { panic!("{say:?}") };
+fn session_of(reply: BackupResponse) -> u64 {
+    let BackupResponse::SessionOpened(opened) = reply else { panic!("{reply:?}") };
     opened.session
 }
 
@@ -601,18 +601,18 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
     let first = session_of(source.answer(Micros(0), &mut primary, open_request(1)));
     let again = session_of(source.answer(Micros(0), &mut primary, open_request(1)));
     assert_ne!(first, again);
-    let say = source.answer(
+    let reply = source.answer(
         Micros(0),
         &mut primary,
         BackupRequest::ListRanges { session: first, window: 1 },
     );
     assert!(
-        matches!(say, BackupResponse::SessionGone { .. }),
+        matches!(reply, BackupResponse::SessionGone { .. }),
         "a new session ends the previous one"
     );
     session_of(source.answer(Micros(10 * second), &mut primary, open_request(2)));
-    let say = source.answer(Micros(10 * second), &mut primary, open_request(3));
-    assert!(matches!(say, BackupResponse::Refused { retryable: true, .. }), "{say:?}");
+    let reply = source.answer(Micros(10 * second), &mut primary, open_request(3));
+    assert!(matches!(reply, BackupResponse::Refused { retryable: true, .. }), "{reply:?}");
     assert_eq!(primary.held.len(), 2);
 
     assert_eq!(source.deadline(), Some(Micros(60 * second)));
@@ -620,12 +620,12 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
     assert_eq!(primary.held.len(), 1);
     let third = session_of(source.answer(Micros(61 * second), &mut primary, open_request(3)));
     // A session without a snapshot does not count for the limit, and expires later.
-    let say = source.answer(
+    let reply = source.answer(
         Micros(62 * second),
         &mut primary,
         BackupRequest::ReleaseSnapshot { session: third },
     );
-    assert_eq!(say, BackupResponse::Done);
+    assert_eq!(reply, BackupResponse::Done);
     source.expire(Micros(600 * second), &mut primary);
     assert_eq!(primary.held.len(), 1);
     source.expire(Micros(62 * second + 1_800 * second), &mut primary);
@@ -663,32 +663,32 @@ fn invalid_requests_are_refused_and_do_not_block() {
     let mut primary = filled(20);
     let mut source = BackupServer::new(identity(PRIMARY), 5, BackupServerOptions::default());
     let session = session_of(source.answer(Micros(0), &mut primary, open_request(1)));
-    let mut say = |ask| source.answer(Micros(0), &mut primary, ask);
+    let mut reply = |ask| source.answer(Micros(0), &mut primary, ask);
     for window in [0, 2, u32::MAX] {
         assert!(matches!(
-            say(BackupRequest::ListRanges { session, window }),
+            reply(BackupRequest::ListRanges { session, window }),
             BackupResponse::SessionGone { .. }
         ));
     }
     let chunk = BackupRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
     assert!(
-        matches!(say(chunk), BackupResponse::SessionGone { .. }),
+        matches!(reply(chunk), BackupResponse::SessionGone { .. }),
         "no window was requested yet"
     );
     assert!(matches!(
-        say(BackupRequest::ListRanges { session, window: 1 }),
+        reply(BackupRequest::ListRanges { session, window: 1 }),
         BackupResponse::Ranges { .. }
     ));
-    let twice = say(BackupRequest::ListRanges { session, window: 1 });
+    let twice = reply(BackupRequest::ListRanges { session, window: 1 });
     assert!(
         matches!(twice, BackupResponse::Ranges { .. }),
         "a lost response can be requested again"
     );
     let behind = BackupRequest::ReadChunk { session, window: 1, index: 0, offset: u64::MAX };
-    assert!(matches!(say(behind), BackupResponse::ChunkPart { bytes, .. } if bytes.is_empty()));
+    assert!(matches!(reply(behind), BackupResponse::ChunkPart { bytes, .. } if bytes.is_empty()));
     let wrong = [(Lsn(1), 0), (Lsn(u64::MAX), 0), (Lsn(2 * SEGMENT), u32::MAX)];
     for (from, skip) in wrong {
-        let answer = say(BackupRequest::ReadLog { session, from, skip });
+        let answer = reply(BackupRequest::ReadLog { session, from, skip });
         assert!(matches!(answer, BackupResponse::Refused { .. }), "{from} {skip}: {answer:?}");
     }
 }

@@ -207,8 +207,8 @@ fn a_mirror_refuses_without_a_grant_of_its_primary() {
         panic!("the first step is a request");
     };
     assert!(matches!(BackupRequest::decode(body.clone()), Ok(BackupRequest::Open(_))));
-    let say = BackupResponse::decode(fixture.to_mirror.carry(&mut fixture.mirror, body)).unwrap();
-    assert!(matches!(say, BackupResponse::Refused { retryable: true, .. }), "{say:?}");
+    let reply = BackupResponse::decode(fixture.to_mirror.carry(&mut fixture.mirror, body)).unwrap();
+    assert!(matches!(reply, BackupResponse::Refused { retryable: true, .. }), "{reply:?}");
     assert!(fixture.mirror.held.is_empty());
 }
 

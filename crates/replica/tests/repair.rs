@@ -61,9 +61,9 @@ fn repair_range(
         ComparedReplica { replica: from, start: Lsn::ZERO, held: false },
     );
     while let Some(ask) = job.next_request() {
-        let say =
+        let reply =
             witness.answer(Micros(0), &mut asked, &CompareRequest::decode(ask.encode()).unwrap());
-        job.handle_response(disk, CompareResponse::decode(say.encode().unwrap()).unwrap())?;
+        job.handle_response(disk, CompareResponse::decode(reply.encode().unwrap()).unwrap())?;
     }
     job.install(disk)?;
     Ok(job.received_bytes())
@@ -133,10 +133,10 @@ fn logs_equal(one: &mut MemoryDisk, other: &mut MemoryDisk) -> bool {
 fn any_corruption_is_repaired_even_if_the_repair_is_killed() {
     let mut primary = filled();
     for (what, harm) in corruptions(&primary) {
-        let mut damaged = replica_of(&mut primary.disk);
-        harm(&mut damaged);
-        assert!(!logs_equal(&mut damaged, &mut primary.disk), "{what}: nothing is corrupt");
-        let mut whole = replica_of(&mut damaged);
+        let mut corrupt = replica_of(&mut primary.disk);
+        harm(&mut corrupt);
+        assert!(!logs_equal(&mut corrupt, &mut primary.disk), "{what}: nothing is corrupt");
+        let mut whole = replica_of(&mut corrupt);
         let moved =
             repair_all(&mut whole, &mut primary).unwrap_or_else(|error| panic!("{what}: {error}"));
         assert!(logs_equal(&mut whole, &mut primary.disk), "{what}");
@@ -144,7 +144,7 @@ fn any_corruption_is_repaired_even_if_the_repair_is_killed() {
 
         let mut ended = false;
         for left in (0..40).chain((40..2000).step_by(61)) {
-            let mut disk = KilledDisk { disk: replica_of(&mut damaged), left, refused: Vec::new() };
+            let mut disk = KilledDisk { disk: replica_of(&mut corrupt), left, refused: Vec::new() };
             let result = repair_all(&mut disk, &mut primary);
             // The next process starts again, and overwrites the incomplete segment.
             let mut disk = disk.disk;
@@ -165,40 +165,40 @@ fn any_corruption_is_repaired_even_if_the_repair_is_killed() {
 fn blocks_that_the_other_replica_cannot_prove_are_not_installed() {
     let mut primary = filled();
     let at = primary.blocks[primary.blocks.len() / 2].lsn();
-    let mut damaged = replica_of(&mut primary.disk);
-    flip(&mut damaged, Lsn(at.0 + 30));
-    let before = replica_of(&mut damaged);
-    let unharmed = |damaged: &mut MemoryDisk| {
-        RepairJob::discard(damaged).unwrap();
-        assert!(logs_equal(damaged, &mut before.clone()));
+    let mut corrupt = replica_of(&mut primary.disk);
+    flip(&mut corrupt, Lsn(at.0 + 30));
+    let before = replica_of(&mut corrupt);
+    let unharmed = |corrupt: &mut MemoryDisk| {
+        RepairJob::discard(corrupt).unwrap();
+        assert!(logs_equal(corrupt, &mut before.clone()));
     };
     // Another log with the same id, and other rows.
     let mut other = Primary::new(1);
     (0..900).for_each(|row| other.put(&format!("other-{row}"), &[1; 5_000]));
-    let found = repair_all(&mut damaged, &mut other).unwrap_err();
+    let found = repair_all(&mut corrupt, &mut other).unwrap_err();
     assert!(!matches!(found, RepairError::Disk(_)), "{found}");
-    unharmed(&mut damaged);
+    unharmed(&mut corrupt);
     // The same block is corrupt on the other replica, in its payload.
     flip(&mut primary.disk, Lsn(at.0 + 96));
-    let found = repair_all(&mut damaged, &mut primary).unwrap_err();
+    let found = repair_all(&mut corrupt, &mut primary).unwrap_err();
     assert!(matches!(found, RepairError::AlsoCorrupt { at: lost, .. } if lost == at), "{found}");
-    unharmed(&mut damaged);
+    unharmed(&mut corrupt);
 }
 
 #[test]
 fn the_last_block_is_repaired_only_after_a_clean_close() {
     let mut primary = filled();
     let last = primary.blocks.last().unwrap().lsn();
-    let mut damaged = replica_of(&mut primary.disk);
-    flip(&mut damaged, Lsn(last.0 + 20));
+    let mut corrupt = replica_of(&mut primary.disk);
+    flip(&mut corrupt, Lsn(last.0 + 20));
     // It looks like an incomplete write.
-    assert_eq!(find_corrupt_ranges(&mut damaged, SEGMENT).unwrap(), []);
+    assert_eq!(find_corrupt_ranges(&mut corrupt, SEGMENT).unwrap(), []);
     let mark =
         CleanMark { log: identity(PRIMARY).log, end: primary.log.end(), hash: primary.log.hash() };
-    for disk in [&mut damaged, &mut primary.disk] {
+    for disk in [&mut corrupt, &mut primary.disk] {
         let bytes = Bytes::copy_from_slice(&mark.encode());
         disk.blocking().replace(FileId::NEW_CLEAN_MARK, FileId::CleanMark, bytes).unwrap();
     }
-    assert!(repair_all(&mut damaged, &mut primary).unwrap() > 0);
-    assert!(logs_equal(&mut damaged, &mut primary.disk));
+    assert!(repair_all(&mut corrupt, &mut primary).unwrap() > 0);
+    assert!(logs_equal(&mut corrupt, &mut primary.disk));
 }

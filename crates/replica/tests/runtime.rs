@@ -39,8 +39,8 @@ fn open(dir: &Path, port: &str, register: &Arc<Register>) -> (Replica, Arc<Memor
     let store = Arc::new(MemoryStore::new(SessionLimits::default()));
     let options = ReplicaOptions::new(dir, format!("127.0.0.1:{port}"));
     let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
-    let authority: Arc<dyn ConfigStore> = register.clone();
-    let replica = Replica::open(options, state, authority, None).expect("opens");
+    let config_store: Arc<dyn ConfigStore> = register.clone();
+    let replica = Replica::open(options, state, config_store, None).expect("opens");
     (replica, store)
 }
 

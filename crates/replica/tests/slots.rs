@@ -37,9 +37,9 @@ fn open_retaining(
     options.checkpoint_bytes = SEGMENT;
     options.core.retain_bytes = retain_bytes;
     options.core.slots = slots;
-    let authority: Arc<dyn ConfigStore> = register.clone();
+    let config_store: Arc<dyn ConfigStore> = register.clone();
     let store = Arc::new(MemoryStore::new(SessionLimits::default()));
-    Replica::open(options, store, authority, None).expect("opens")
+    Replica::open(options, store, config_store, None).expect("opens")
 }
 
 /// Returns a primary whose mirror was never connected, its events, and the port that the mirror

@@ -126,8 +126,8 @@ fn open(home: &Path, instance: u128, register: &Arc<Register>) -> (Replica, Arc<
     });
     let options = ReplicaOptions::new(home, "127.0.0.1:0");
     let state: Arc<dyn StateStore> = store.clone();
-    let authority: Arc<dyn ConfigStore> = register.clone();
-    (Replica::open(options, state, authority, None).expect("opens"), store)
+    let config_store: Arc<dyn ConfigStore> = register.clone();
+    (Replica::open(options, state, config_store, None).expect("opens"), store)
 }
 
 fn put(sequence: u64) -> Vec<u8> {

@@ -233,10 +233,10 @@ fn corrupt_files_never_yield_wrong_rows() {
         for at in (0..len).step_by(if len > 1000 { 211 } else { 1 }) {
             let replica = dir.path().join("copy");
             copy_dir(&sound, &replica);
-            let damaged = replica.join(&file);
-            let mut bytes = std::fs::read(&damaged).unwrap();
+            let corrupt = replica.join(&file);
+            let mut bytes = std::fs::read(&corrupt).unwrap();
             bytes[at] ^= 0x10;
-            std::fs::write(&damaged, bytes).unwrap();
+            std::fs::write(&corrupt, bytes).unwrap();
             let what = match LsmStore::open(&replica, LsmOptions::default()) {
                 Err(_) => "refused",
                 Ok(store) => {

@@ -240,7 +240,7 @@ fn the_standby_takes_over() {
     cluster.assert_all_rows();
 }
 
-/// Damages a standby as a bad disk might: a flipped bit in its log, an unreadable control file, or
+/// Corrupts a standby as a bad disk might: a flipped bit in its log, an unreadable control file, or
 /// an empty directory.
 fn corrupt(dir: &Path, how: &str) {
     match how {

@@ -66,7 +66,7 @@ impl Shadow {
     pub(crate) fn truncate(&mut self, end: Lsn) {
         self.boundaries.retain(|at, _| *at <= end);
         self.durable = self.durable.min(end);
-        self.corrupt_block = self.corrupt_block.filter(|damage| damage.start < end);
+        self.corrupt_block = self.corrupt_block.filter(|corruption| corruption.start < end);
     }
 
     /// Checks the result of a recovery: all durable bytes are present and unchanged. `truncate_at`
@@ -82,24 +82,24 @@ impl Shadow {
         let mut expected =
             truncate_at.map_or(self.durable, |truncate_at| truncate_at.min(self.durable));
         self.corrupt_block =
-            self.corrupt_block.filter(|damage| damage.start >= recovered_log.start);
-        if let Some(damage) = self.corrupt_block {
-            if damage.start < recovered_log.end {
+            self.corrupt_block.filter(|corruption| corruption.start >= recovered_log.start);
+        if let Some(corruption) = self.corrupt_block {
+            if corruption.start < recovered_log.end {
                 return Err(format!(
                     "the block at {} has a flipped bit, but recovery accepted the log up to {}",
-                    damage.start, recovered_log.end
+                    corruption.start, recovered_log.end
                 ));
             }
             if truncate_at.map_or(durable_floor, |truncate_at| truncate_at.min(durable_floor))
-                >= damage.end
+                >= corruption.end
             {
                 return Err(format!(
                     "the block at {} has a flipped bit and was truncated; the durable floor is \
                      {durable_floor} (truncation: {truncate_at:?})",
-                    damage.start
+                    corruption.start
                 ));
             }
-            expected = expected.min(damage.start);
+            expected = expected.min(corruption.start);
         }
         if recovered_log.end < expected {
             return Err(format!(

@@ -43,8 +43,8 @@ fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
         cluster.run_millis(50);
         cluster.restart(1);
         // The configuration store records the replica, but the primary does not learn of it.
-        let authority = 2;
-        cluster.block(authority, 0);
+        let config_store = 2;
+        cluster.block(config_store, 0);
         assert!(cluster.run_while(5_000, |c| !c.is_in_sync(1)), "{:?}", cluster.violation());
         cluster.kill(1);
         let committed = cluster.committed_end();
@@ -54,7 +54,7 @@ fn the_reply_to_a_grow_request_is_lost_and_the_mirror_leaves() {
             cluster.committed_end() <= committed.saturating_add(4096),
             "the primary committed alone"
         );
-        cluster.unblock(authority, 0);
+        cluster.unblock(config_store, 0);
         assert!(cluster.run_while(5_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
         cluster.run_millis(100);
         assert!(cluster.committed_end() > committed);

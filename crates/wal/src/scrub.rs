@@ -361,7 +361,7 @@ impl Scrub {
             %file, %from, %to, %cause,
             "the log is corrupt on this disk; repair this range from another replica"
         );
-        metrics::counter!("outrigger_wal_scrub_damaged_ranges_total").increment(1);
+        metrics::counter!("outrigger_wal_scrub_corrupt_ranges_total").increment(1);
         self.corrupt_ranges.retain(|known| known.from != from);
         self.corrupt_ranges.push(found);
     }

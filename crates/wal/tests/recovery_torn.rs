@@ -116,7 +116,7 @@ fn half_written_page_is_truncated() {
 // R7
 #[test]
 fn surviving_later_block_proves_corruption_only_if_sealed_here() {
-    for (sealer, durable, is_damage) in [
+    for (sealer, durable, is_corruption) in [
         (HERE, false, false),
         (HERE, true, true),
         // A mirror gets a block once the block before it is durable on the primary.
@@ -134,7 +134,7 @@ fn surviving_later_block_proves_corruption_only_if_sealed_here() {
         log.write(&mut disk);
         zero(&mut disk, a.lsn(), a.end());
         let known = options(HERE, log.control());
-        if is_damage {
+        if is_corruption {
             assert_eq!(corrupt_lsn(&refused(&mut disk, &known)), a.lsn());
         } else {
             assert_eq!(recovered(&mut disk, &known).end, a.lsn());

@@ -423,7 +423,7 @@ fn a_reader_iterates_up_to_the_durable_end_and_goes_on_later() {
 fn a_read_only_log_shows_the_records_of_its_owner_and_changes_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let wal = Wal::open(dir.path(), &options()).unwrap();
-    wal.append("one").unwrap();
+    wal.append_durable("one").unwrap();
     let second = wal.append_durable("two").unwrap();
     let bodies = |from| {
         let mut log = Wal::read_only(dir.path()).unwrap();

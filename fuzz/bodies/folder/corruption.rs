@@ -1,4 +1,4 @@
-//! Damage beyond that of a crash: flipped bits, and files that are shortened, lost or mixed up.
+//! Corruption beyond that of a crash: flipped bits, and files that are shortened, lost or mixed up.
 //!
 //! It always happens to a duplicate of the disk, and the run continues with the original.
 

@@ -15,7 +15,7 @@
 //! # Layout
 //! - `model`: the appended records, and the check of what is read
 //! - `scenario`: the log, its disk, and the events
-//! - `corruption`: damage beyond that of a crash
+//! - `corruption`: corruption beyond that of a crash
 
 mod corruption;
 mod model;

@@ -176,28 +176,28 @@ pub(super) fn pairs(state: &CatalogState) -> Result<Vec<Pair>, CodecError> {
 
 /// Adds one pair of a snapshot to a state.
 pub(super) fn restore(state: &mut CatalogState, (key, value): &Pair) -> Result<(), StoreError> {
-    let damaged = |cause: CodecError| StoreError::Corrupt {
+    let corrupt = |cause: CodecError| StoreError::Corrupt {
         place: "a catalog that is being restored".to_owned(),
         what: cause.to_string(),
     };
-    let mut take = FieldReader::versioned(value, VERSION).map_err(damaged)?;
+    let mut take = FieldReader::versioned(value, VERSION).map_err(corrupt)?;
     match (key.as_ref().split_first(), key.as_ref()) {
         (_, CLUSTER_KEY) => {
-            state.cluster = Some(ClusterId(take.u128().map_err(damaged)?));
+            state.cluster = Some(ClusterId(take.u128().map_err(corrupt)?));
         }
         (Some((&SHARD_KEY, id)), _) if id.len() == 4 => {
             let ordered = id.iter().fold(0_u32, |id, byte| (id << 8) | u32::from(*byte));
             let id = ShardId((ordered ^ (1 << 31)).cast_signed());
-            state.shards.insert(id, take_shard(&mut take).map_err(damaged)?);
+            state.shards.insert(id, take_shard(&mut take).map_err(corrupt)?);
         }
         (_, MAP_KEY) => {
-            state.partition_map = Some(Arc::new(PartitionMap::take(&mut take).map_err(damaged)?));
+            state.partition_map = Some(Arc::new(PartitionMap::take(&mut take).map_err(corrupt)?));
         }
-        (_, UP_KEY) => state.run_state = rows::take_run_state(&mut take).map_err(damaged)?,
+        (_, UP_KEY) => state.run_state = rows::take_run_state(&mut take).map_err(corrupt)?,
         (Some((&HOST_KEY, name)), _) => {
-            let host = rows::take_host(&mut take).map_err(damaged)?;
+            let host = rows::take_host(&mut take).map_err(corrupt)?;
             if host.name.as_bytes() != name {
-                return Err(damaged(CodecError::Malformed {
+                return Err(corrupt(CodecError::Malformed {
                     what: "a host is stored under another \
                     name",
                 }));
@@ -205,23 +205,23 @@ pub(super) fn restore(state: &mut CatalogState, (key, value): &Pair) -> Result<(
             state.hosts.insert(host.name.clone(), host);
         }
         (Some((&INSTANCE_KEY, [high, low])), _) => {
-            let row = rows::take_instance(&mut take).map_err(damaged)?;
+            let row = rows::take_instance(&mut take).map_err(corrupt)?;
             state.instances.insert(Dbid(u16::from_be_bytes([*high, *low])), row);
         }
         (Some((&SETTING_KEY, name)), _) => {
             let name = std::str::from_utf8(name);
             let malformed = CodecError::Malformed { what: "the name of a setting is not UTF-8" };
-            let name = name.map_err(|_| damaged(malformed))?.to_owned();
-            state.settings.insert(name, take.u64().map_err(damaged)?);
+            let name = name.map_err(|_| corrupt(malformed))?.to_owned();
+            state.settings.insert(name, take.u64().map_err(corrupt)?);
         }
         (Some((&HISTORY_KEY, number)), _) if number.len() == 8 => {
             let number = number.iter().fold(0_u64, |all, byte| (all << 8) | u64::from(*byte));
             if state.history.is_empty() {
                 state.dropped_history = number;
             }
-            state.history.push_back(rows::take_history(&mut take).map_err(damaged)?);
+            state.history.push_back(rows::take_history(&mut take).map_err(corrupt)?);
         }
         _ => return Err(StoreError::ForeignPair { first: key.first().copied() }),
     }
-    take.expect_end().map_err(damaged)
+    take.expect_end().map_err(corrupt)
 }

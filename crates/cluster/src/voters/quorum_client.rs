@@ -130,19 +130,19 @@ impl QuorumClient {
                     self.take_over(&mut proposer_actions);
                 }
             }
-            Input::Reply(say) => {
-                self.unreachable.remove(&say.voter);
-                if let PaxosReply::Current { newest, .. } = &say.reply
-                    && self.proposer.awaits(say.op)
+            Input::Reply(reply) => {
+                self.unreachable.remove(&reply.voter);
+                if let PaxosReply::Current { newest, .. } = &reply.reply
+                    && self.proposer.awaits(reply.op)
                 {
-                    let hears = !self.is_too_long(say.primary_silence_millis);
-                    self.heard.insert(say.voter, hears.then_some(newest.config.primary));
+                    let hears = !self.is_too_long(reply.primary_silence_millis);
+                    self.heard.insert(reply.voter, hears.then_some(newest.config.primary));
                 }
-                self.proposer.receive(say, &mut proposer_actions);
+                self.proposer.receive(reply, &mut proposer_actions);
                 self.skip_unreachable(&mut proposer_actions);
             }
-            Input::Unreachable(seat) => {
-                self.unreachable.insert(seat);
+            Input::Unreachable(voter) => {
+                self.unreachable.insert(voter);
                 self.skip_unreachable(&mut proposer_actions);
             }
             Input::Tick => self.tick(&mut proposer_actions, out),
@@ -327,8 +327,8 @@ impl QuorumClient {
             ProposerAction::Read(found) => self.on_read(found, proposer_actions, out),
             ProposerAction::Ineligible(why) => self.on_ineligible(&why, proposer_actions, out),
             ProposerAction::Preempted { by, .. } => self.on_preempted(by, out),
-            ProposerAction::Misdirected { voter: seat, text } => {
-                out.push(Action::Event(Event::Misdirected { voter: seat, text }))
+            ProposerAction::Misdirected { voter, text } => {
+                out.push(Action::Event(Event::Misdirected { voter, text }))
             }
             ProposerAction::MajorityRestored => {
                 out.push(Action::Event(Event::MajorityRestored));

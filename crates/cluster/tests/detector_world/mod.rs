@@ -127,8 +127,8 @@ impl World {
                     self.asked.entry(instance).or_default().push(counter);
                     self.answer(instance, counter);
                 }
-                Action::HealthChanged { instance, health: standing, .. } => {
-                    self.changes.push((self.now, instance, standing));
+                Action::HealthChanged { instance, health, .. } => {
+                    self.changes.push((self.now, instance, health));
                 }
                 Action::IdentityMismatch { instance, .. } => self.strangers.push(instance),
             }
@@ -194,7 +194,7 @@ impl World {
 
     /// Returns the instances that were reported dead.
     pub(crate) fn dead(&self) -> BTreeSet<InstanceId> {
-        let dead = self.changes.iter().filter(|(_, _, standing)| standing.is_dead());
+        let dead = self.changes.iter().filter(|(_, _, health)| health.is_dead());
         dead.map(|(_, instance, _)| *instance).collect()
     }
 }

@@ -27,7 +27,7 @@ pub(crate) fn layout_request(
     primaries_per_host: usize,
     mirroring: Mirroring,
 ) -> LayoutRequest {
-    let seat = |host: &str| CoordinatorPlacement {
+    let placement = |host: &str| CoordinatorPlacement {
         host: host.to_owned(),
         data_dir: "/data/catalog".to_owned(),
     };
@@ -35,8 +35,8 @@ pub(crate) fn layout_request(
         hosts: (0..hosts).map(|at| host(&format!("h{at}"))).collect(),
         primaries_per_host,
         mirroring,
-        coordinator: seat("h0"),
-        standby: (hosts > 1).then(|| seat("h1")),
+        coordinator: placement("h0"),
+        standby: (hosts > 1).then(|| placement("h1")),
         coordinator_port: 5432,
         ports: Ports { primaries: 6000, mirrors: 7000 - 500 },
         directories: Directories {

@@ -156,9 +156,9 @@ impl World {
     /// The coordinator acts in its first epoch and the standby follows. Only late messages are in
     /// flight.
     pub(crate) fn new(rules: Rules) -> Self {
-        let voter = |seat| {
+        let voter = |voter_id| {
             let value = RegisterValue { config: first(), voters: list() };
-            Arc::new(Acceptor::join(CLUSTER, VoterId(seat), value).expect("a valid value"))
+            Arc::new(Acceptor::join(CLUSTER, VoterId(voter_id), value).expect("a valid value"))
         };
         let node = || Node {
             client: None,
@@ -201,9 +201,9 @@ impl World {
     }
 
     fn deliver_all_replies(&mut self) {
-        while let Some(say) = self.replies.pop() {
-            let (node, say) = (*say.body).clone();
-            self.step_client(node, Input::Reply(say));
+        while let Some(reply) = self.replies.pop() {
+            let (node, reply) = (*reply.body).clone();
+            self.step_client(node, Input::Reply(reply));
         }
     }
 
@@ -255,11 +255,11 @@ impl World {
             while let Some(at) = world.requests.iter().position(|ask| ask.body.voter.0 >= 2) {
                 let ask = world.requests.remove(at);
                 let voter = &mut world.voters[place(ask.body.voter)];
-                let (next, say) = voter.step(&ask.body, rules);
+                let (next, reply) = voter.step(&ask.body, rules);
                 if let Some(next) = next {
                     *voter = Arc::new(next);
                 }
-                world.step_client(0, Input::Reply(say));
+                world.step_client(0, Input::Reply(reply));
             }
         };
         world.replace_voter(0);
@@ -276,11 +276,11 @@ impl World {
         while !self.requests.is_empty() {
             let ask = self.requests.remove(0);
             let voter = &mut self.voters[place(ask.body.voter)];
-            let (next, say) = voter.step(&ask.body, rules);
+            let (next, reply) = voter.step(&ask.body, rules);
             if let Some(next) = next {
                 *voter = Arc::new(next);
             }
-            self.step_client(usize::from(ask.body.from != NODES[0]), Input::Reply(say));
+            self.step_client(usize::from(ask.body.from != NODES[0]), Input::Reply(reply));
         }
     }
 
@@ -293,38 +293,38 @@ impl World {
     pub(crate) fn deliver_request(&mut self, at: usize, rules: Rules) {
         let ask = Arc::clone(&self.requests[at].body);
         let voter = &mut self.voters[place(ask.voter)];
-        let (next, say) = voter.step(&ask, rules);
+        let (next, reply) = voter.step(&ask, rules);
         if let Some(next) = next {
             *voter = Arc::new(next);
         }
         let node = usize::from(ask.from != NODES[0]);
-        if self.awaits(node, say.op) {
-            insert(&mut self.replies, Sent::new((node, say)));
+        if self.awaits(node, reply.op) {
+            insert(&mut self.replies, Sent::new((node, reply)));
         }
     }
 
     /// Returns whether the request would change the voter, or its reply still matters.
     pub(crate) fn has_effect(&self, at: usize, rules: Rules) -> bool {
         let ask = &self.requests[at].body;
-        let (next, say) = self.voters[place(ask.voter)].step(ask, rules);
-        next.is_some() || self.awaits(usize::from(ask.from != NODES[0]), say.op)
+        let (next, reply) = self.voters[place(ask.voter)].step(ask, rules);
+        next.is_some() || self.awaits(usize::from(ask.from != NODES[0]), reply.op)
     }
 
     /// A voter handles a request, and its reply arrives at once.
     pub(crate) fn exchange(&mut self, at: usize, rules: Rules) {
         let before = self.replies.clone();
         self.deliver_request(at, rules);
-        let fresh = self.replies.iter().position(|say| !before.contains(say));
+        let fresh = self.replies.iter().position(|reply| !before.contains(reply));
         if let Some(at) = fresh {
-            let (node, say) = (*self.replies.remove(at).body).clone();
-            self.step_client(node, Input::Reply(say));
+            let (node, reply) = (*self.replies.remove(at).body).clone();
+            self.step_client(node, Input::Reply(reply));
             self.prune();
         }
     }
 
     pub(crate) fn deliver_reply(&mut self, at: usize) {
-        let (node, say) = (*self.replies[at].body).clone();
-        self.step_client(node, Input::Reply(say));
+        let (node, reply) = (*self.replies[at].body).clone();
+        self.step_client(node, Input::Reply(reply));
         self.prune();
     }
 
@@ -336,7 +336,7 @@ impl World {
     /// that.
     fn prune(&mut self) {
         let mut says = std::mem::take(&mut self.replies);
-        says.retain(|say| self.awaits(say.body.0, say.body.1.op));
+        says.retain(|reply| self.awaits(reply.body.0, reply.body.1.op));
         self.replies = says;
         let mut asks = std::mem::take(&mut self.requests);
         asks.retain(|ask| {

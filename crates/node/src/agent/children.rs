@@ -222,7 +222,9 @@ impl ChildProcesses {
         });
         command.arg("--config").arg(&config);
         match spec.desired_state {
-            DesiredState::New if self.program.is_empty() || spec.shard.0 < 0 => {
+            DesiredState::New
+                if (self.program.is_empty() && spec.program.is_empty()) || spec.shard.0 < 0 =>
+            {
                 command.env(crate::process::INIT_VARIABLE, "true");
             }
             DesiredState::New => {

@@ -83,9 +83,9 @@ impl AgentListener {
     }
 
     /// Answers a request.
-    pub(super) fn respond(&self, op: u64, say: &AgentResponse) {
+    pub(super) fn respond(&self, op: u64, response: &AgentResponse) {
         let Some((id, asked)) = self.shared.pending.lock().remove(&op) else { return };
-        match say.encode() {
+        match response.encode() {
             Ok(body) => self.shared.send(id, &Message::Response { op: asked, body }),
             Err(error) => {
                 tracing::error!(%error, "an answer cannot be encoded; closing the connection");

@@ -205,9 +205,9 @@ impl AgentLoop {
                     let data = inspection::inspect(&orders);
                     self.agent.step(Input::DataDirsInspected { op, data }, &mut more);
                 }
-                Action::Respond { op, response: say } => {
+                Action::Respond { op, response } => {
                     if let Some(listener) = &self.listener {
-                        listener.respond(op, &say);
+                        listener.respond(op, &response);
                     }
                 }
             }

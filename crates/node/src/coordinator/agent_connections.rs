@@ -183,13 +183,13 @@ impl ConnectionTask {
                 };
                 match timeout(RESPONSE_TIMEOUT, asked.wait()).await {
                     Ok(Ok(body)) => match AgentResponse::decode(&body) {
-                        Ok(say) => {
-                            if let AgentResponse::Status { generation, .. } = &say {
+                        Ok(response) => {
+                            if let AgentResponse::Status { generation, .. } = &response {
                                 seen = *generation;
                             }
                             self.send_event(Input::AgentResponse {
                                 host: self.host.clone(),
-                                response: say,
+                                response,
                             });
                         }
                         Err(error) => return RpcError(error.to_string()),
@@ -207,10 +207,8 @@ impl ConnectionTask {
                 };
                 match timeout(RESPONSE_TIMEOUT, asked.wait()).await {
                     Ok(Ok(body)) => match AgentResponse::decode(&body) {
-                        Ok(say) => self.send_event(Input::AgentResponse {
-                            host: self.host.clone(),
-                            response: say,
-                        }),
+                        Ok(response) => self
+                            .send_event(Input::AgentResponse { host: self.host.clone(), response }),
                         Err(error) => return RpcError(error.to_string()),
                     },
                     Ok(Err(broken)) => return broken,

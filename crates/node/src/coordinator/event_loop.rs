@@ -14,7 +14,7 @@ use outrigger_cluster::admin::{Answer, CertificateEnd, Notice, Request};
 use outrigger_cluster::authorization::{Command, Principal, is_allowed};
 use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
-    Action, Coordinator, CoordinatorIdentity as Whose, Event as Happened, Input,
+    Action, Coordinator, CoordinatorIdentity, Event as CoreEvent, Input,
 };
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::PeerIdentity;
@@ -102,7 +102,7 @@ pub(super) struct EventLoop {
     pub(super) client_roles: BTreeMap<LinkId, Role>,
     pub(super) events: UnboundedSender<LoopEvent>,
     pub(super) catalog: Arc<Catalog>,
-    pub(super) identity: Whose,
+    pub(super) identity: CoordinatorIdentity,
     /// The routing table that the router reads.
     pub(super) routes: RoutingTablePublisher,
     pub(super) voter_client: Option<Arc<VoterClient>>,
@@ -419,7 +419,7 @@ impl EventLoop {
             Action::Event(event) => {
                 self.event_log.is_stale |= matches!(
                     event,
-                    Happened::ConfigRecorded { .. } | Happened::FailoverStarted { .. }
+                    CoreEvent::ConfigRecorded { .. } | CoreEvent::FailoverStarted { .. }
                 );
                 log_event(&event);
             }
@@ -474,11 +474,11 @@ impl EventLoop {
     }
 }
 
-fn log_event(event: &Happened) {
+fn log_event(event: &CoreEvent) {
     match event {
-        Happened::Alarm { text, .. } => tracing::error!(%text, "the coordinator raised an alarm"),
-        Happened::Refused { text } => tracing::info!(%text, "refused"),
-        Happened::ConfigRecorded { shard, version, epoch, primary } => {
+        CoreEvent::Alarm { text, .. } => tracing::error!(%text, "the coordinator raised an alarm"),
+        CoreEvent::Refused { text } => tracing::info!(%text, "refused"),
+        CoreEvent::ConfigRecorded { shard, version, epoch, primary } => {
             tracing::info!(%shard, version = version.0, %epoch, %primary, "recorded");
         }
         event => tracing::info!(?event, "coordinator"),

@@ -30,7 +30,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::config_store::FileConfigStore;
 use outrigger_cluster::coordinator::{
-    CATALOG, Coordinator, CoordinatorIdentity as Whose, CoordinatorOptions, Input,
+    CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Input,
 };
 use outrigger_cluster::dual_slot_file::FileSlots;
 use outrigger_cluster::voters::{QuorumOptions, VoterList};
@@ -233,7 +233,7 @@ fn quorum_options(takeover_millis: u32) -> QuorumOptions {
 struct OpenCoordinator {
     replica: Replica,
     catalog: Arc<Catalog>,
-    identity: Whose,
+    identity: CoordinatorIdentity,
     routes: RoutingTablePublisher,
     voter_client: Option<Arc<VoterClient>>,
 }
@@ -259,7 +259,7 @@ fn open(
     let failed = |error| Error::Catalog { dir: dir.clone(), error };
     let slots = |stem| Box::new(FileSlots::new(dir.join(STORE_DIR), stem));
     let catalog = Arc::new(Catalog::open(slots("catalog"), Rules::all()).map_err(failed)?);
-    let (authority, voter_client): (Arc<dyn ConfigStore>, _) = if config.voters.is_empty() {
+    let (config_store, voter_client): (Arc<dyn ConfigStore>, _) = if config.voters.is_empty() {
         let register = FileConfigStore::open(slots("register"), identity.instance, Rules::all());
         (LocalRegister::start(register.map_err(failed)?)?, None)
     } else {
@@ -288,7 +288,7 @@ fn open(
         (Arc::clone(&voter_client) as Arc<dyn ConfigStore>, Some(voter_client))
     };
     let Identity { cluster, instance, log, segment_bytes, .. } = identity;
-    let coordinator_identity = Whose { cluster, instance, log, segment_bytes };
+    let coordinator_identity = CoordinatorIdentity { cluster, instance, log, segment_bytes };
     let routes = RoutingTablePublisher::new(RoutingTable::not_serving(cluster, instance));
     let map_events = events.clone();
     let map_writer = PartitionMapWriter::new(move |request| {
@@ -319,7 +319,7 @@ fn open(
         lock,
         options,
         Arc::clone(&catalog) as Arc<dyn StateStore>,
-        authority,
+        config_store,
         ClientService::Connections(Arc::new(port)),
     )
     .map_err(|error| replica_error(dir, error))?;

@@ -21,7 +21,7 @@ impl ReplicaReporter {
     pub(crate) fn new(instance: InstanceId) -> Self {
         // Prometheus sees the first increase only of a counter that it has seen at 0.
         counter!("outrigger_replica_repaired_ranges_total").increment(0);
-        counter!("outrigger_wal_scrub_damaged_ranges_total").increment(0);
+        counter!("outrigger_wal_scrub_corrupt_ranges_total").increment(0);
         Self { instance, due_at: Instant::now(), ticks: None }
     }
 

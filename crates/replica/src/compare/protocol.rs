@@ -350,12 +350,12 @@ impl CompareResponse {
                 out.list(BLOCKS, MAX_ITEMS, parts, |out, part| part.put(out));
                 out.option(bad.as_ref(), put_unreadable);
             }
-            Self::CorruptRanges { ranges: damages } => {
-                out.list(RANGES, MAX_ITEMS, damages, |out, damage| {
-                    out.u64(damage.from.0);
-                    out.u64(damage.to.0);
-                    out.flag(damage.is_lost_everywhere);
-                    out.truncated_text(TEXT, MAX_TEXT_BYTES, &damage.cause);
+            Self::CorruptRanges { ranges: corruptions } => {
+                out.list(RANGES, MAX_ITEMS, corruptions, |out, corruption| {
+                    out.u64(corruption.from.0);
+                    out.u64(corruption.to.0);
+                    out.flag(corruption.is_lost_everywhere);
+                    out.truncated_text(TEXT, MAX_TEXT_BYTES, &corruption.cause);
                 });
             }
             Self::Recycled { start: at }

@@ -37,7 +37,7 @@ impl CorruptionState {
             return Ok(());
         }
         let list = self.ranges.lock();
-        let Some(lost) = list.iter().find(|damage| damage.is_lost_everywhere) else {
+        let Some(lost) = list.iter().find(|corruption| corruption.is_lost_everywhere) else {
             return Ok(());
         };
         Err(ReplicaError::ReadOnly(format!(
@@ -55,19 +55,22 @@ mod tests {
 
     #[test]
     fn appends_are_refused_while_a_range_is_corrupt_on_every_replica() {
-        let damage = |from, is_everywhere| UnrepairedRange {
+        let corruption = |from, is_everywhere| UnrepairedRange {
             from: Lsn(from),
             to: Lsn(from + 1),
             cause: "checksum".to_owned(),
             is_lost_everywhere: is_everywhere,
         };
-        let damages = CorruptionState::default();
-        assert_eq!(damages.replace(vec![damage(1, false)]).len(), 1);
-        assert!(damages.check_writable().is_ok());
-        assert_eq!(damages.replace(vec![damage(1, true), damage(9, false)]), [damage(9, false)]);
-        let refused = damages.check_writable().unwrap_err().to_string();
+        let corruptions = CorruptionState::default();
+        assert_eq!(corruptions.replace(vec![corruption(1, false)]).len(), 1);
+        assert!(corruptions.check_writable().is_ok());
+        assert_eq!(
+            corruptions.replace(vec![corruption(1, true), corruption(9, false)]),
+            [corruption(9, false)]
+        );
+        let refused = corruptions.check_writable().unwrap_err().to_string();
         assert!(refused.contains("read-only") && refused.contains("0/1 to 0/2"), "{refused}");
-        assert_eq!(damages.replace(Vec::new()), []);
-        assert!(damages.check_writable().is_ok());
+        assert_eq!(corruptions.replace(Vec::new()), []);
+        assert!(corruptions.check_writable().is_ok());
     }
 }

@@ -401,7 +401,7 @@ impl Staging for Folder {
 
     fn old_store(&mut self) -> Result<Option<Arc<dyn StateStore>>, StoreError> {
         if self.old_store_is_corrupt {
-            return Err(StoreError::Other { cause: "damaged".to_owned() });
+            return Err(StoreError::Other { cause: "corrupt".to_owned() });
         }
         Ok(self.store.clone().map(|store| store as Arc<dyn StateStore>))
     }

@@ -62,7 +62,7 @@ pub(super) async fn ask_host(
         AgentResponse::Denied(Denial { text, .. }) => {
             Err(Error::Denied { text: format!("the agent of host {}: {text}", host.name) })
         }
-        say => Ok(say),
+        reply => Ok(reply),
     }
 }
 

@@ -115,7 +115,7 @@ impl Rebuild {
 }
 
 #[derive(Serialize)]
-struct ProgressLine<'a> {
+struct CoreEvent<'a> {
     step: &'static str,
     mode: &'static str,
     done_bytes: u64,
@@ -128,7 +128,7 @@ struct ProgressLine<'a> {
 
 /// Prints one JSON object per line. An agent reads these lines.
 fn print_progress_json(progress: &RebuildProgress<'_>) -> Result<(), Error> {
-    output::print_json(&ProgressLine {
+    output::print_json(&CoreEvent {
         step: progress.step.as_str(),
         mode: progress.mode,
         done_bytes: progress.done_bytes,

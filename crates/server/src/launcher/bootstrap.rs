@@ -245,13 +245,13 @@ impl ClusterCreation<'_> {
         // back under its first id; the coordinator gives it a new one.
         let found = read_voters(self.voters(), REQUEST_TIMEOUT).await;
         let has_voted = found.iter().any(|voter| voter.promised() != first.config.epoch);
-        for (host, seat) in self.config.hosts.iter().zip(first.voters.voter_ids()) {
+        for (host, voter_id) in self.config.hosts.iter().zip(first.voters.voter_ids()) {
             let ask = AgentRequest::Claim { cluster: self.cluster, host: host.name().to_owned() };
             expect_accepted(&host.agent, ask_agent(&host.agent, &ask, REQUEST_TIMEOUT).await?)?;
             if has_voted {
                 continue;
             }
-            let voter = self.create_voter_request(&first, seat)?;
+            let voter = self.create_voter_request(&first, voter_id)?;
             expect_accepted(&host.agent, ask_agent(&host.agent, &voter, REQUEST_TIMEOUT).await?)?;
         }
         Ok(())
@@ -260,10 +260,10 @@ impl ClusterCreation<'_> {
     fn create_voter_request(
         &self,
         first: &RegisterValue,
-        seat: VoterId,
+        voter_id: VoterId,
     ) -> Result<AgentRequest, Error> {
         let wrong = |error: outrigger_cluster::CodecError| Error::Partial(error.to_string());
-        let voter = Acceptor::create(self.cluster, seat, first.clone()).map_err(wrong)?;
+        let voter = Acceptor::create(self.cluster, voter_id, first.clone()).map_err(wrong)?;
         Ok(AgentRequest::CreateVoter { body: voter.encode().map_err(wrong)? })
     }
 
@@ -394,8 +394,8 @@ async fn coordinator_status(
     Some((generation, instances.into_iter().find(|at| at.dbid == placed.dbid)?.process))
 }
 
-fn expect_accepted(agent: &[String], say: AgentResponse) -> Result<(), Error> {
-    match say {
+fn expect_accepted(agent: &[String], reply: AgentResponse) -> Result<(), Error> {
+    match reply {
         AgentResponse::Accepted { .. } => Ok(()),
         AgentResponse::Denied(Denial { text, .. }) => Err(Error::Peer {
             address: agent.join(", "),

@@ -7,7 +7,7 @@ use outrigger_cluster::agent::ExitCause;
 use outrigger_cluster::register::{DurableReport, Initiator};
 use outrigger_cluster::{coordinator, voters};
 use outrigger_net::message::Message;
-use outrigger_replica::core::{Action, Event as ProgressLine, Input, LinkId, Role as ReplicaRole};
+use outrigger_replica::core::{Action, Event as CoreEvent, Input, LinkId, Role as ReplicaRole};
 use outrigger_wal::disk::{DiskOp, FileId};
 use outrigger_wal::format::{Block, BlockHeader};
 use outrigger_wal::{Epoch, Lsn, RunningHash};
@@ -54,7 +54,7 @@ impl ClusterSim {
                 }
                 let per_mille = self.network.conditions.encode_per_mille;
                 match Packet::pack(envelope, message, &body, &mut self.network.rng, per_mille) {
-                    Ok(parcel) => self.network.send(self.now, conn, side, parcel, &mut self.queue),
+                    Ok(packet) => self.network.send(self.now, conn, side, packet, &mut self.queue),
                     Err(text) => self.record_violation(text),
                 }
             }
@@ -274,47 +274,45 @@ impl ClusterSim {
         }
     }
 
-    fn on_core_event(&mut self, at: usize, said: ProgressLine) {
+    fn on_core_event(&mut self, at: usize, said: CoreEvent) {
         let (group, slot) = (self.nodes[at].group, self.nodes[at].slot);
         match said {
-            ProgressLine::SteppedDown { sealed, .. } => {
+            CoreEvent::SteppedDown { sealed, .. } => {
                 self.fail_pending_writes(at, sealed);
                 self.set_coordinator_serving(at, None);
             }
-            ProgressLine::SwitchedOver { epoch, at: end, to } => {
+            CoreEvent::SwitchedOver { epoch, at: end, to } => {
                 self.counts.count("step-downs");
-                let gave_up = &mut self.nodes[at].replica.shadow.stepped_down_epoch;
-                *gave_up = epoch.number.max(*gave_up);
+                let stepped_down = &mut self.nodes[at].replica.shadow.stepped_down_epoch;
+                *stepped_down = epoch.number.max(*stepped_down);
                 let Some(to) = self.node_of(to) else { return };
                 let (from, to) = (&self.nodes[at].replica.shadow, &self.nodes[to].replica.shadow);
                 let verdict = self.groups[group].checker.check_switchover((epoch, end), from, to);
                 self.record_verdict(group, verdict);
                 self.set_coordinator_serving(at, None);
             }
-            ProgressLine::ForcedStepDown { epoch, .. } => {
+            CoreEvent::ForcedStepDown { epoch, .. } => {
                 self.counts.count("step-downs for a replica that lacks commits");
-                let gave_up = &mut self.nodes[at].replica.shadow.stepped_down_epoch;
-                *gave_up = epoch.number.max(*gave_up);
+                let stepped_down = &mut self.nodes[at].replica.shadow.stepped_down_epoch;
+                *stepped_down = epoch.number.max(*stepped_down);
             }
-            ProgressLine::Serving { epoch } => {
+            CoreEvent::Serving { epoch } => {
                 let applied = self.nodes[at].replica.store.applied();
                 let verdict = self.groups[group].checker.check_visible(slot, applied);
                 self.record_verdict(group, verdict);
                 self.set_coordinator_serving(at, Some(epoch));
             }
-            ProgressLine::LogTruncated(_) => {
+            CoreEvent::LogTruncated(_) => {
                 self.counts.count("logs truncated");
                 if group > 0 {
                     self.counts.count_row(48);
                 }
             }
-            ProgressLine::JoinedInSync { .. } => {
+            CoreEvent::JoinedInSync { .. } => {
                 self.counts.count("replicas that joined the in-sync set")
             }
-            ProgressLine::LeftInSync { .. } => {
-                self.counts.count("replicas that left the in-sync set")
-            }
-            ProgressLine::NeedsBaseBackup { text } => {
+            CoreEvent::LeftInSync { .. } => self.counts.count("replicas that left the in-sync set"),
+            CoreEvent::NeedsBaseBackup { text } => {
                 self.counts.count("replicas that need a base backup");
                 self.trace(|| format!("p{at}: {text}"));
                 // The process of a mirror exits, so that the coordinator learns why it needs
@@ -331,14 +329,14 @@ impl ClusterSim {
                     );
                 }
             }
-            ProgressLine::Failed { text, .. } => {
+            CoreEvent::Failed { text, .. } => {
                 self.counts.count("failed disks");
                 self.trace(|| format!("p{at} fails: {text}"));
                 self.nodes[at].replica.disk.kill();
                 self.nodes[at].replica.state = NodeState::Down;
                 self.end_process(at, ExitCause::Failed, "exit status 2: its disk failed");
             }
-            ProgressLine::ForeignNonce { ours, theirs } => {
+            CoreEvent::ForeignNonce { ours, theirs } => {
                 self.record_violation(format!(
                     "p{at}: one epoch number with two nonces, {ours:?} and {theirs:?}"
                 ));

@@ -65,7 +65,7 @@ impl ClusterSim {
         let coordinator =
             Coordinator::new(identity, catalog, seed, CoordinatorOptions::default(), now)
                 .with_voters(voters);
-        let seat = CoordinatorRuntime {
+        let runtime = CoordinatorRuntime {
             quorum,
             coordinator,
             next_deadline: None,
@@ -73,7 +73,7 @@ impl ClusterSim {
             agent_hosts: Vec::new(),
             agents: BTreeMap::new(),
         };
-        self.nodes[at].runtime = Some(seat);
+        self.nodes[at].runtime = Some(runtime);
         let life = self.nodes[at].replica.life;
         self.schedule_in(10_000, Event::AgentConnectionCheck { at, life });
     }
@@ -112,9 +112,9 @@ impl ClusterSim {
         if !self.is_alive(at, life) || self.nodes[at].replica.clock.is_paused() {
             return;
         }
-        let Some(seat) = &mut self.nodes[at].runtime else { return };
-        if seat.next_deadline.is_some_and(|due| due <= self.now) {
-            seat.next_deadline = None;
+        let Some(runtime) = &mut self.nodes[at].runtime else { return };
+        if runtime.next_deadline.is_some_and(|due| due <= self.now) {
+            runtime.next_deadline = None;
         }
         self.step_coordinator(at, CoordinatorInput::Quorum(voters::Input::Tick));
         self.step_coordinator(at, CoordinatorInput::Coordinator(coordinator::Input::Tick));
@@ -126,18 +126,18 @@ impl ClusterSim {
         let mut waiting = VecDeque::from([event]);
         while let Some(event) = waiting.pop_front() {
             let now = self.nodes[at].replica.clock.node_now(self.now);
-            let Some(seat) = &mut self.nodes[at].runtime else { return };
+            let Some(runtime) = &mut self.nodes[at].runtime else { return };
             match event {
                 CoordinatorInput::Quorum(event) => {
                     let mut action = Vec::new();
-                    seat.quorum.step(now, event, &mut action);
+                    runtime.quorum.step(now, event, &mut action);
                     for action in action {
                         self.perform_quorum_action(at, action, &mut waiting);
                     }
                 }
                 CoordinatorInput::Coordinator(event) => {
                     let mut action = Vec::new();
-                    seat.coordinator.step(now, event, &mut action);
+                    runtime.coordinator.step(now, event, &mut action);
                     self.mix_into_hash(4, at, action.len() as u64);
                     for action in action {
                         self.perform_coordinator_action(at, action, &mut waiting);
@@ -155,13 +155,13 @@ impl ClusterSim {
         let now = self.now;
         let node = &mut self.nodes[at];
         let (clock, life) = (&node.replica.clock, node.replica.life);
-        let Some(seat) = &mut node.runtime else { return };
-        let due = [seat.quorum.deadline(), seat.coordinator.deadline()];
+        let Some(runtime) = &mut node.runtime else { return };
+        let due = [runtime.quorum.deadline(), runtime.coordinator.deadline()];
         let due = due.into_iter().flatten().min().and_then(|due| clock.global_at(due, now));
         if let Some(due) = due.map(|due| due.max(now.plus(500)))
-            && seat.next_deadline.is_none_or(|known| due < known || known < now)
+            && runtime.next_deadline.is_none_or(|known| due < known || known < now)
         {
-            seat.next_deadline = Some(due);
+            runtime.next_deadline = Some(due);
             self.queue.push(due, Event::CoordinatorDeadline { at, life });
         }
     }
@@ -188,7 +188,8 @@ impl ClusterSim {
                 }
                 let coordinator_epoch = config.epoch.number;
                 let mut own = config.clone();
-                let forced = self.nodes[at].runtime.as_ref().is_some_and(|seat| seat.was_forced);
+                let forced =
+                    self.nodes[at].runtime.as_ref().is_some_and(|runtime| runtime.was_forced);
                 if self.plan.bug == Some(Bug::ForgetForce) && !forced {
                     own.accepted_loss = None;
                 }
@@ -275,9 +276,9 @@ impl ClusterSim {
                 }
             }
             coordinator::Action::ConnectAgents { agents } => {
-                if let Some(seat) = &mut self.nodes[at].runtime {
-                    seat.agent_hosts = agents.into_iter().map(|(host, _)| host).collect();
-                    let CoordinatorRuntime { agent_hosts: reach, agents, .. } = seat;
+                if let Some(runtime) = &mut self.nodes[at].runtime {
+                    runtime.agent_hosts = agents.into_iter().map(|(host, _)| host).collect();
+                    let CoordinatorRuntime { agent_hosts: reach, agents, .. } = runtime;
                     agents.retain(|host, _| reach.contains(host));
                 }
             }

@@ -205,9 +205,9 @@ impl ClusterSim {
             };
             let memory = Agent::encode_state(&memory).map_err(|error| error.to_string())?;
             let slots = MemorySlots::default();
-            let seat = VoterId(u64::try_from(host).map_err(|error| error.to_string())?);
+            let voter_id = VoterId(u64::try_from(host).map_err(|error| error.to_string())?);
             if host < self.plan.voters {
-                let voter = Acceptor::create(CLUSTER, seat, first.clone())
+                let voter = Acceptor::create(CLUSTER, voter_id, first.clone())
                     .map_err(|error| error.to_string())?;
                 VoterFile::create(Box::new(slots.clone()), voter, self.plan.rules())
                     .map_err(|error| error.to_string())?;

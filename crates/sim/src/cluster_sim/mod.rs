@@ -45,7 +45,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
 use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::{Action, Event as ProgressLine, Input, Role};
+use outrigger_replica::core::{Action, Event as CoreEvent, Input, Role};
 use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -214,18 +214,18 @@ impl ClusterSim {
             Event::VoterRequest { host, from, life, request: ask } => {
                 self.deliver_voter_request(host, from, life, &ask)
             }
-            Event::VoterReply { host, to, life, reply: say } => {
-                self.deliver_voter_reply(host, to, life, *say)
+            Event::VoterReply { host, to, life, reply } => {
+                self.deliver_voter_reply(host, to, life, *reply)
             }
             Event::VoterCatchUp { host, life } => self.catch_up_voter(host, life),
-            Event::VoterUnreachable { to, life, voter: seat } => {
-                self.on_voter_unreachable(to, life, seat)
+            Event::VoterUnreachable { to, life, voter } => {
+                self.on_voter_unreachable(to, life, voter)
             }
             Event::AgentRequest { host, agent, from, request: ask } => {
                 self.deliver_agent_request(host, agent, from, *ask)
             }
-            Event::AgentResponse { host, agent, to, response: say } => {
-                self.deliver_agent_response(host, agent, to, *say)
+            Event::AgentResponse { host, agent, to, response: reply } => {
+                self.deliver_agent_response(host, agent, to, *reply)
             }
             Event::AgentTick { host, life } => self.on_agent_tick(host, life),
             Event::AgentStart { host } => self.start_agent(host),
@@ -271,24 +271,24 @@ impl ClusterSim {
         match wire {
             ConnectionEvent::Arrive { conn, side } => {
                 let arrived = self.network.next_arrival(self.now, conn, side, &mut self.queue);
-                if let Some((end, parcel)) = arrived {
+                if let Some((end, packet)) = arrived {
                     if self.is_alive(end.node, end.life) {
-                        self.deliver_packet(end.node, end.link, parcel);
+                        self.deliver_packet(end.node, end.link, packet);
                     } else {
-                        self.network.keep_stale(self.now, conn, side, parcel, &mut self.queue);
+                        self.network.keep_stale(self.now, conn, side, packet, &mut self.queue);
                     }
                 }
             }
             ConnectionEvent::Stale { conn, side } => {
                 let own = self.network.conns[conn].ends[1 - side].link;
                 let late = self.network.next_stale(self.now, conn, side, &mut self.queue);
-                if let Some((end, parcel)) = late
+                if let Some((end, packet)) = late
                     && self.is_alive(end.node, end.life)
                     && coordinator_links::is_coordinator_link(own)
                         == coordinator_links::is_coordinator_link(end.link)
                 {
                     self.counts.count("frames of old connections");
-                    self.deliver_packet(end.node, end.link, parcel);
+                    self.deliver_packet(end.node, end.link, packet);
                 }
             }
             ConnectionEvent::Closed { conn, side } => {
@@ -324,8 +324,8 @@ impl ClusterSim {
         }
         match input {
             NodeInput::Core(event) => self.step(at, event),
-            NodeInput::CoordinatorMessage(link, parcel) => {
-                self.on_coordinator_message(at, link, parcel)
+            NodeInput::CoordinatorMessage(link, packet) => {
+                self.on_coordinator_message(at, link, packet)
             }
             NodeInput::CoordinatorLinkClosed(link) => self.on_coordinator_link_closed(at, link),
             NodeInput::Coordinator(event) => self.step_coordinator(at, event),
@@ -372,7 +372,7 @@ impl ClusterSim {
             ));
         }
         for said in &actions {
-            if let Action::Event(ProgressLine::BecamePrimary { epoch, from }) = said {
+            if let Action::Event(CoreEvent::BecamePrimary { epoch, from }) = said {
                 self.on_became_primary(at, *epoch, *from);
             }
         }
@@ -469,8 +469,8 @@ impl ClusterSim {
         let due = node.disk.next_due();
         let clock = node.clock.clone();
         let Some(process) = node.process.as_mut() else { return };
-        let kick = process.core.deadline().and_then(|at| clock.global_at(at, now));
-        if let Some(when) = kick.map(|at| at.max(now.plus(200)))
+        let deadline = process.core.deadline().and_then(|at| clock.global_at(at, now));
+        if let Some(when) = deadline.map(|at| at.max(now.plus(200)))
             && process.deadline_at.is_none_or(|known| when < known || known < now)
         {
             process.deadline_at = Some(when);

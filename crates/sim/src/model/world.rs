@@ -285,8 +285,8 @@ impl World {
             }
         }
         for item in self.conns.iter().flat_map(|conn| conn.in_flight.iter().flatten()) {
-            if let Item::Frame(parcel) = item {
-                known.push(parcel.envelope.session);
+            if let Item::Frame(packet) = item {
+                known.push(packet.envelope.session);
             }
         }
         known.extend(self.stale_message.iter().map(|late| late.packet.envelope.session));
@@ -516,7 +516,7 @@ impl World {
             for way in &conn.in_flight {
                 for item in way {
                     match item {
-                        Item::Frame(parcel) => parcel.fingerprint.hash(&mut hasher),
+                        Item::Frame(packet) => packet.fingerprint.hash(&mut hasher),
                         Item::Closed => 1u64.hash(&mut hasher),
                     }
                 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use outrigger_net::message::{Envelope, Message};
-use outrigger_replica::core::{Action, Event as ProgressLine, FailureCause, Input, LinkId};
+use outrigger_replica::core::{Action, Event as CoreEvent, FailureCause, Input, LinkId};
 use outrigger_wal::disk::{DiskOp, FileId};
 use outrigger_wal::format::{Block, BlockHeader};
 use outrigger_wal::{Lsn, RunningHash};
@@ -206,29 +206,29 @@ impl ShardSim {
         }
     }
 
-    fn on_core_event(&mut self, node: usize, said: ProgressLine) {
+    fn on_core_event(&mut self, node: usize, said: CoreEvent) {
         match said {
-            ProgressLine::SteppedDown { sealed, .. } => self.fail_pending_writes(node, sealed),
-            ProgressLine::SwitchedOver { epoch, at, to } => {
+            CoreEvent::SteppedDown { sealed, .. } => self.fail_pending_writes(node, sealed),
+            CoreEvent::SwitchedOver { epoch, at, to } => {
                 self.stats.step_downs += 1;
-                let gave_up = &mut self.nodes[node].shadow.stepped_down_epoch;
-                *gave_up = epoch.number.max(*gave_up);
+                let stepped_down = &mut self.nodes[node].shadow.stepped_down_epoch;
+                *stepped_down = epoch.number.max(*stepped_down);
                 let Some(to) = self.node_of(to) else { return };
                 let (shadow, other) = (&self.nodes[node].shadow, &self.nodes[to].shadow);
                 let verdict = self.checker.check_switchover((epoch, at), shadow, other);
                 self.record_verdict(verdict);
             }
-            ProgressLine::Rerouted { .. } => self.stats.rerouted += 1,
-            ProgressLine::ForcedStepDown { epoch, .. } => {
+            CoreEvent::Rerouted { .. } => self.stats.rerouted += 1,
+            CoreEvent::ForcedStepDown { epoch, .. } => {
                 self.stats.forced_step_downs += 1;
-                let gave_up = &mut self.nodes[node].shadow.stepped_down_epoch;
-                *gave_up = epoch.number.max(*gave_up);
+                let stepped_down = &mut self.nodes[node].shadow.stepped_down_epoch;
+                *stepped_down = epoch.number.max(*stepped_down);
             }
-            ProgressLine::Serving { .. } => {
+            CoreEvent::Serving { .. } => {
                 let verdict = self.checker.check_visible(node, self.nodes[node].store.applied());
                 self.record_verdict(verdict);
             }
-            ProgressLine::Failed { cause, .. } => {
+            CoreEvent::Failed { cause, .. } => {
                 self.stats.disk_failures += 1;
                 self.end_process(node);
                 // The failed disk may have lost the name of a segment that the store still needs.
@@ -237,7 +237,7 @@ impl ShardSim {
                     self.nodes[node].state = node::NodeState::Corrupt;
                 }
             }
-            ProgressLine::ForeignNonce { ours, theirs } => {
+            CoreEvent::ForeignNonce { ours, theirs } => {
                 self.record_violation(format!(
                     "node {node}: one epoch number with two nonces, {ours:?} and {theirs:?}"
                 ));

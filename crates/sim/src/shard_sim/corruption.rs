@@ -1,7 +1,7 @@
 //! Disk corruption: flipped bits, lost writes and misdirected writes in durable blocks of a log,
 //! and flipped bits in one slot of a control file.
 //!
-//! The damage never exceeds what the safety rules cover: one block or two adjacent ones per run,
+//! Corruption never exceeds what the safety rules cover: one block or two adjacent ones per run,
 //! and never the only good slot. The checker verifies what recovery does with it.
 
 use bytes::Bytes;

@@ -45,7 +45,7 @@ use std::io::Write as _;
 use clients::Client;
 use config_store::ConfigStore;
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
-use outrigger_replica::core::{Action, Event as ProgressLine, Input};
+use outrigger_replica::core::{Action, Event as CoreEvent, Input};
 use outrigger_wal::format::{Block, COMPRESSION_NONE};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, Lsn, Micros};
@@ -424,22 +424,22 @@ impl ShardSim {
         match wire {
             ConnectionEvent::Arrive { conn, side } => {
                 let arrived = self.network.next_arrival(self.now, conn, side, &mut self.queue);
-                if let Some((end, parcel)) = arrived {
+                if let Some((end, packet)) = arrived {
                     if self.is_alive(end.node, end.life) {
-                        self.deliver_packet(end.node, end.link, parcel);
+                        self.deliver_packet(end.node, end.link, packet);
                     } else {
-                        self.network.keep_stale(self.now, conn, side, parcel, &mut self.queue);
+                        self.network.keep_stale(self.now, conn, side, packet, &mut self.queue);
                     }
                 }
             }
             ConnectionEvent::Stale { conn, side } => {
                 let late = self.network.next_stale(self.now, conn, side, &mut self.queue);
-                if let Some((end, parcel)) = late
+                if let Some((end, packet)) = late
                     && self.is_alive(end.node, end.life)
                 {
                     self.stats.stale_frames += 1;
-                    self.trace(|| format!("n{} receives a stale {:?}", end.node, parcel.message));
-                    self.deliver_packet(end.node, end.link, parcel);
+                    self.trace(|| format!("n{} receives a stale {:?}", end.node, packet.message));
+                    self.deliver_packet(end.node, end.link, packet);
                 }
             }
             ConnectionEvent::Closed { conn, side } => {
@@ -471,9 +471,9 @@ impl ShardSim {
         &mut self,
         node: usize,
         link: outrigger_replica::core::LinkId,
-        parcel: network::Packet,
+        packet: network::Packet,
     ) {
-        let network::Packet { envelope, message, body } = parcel;
+        let network::Packet { envelope, message, body } = packet;
         self.deliver(node, Input::Frame { link, envelope, message, body });
     }
 
@@ -529,7 +529,7 @@ impl ShardSim {
         }
         // The checker must know a new primary before it examines the commits of the same step.
         for said in &actions {
-            if let Action::Event(ProgressLine::BecamePrimary { epoch, from }) = said {
+            if let Action::Event(CoreEvent::BecamePrimary { epoch, from }) = said {
                 self.on_became_primary(node, *epoch, *from);
             }
         }
@@ -600,8 +600,8 @@ impl ShardSim {
         let due = self.nodes[node].disk.next_due();
         let clock = self.nodes[node].clock.clone();
         let Some(process) = self.nodes[node].process.as_mut() else { return };
-        let kick = process.core.deadline().and_then(|at| clock.global_at(at, now));
-        if let Some(at) = kick.map(|at| at.max(now.plus(200)))
+        let deadline = process.core.deadline().and_then(|at| clock.global_at(at, now));
+        if let Some(at) = deadline.map(|at| at.max(now.plus(200)))
             && process.deadline_at.is_none_or(|known| at < known || known < now)
         {
             process.deadline_at = Some(at);

@@ -149,14 +149,14 @@ impl ShardSim {
     /// converge.
     fn may_stay_unavailable(&self) -> bool {
         let config = self.newest_config();
-        let damaged = |node: usize| {
+        let corrupt = |node: usize| {
             matches!(self.nodes[node].state, NodeState::Corrupt | NodeState::Absent)
                 || self.nodes[node].shadow.corrupt_block.is_some()
         };
         let rolled = |node: usize| self.nodes[node].shadow.rolled_back_from > Lsn::ZERO;
         (0..self.nodes.len())
             .filter(|node| config.is_in_sync(instance(*node)))
-            .all(|node| damaged(node) || rolled(node))
+            .all(|node| corrupt(node) || rolled(node))
     }
 
     /// Returns why the shard has not converged yet.
@@ -176,7 +176,7 @@ impl ShardSim {
             // simulator does not have.
             let rolled =
                 node.shadow.rolled_back_from > Lsn::ZERO && !config.is_in_sync(node.instance);
-            let damaged = node.shadow.corrupt_block.is_some() || node.state == NodeState::Corrupt;
+            let corrupt = node.shadow.corrupt_block.is_some() || node.state == NodeState::Corrupt;
             // The same holds for a replica with commits that were accepted as lost.
             let beyond = self.checker.retained_end().is_some_and(|kept| node.shadow.commit > kept);
             let lost =
@@ -185,7 +185,7 @@ impl ShardSim {
             let unread = self.nodes[primary].shadow.corrupt_block.is_some()
                 && !config.is_in_sync(node.instance);
             let holds_no_data = config.replica(node.instance).is_none();
-            if damaged || rolled || lost || unread || holds_no_data {
+            if corrupt || rolled || lost || unread || holds_no_data {
                 continue;
             }
             let Some(process) = &node.process else { return Some(format!("n{at} is down")) };

@@ -1,7 +1,7 @@
 //! One-line descriptions of inputs, actions and configurations for the trace.
 
 use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::{Action, Event as ProgressLine, Input};
+use outrigger_replica::core::{Action, Event as CoreEvent, Input};
 
 pub(crate) fn format_input(event: &Input) -> String {
     match event {
@@ -34,7 +34,7 @@ pub(crate) fn format_action(out: &Action) -> String {
             format!("swap {} -> {}", seen.0, format_config(new))
         }
         Action::Apply(blocks) => format!("apply {} blocks", blocks.len()),
-        Action::Event(ProgressLine::LogTruncated(saved)) => {
+        Action::Event(CoreEvent::LogTruncated(saved)) => {
             format!("truncated from {} to {}", saved.from, saved.to)
         }
         other => format!("{other:?}"),

@@ -107,8 +107,8 @@ impl TestCluster {
         let (dir, store) = (self.home.path().join("mute"), Arc::new(MemoryStore::default()));
         let replica =
             local.open_with(&dir, store, ClientService::Requests(Arc::new(Unresponsive))).unwrap();
-        let seat = primary_route(&replica, 1);
-        (replica, seat)
+        let route = primary_route(&replica, 1);
+        (replica, route)
     }
 
     /// Returns the routing table that matches the current state.

@@ -90,15 +90,15 @@ pub(super) async fn replace(
                          one is alive, then run the command again"
                     )));
                 }
-                ProposerAction::Misdirected { voter: seat, text } => {
-                    refused.push(format!("voter {seat}: {text}"))
+                ProposerAction::Misdirected { voter, text } => {
+                    refused.push(format!("voter {voter}: {text}"))
                 }
                 _ => {}
             }
         }
         let asked = !asks.is_empty();
-        for say in ask_all(client, proposer.voters(), asks).await {
-            proposer.receive(say, &mut acts);
+        for reply in ask_all(client, proposer.voters(), asks).await {
+            proposer.receive(reply, &mut acts);
         }
         if acts.is_empty() {
             proposer.stop_waiting(&mut acts);

@@ -57,7 +57,7 @@ const SILENT: &[Label] = &[
 const HOSTS: &[Label] = &[("Host", "host"), ("Agent", "agent")];
 const CAVEATS: &[Label] = &[("Dbid", "dbid"), ("Finding", "finding")];
 
-const DAMAGED: &[Label] = &[
+const CORRUPT: &[Label] = &[
     ("Content", "content"),
     ("Segment", "segment"),
     ("Port", "port"),
@@ -76,7 +76,7 @@ pub(in crate::cli) fn page(state: &ClusterState, corrupt_ranges: Vec<Row>) -> (P
     if !corrupt_ranges.is_empty() {
         wrong = true;
         let title = "Corrupt log that could not be repaired from another replica";
-        page.rule().rows("damaged_logs", title, DAMAGED, corrupt_ranges);
+        page.rule().rows("corrupt_logs", title, CORRUPT, corrupt_ranges);
         page.remark("next", "`outrigger wal salvage DATADIR` on that host shows what is readable");
     }
     if !wrong {
@@ -113,7 +113,7 @@ fn add_problems(state: &ClusterState, page: &mut Page) -> bool {
         });
         rows.collect::<Vec<_>>()
     };
-    let seat_rows = |row: fn(&ReplicaEntry<'_>) -> Option<Row>| {
+    let replica_rows = |row: fn(&ReplicaEntry<'_>) -> Option<Row>| {
         let replicas = pairs_of_data.iter().flat_map(|pair| &pair.replicas);
         replicas.filter_map(row).collect::<Vec<_>>()
     };
@@ -158,14 +158,14 @@ fn add_problems(state: &ClusterState, page: &mut Page) -> bool {
         "downed_segments",
         "Downed Segments (may include segments where status could not be retrieved)",
         DOWNED,
-        seat_rows(|replica| is_down(replica).then(|| down_row(replica))),
+        replica_rows(|replica| is_down(replica).then(|| down_row(replica))),
     );
-    table("segments_in_recovery", "Segments in recovery", RECOVERING, seat_rows(recovery_row));
+    table("segments_in_recovery", "Segments in recovery", RECOVERING, replica_rows(recovery_row));
     table(
         "suspect_segments",
         "Suspect Segments",
         SUSPECTS,
-        seat_rows(|replica| {
+        replica_rows(|replica| {
             (replica.condition() == InstanceCondition::Suspect).then(|| {
                 Row::new([
                     shard_cell(replica),
@@ -180,7 +180,7 @@ fn add_problems(state: &ClusterState, page: &mut Page) -> bool {
         "silent_addresses",
         "Instances that are reachable on some of their networks only",
         SILENT,
-        seat_rows(|replica| {
+        replica_rows(|replica| {
             let silent = &replica.instance?.unreachable_addresses;
             let at = || silent.join(" ").into();
             (!silent.is_empty()).then(|| {

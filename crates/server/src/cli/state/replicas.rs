@@ -254,15 +254,15 @@ impl ReplicaEntry<'_> {
 
     /// Returns `s` or `n`, the letters of WarehousePG's tables.
     pub(in crate::cli) fn mode_letter(&self) -> char {
-        let standing = self.instance.and_then(|instance| instance.segment_status);
-        standing.map_or(if self.in_sync() { 's' } else { 'n' }, |standing| standing.mode)
+        let health = self.instance.and_then(|instance| instance.segment_status);
+        health.map_or(if self.in_sync() { 's' } else { 'n' }, |health| health.mode)
     }
 
     /// Returns `u` or `d`, the letters of WarehousePG's tables.
     pub(in crate::cli) fn status_letter(&self) -> char {
-        let standing = self.instance.and_then(|instance| instance.segment_status);
+        let health = self.instance.and_then(|instance| instance.segment_status);
         let up = self.is_primary() || self.in_sync();
-        standing.map_or(if up { 'u' } else { 'd' }, |standing| standing.status)
+        health.map_or(if up { 'u' } else { 'd' }, |health| health.status)
     }
 
     pub(in crate::cli) fn durable(&self) -> Lsn {
