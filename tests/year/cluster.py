@@ -20,7 +20,7 @@ def shape(line):
 class Cluster:
     def __init__(self, program, random):
         self.program, self.random = program, random
-        runbook = BOOK.read_text().split("\n## Commands\n")[0]
+        runbook = BOOK.read_text().split("\n## Reference\n")[0]
         self.known = {shape(line) for line in re.findall(r"^outrigger (.*)", runbook, re.M)}
         shell("""mkdir -p bin /run/netns; mount -t tmpfs none /run/netns
             touch hosts; mount --bind hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf

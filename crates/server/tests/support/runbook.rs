@@ -1,6 +1,6 @@
 //! The runbook of `docs/operations.md`, in the form in which its tests run it.
 //!
-//! A situation is a `###` heading of the section "Runbook"; a command is a line of a `sh` block
+//! A situation is a `###` heading before the reference; a command is a line of a `sh` block
 //! below it. `# exit N` after a command is the exit code that the page promises (default: 0). A
 //! line `# on HOST` names the host on which the following commands are typed. A test fails if it
 //! does not run every command of its situation.
@@ -31,8 +31,7 @@ pub(crate) fn page() -> String {
 
 /// Returns the situations of the runbook with their commands.
 pub(crate) fn situations(page: &str) -> Vec<(String, Vec<Command>)> {
-    let runbook = page.split("\n## Runbook\n").nth(1).expect("a runbook");
-    let runbook = runbook.split("\n## ").next().unwrap_or_default();
+    let (runbook, _) = page.split_once("\n## Reference\n").expect("a runbook");
     let parts = runbook.split("\n### ").skip(1).map(|part| {
         let (title, text) = part.split_once('\n').unwrap_or((part, ""));
         let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
