@@ -126,7 +126,8 @@ impl Coordinator {
         for replica in &config.replicas {
             let (instance, kind) = (replica.instance, CaveatKind::NotCompared);
             if replica.in_sync {
-                self.caveats.clear(instance, CaveatKind::HasLostCommits);
+                // It may be in sync before its next report. What still holds is found again.
+                self.caveats.found.remove(&instance);
             } else if self.caveats.unheard.remove(&instance).is_some_and(|at| at != config.epoch) {
                 let primary = self.catalog.dbid_of(config.primary);
                 let text = format!(
