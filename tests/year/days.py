@@ -119,6 +119,9 @@ def all_addresses_change(cluster):
 
 @day
 def names_do_not_resolve(cluster):
+    saved = [it.disk / "agent/addresses.json" for it in cluster.machines]
+    wait_until("the agents know yesterday's addresses", lambda: all(
+        file.exists() and it.address in file.read_text() for file in saved for it in cluster.machines))
     Path("hosts").write_text("")
     with dropped(cluster.any_machine()):
         last_a_while(cluster)

@@ -29,7 +29,7 @@ def run_day(cluster, number, event):
     rows = "".join(f"{number}/{row},{cluster.random.random()}\n" for row in range(20_000))
     Path("rows.csv").write_text("id,value\n" + rows)
     acks = Path(f"acks-{number}")
-    line = f"bin/outrigger kv load rows.csv --key id --rate 200 --timeout 10 --ack-log {acks}"
+    line = f"bin/outrigger kv load rows.csv --key id --rate 200 --timeout 5 --ack-log {acks}"
     load = subprocess.Popen(line.split(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     wait_until("every content takes writes", lambda: acks.exists() and all(
         f'"content":{content},' in acks.read_text() for content in range(4)))

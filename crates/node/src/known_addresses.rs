@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use outrigger_cluster::agent::AgentState;
 use outrigger_cluster::catalog::CatalogBackup;
@@ -17,6 +18,8 @@ const FILE_NAME: &str = "addresses.json";
 const VARIABLE: &str = "OUTRIGGER_KNOWN_ADDRESSES";
 /// Calls of [`KnownAddresses::update`] after which all names are looked up again.
 const UPDATES_PER_REFRESH: u32 = 10;
+/// Time after which an instance reads the file again.
+const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 type Names = BTreeMap<String, Vec<IpAddr>>;
 
@@ -31,14 +34,15 @@ impl KnownAddresses {
     /// Gives the resolver of this process what the file in the agent's directory has.
     pub(crate) fn load(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
-        Self { saved: read(&path), path, updates: 0 }
+        Self { saved: read(&path, &Names::new()), path, updates: 0 }
     }
 
     /// Saves the addresses of all hosts if they have changed. It waits for no look-up.
     pub(crate) fn update(&mut self, state: &AgentState) {
         let Ok(backup) = CatalogBackup::decode(&state.catalog_backup.body) else { return };
         self.updates = self.updates.wrapping_add(1);
-        let is_due = self.updates.is_multiple_of(UPDATES_PER_REFRESH);
+        // The first call starts the look-ups, and the second one finds their results.
+        let is_due = self.updates % UPDATES_PER_REFRESH < 2;
         let mut names = self.saved.clone();
         for host in backup.rows.hosts.values() {
             let agents = host.agent_addresses.iter().filter_map(|at| Some(split_address(at)?.0));
@@ -71,18 +75,42 @@ pub(crate) fn pass_on(dir: &Path, command: &mut Command) {
     command.env(VARIABLE, dir.join(FILE_NAME));
 }
 
-/// Gives the resolver of this process what its agent knows.
+/// Gives the resolver of this process what its agent knows, now and later. An instance may not look
+/// a name up for months, and then need it while the name service is down.
 pub(crate) fn inherit() {
-    if let Some(path) = std::env::var_os(VARIABLE) {
-        read(Path::new(&path));
+    let Some(path) = std::env::var_os(VARIABLE).map(PathBuf::from) else { return };
+    let mut known = read(&path, &Names::new());
+    let follow = move || loop {
+        std::thread::sleep(READ_INTERVAL);
+        known = read(&path, &known);
+    };
+    if let Err(error) = std::thread::Builder::new().name("addresses".to_owned()).spawn(follow) {
+        tracing::warn!(%error, "the agent's addresses are not followed; check the thread limit");
     }
 }
 
-fn read(path: &Path) -> Names {
+/// Returns the file's addresses, and gives the resolver those that differ from `known`.
+fn read(path: &Path, known: &Names) -> Names {
     let bytes = std::fs::read(path).unwrap_or_default();
     let names: Names = serde_json::from_slice(&bytes).unwrap_or_default();
-    for (name, addresses) in &names {
+    for (name, addresses) in names.iter().filter(|(name, now)| known.get(*name) != Some(now)) {
         Resolver::system().remember(name, addresses.clone());
     }
     names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instance_follows_its_agents_addresses_while_names_do_not_resolve() {
+        let (file, mut known) = (tempfile::NamedTempFile::new().unwrap(), Names::new());
+        for address in ["10.0.0.1", "10.0.0.2"] {
+            std::fs::write(&file, format!(r#"{{"moved.invalid": ["{address}"]}}"#)).unwrap();
+            known = read(file.path(), &known);
+            let found = Resolver::system().last_known("moved.invalid:1").unwrap();
+            assert_eq!(found[0].ip().to_string(), address);
+        }
+    }
 }

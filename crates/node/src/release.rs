@@ -13,10 +13,9 @@ use outrigger_wal::disk::plain;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 
 /// The request for the release, at the port of any process. The answer is a [`Release`] as JSON.
-pub(crate) const QUESTION: &[u8] = b"?release";
+pub const QUESTION: &[u8] = b"?release";
 /// The file that names the release which has used a directory last.
 const FILE_NAME: &str = "release";
 /// The version, in a form that `grep` finds in the executable.
@@ -44,16 +43,6 @@ impl Release {
         ];
         let version = std::hint::black_box(STAMP).rsplit(' ').next().unwrap_or_default().to_owned();
         Self { version, protocols: protocols.map(|(name, it)| (name.to_owned(), it)).into() }
-    }
-
-    /// Asks a process for its release.
-    ///
-    /// # Errors
-    /// The process cannot be reached, or does not know the question.
-    pub async fn ask(target: &RpcTarget) -> Result<Self, RpcError> {
-        let connection = RpcConnection::connect(target).await?;
-        let answer = connection.request(Bytes::from_static(QUESTION))?.wait().await?;
-        serde_json::from_slice(&answer).map_err(|_| RpcError("it names no release".to_owned()))
     }
 }
 

@@ -36,7 +36,10 @@ fn total(cluster: &Hosts) -> u64 {
 fn an_embedders_program_fails_over_and_is_rebuilt() {
     let program = Path::new(BINARY).with_file_name("examples").join("shard");
     assert!(program.exists(), "{} is missing: cargo build --examples", program.display());
-    let cluster = Hosts::cluster((3, 3), &format!("program = [{program:?}]"));
+    let mut cluster = Hosts::new((3, 3), &format!("program = [{program:?}]"));
+    (1..=3).for_each(|host| cluster.start_agent(host));
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.wait_in_sync();
     let primary = cluster.replicas(0).into_iter().find(|one| add(one, 5) == Some(5));
     let dbid = primary.expect("a primary")["dbid"].as_u64().expect("a number");
     cluster.kill(u16::try_from(dbid).expect("a small number"));

@@ -58,7 +58,7 @@ impl Resolver {
 
     /// Sets the addresses of a name until a look-up of it succeeds.
     pub fn remember(&self, name: &str, addresses: Vec<IpAddr>) {
-        self.lock().entry(name.to_owned()).or_insert(Entry { addresses, ..Entry::default() });
+        self.lock().entry(name.to_owned()).or_default().addresses = addresses;
     }
 
     /// Returns the last known addresses at once, and starts a look-up if they are old.

@@ -72,8 +72,8 @@ pub struct ClusterConfig {
     #[serde(default)]
     coordinator_failover: CoordinatorFailover,
     /// How long the coordinator may be silent before an automatic failover.
-    #[serde(default)]
-    coordinator_takeover_ms: Option<u32>,
+    #[serde(default = "coordinator_takeover_ms")]
+    coordinator_takeover_ms: u32,
     /// The program of the instances with data, and its first arguments; empty for our own.
     #[serde(default)]
     pub program: Vec<String>,
@@ -224,6 +224,10 @@ const fn fts_mark_mirror_down_grace_period_ms() -> u64 {
     500
 }
 
+const fn coordinator_takeover_ms() -> u32 {
+    2000
+}
+
 const fn replica_grace_ms() -> u64 {
     200
 }
@@ -251,7 +255,7 @@ impl ClusterConfig {
         };
         let takeover = match self.coordinator_failover {
             CoordinatorFailover::Manual => 0,
-            CoordinatorFailover::Automatic => self.coordinator_takeover_ms.unwrap_or(2_000),
+            CoordinatorFailover::Automatic => self.coordinator_takeover_ms,
         };
         // A silent mirror is not shown as down before any other silent instance.
         let down_after = self.fts_mark_mirror_down_grace_period_ms.max(self.fts_probe_timeout_ms);
@@ -444,13 +448,15 @@ impl ConfigFile for ClusterConfig {
         ] {
             check_range(key, millis, 10, 3_600_000)?;
         }
-        if let Some(millis) = self.coordinator_takeover_ms {
-            check_range("coordinator_takeover_ms", u64::from(millis), 200, 3_600_000)?;
-            if self.coordinator_failover == CoordinatorFailover::Manual {
-                let cause = r#"has no effect without coordinator_failover = "automatic""#;
-                return Err(("coordinator_takeover_ms", cause.to_owned()).into());
-            }
+        let millis = self.coordinator_takeover_ms;
+        check_range("coordinator_takeover_ms", u64::from(millis), 200, 3_600_000)?;
+        if self.coordinator_failover == CoordinatorFailover::Manual
+            && millis != coordinator_takeover_ms()
+        {
+            let cause = r#"has no effect without coordinator_failover = "automatic""#;
+            return Err(("coordinator_takeover_ms", cause.to_owned()).into());
         }
+
         if let Some(path) = self.program.first().filter(|it| Path::new(it).is_relative()) {
             return Err(("program", format!("{path:?} is not an absolute path")).into());
         }

@@ -6,8 +6,8 @@ use clap::Args;
 use outrigger_net::message::Role;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
-use outrigger_node::release::Release;
-use outrigger_node::rpc::{RpcError, RpcTarget};
+use outrigger_node::release::{QUESTION, Release};
+use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
 use outrigger_wal::InstanceId;
 
 use super::admin_client::AdminClient;
@@ -39,7 +39,7 @@ impl Version {
         let ask = |addresses: &[String], shard, instance| {
             let (addresses, cluster) = (addresses.to_vec(), state.cluster);
             let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
-            tokio::spawn(tokio::time::timeout(limit, async move { Release::ask(&target).await }))
+            tokio::spawn(tokio::time::timeout(limit, ask_release(target)))
         };
         let mut asked = Vec::new();
         for host in state.hosts.iter().map(|at| &at.host) {
@@ -60,6 +60,12 @@ impl Version {
         }
         Ok(())
     }
+}
+
+async fn ask_release(target: RpcTarget) -> Result<Release, RpcError> {
+    let connection = RpcConnection::connect(&target).await?;
+    let answer = connection.request(QUESTION.into())?.wait().await?;
+    serde_json::from_slice(&answer).map_err(|_| RpcError("it names no release".to_owned()))
 }
 
 fn row(host: &str, process: &str, release: Result<Release, RpcError>) -> Row {

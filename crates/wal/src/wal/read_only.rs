@@ -48,8 +48,8 @@ impl ReadOnlyWal {
     /// Returns the records that start at `from` or later, up to the first invalid block.
     ///
     /// # Errors
-    /// [`Error::Recycled`] if the log starts after `from`. If the log was closed cleanly, an invalid
-    /// block ends the iterator with [`Error::Corrupt`].
+    /// [`Error::Recycled`] if the log starts after `from`. If the log was closed cleanly, an
+    /// invalid block ends the iterator with [`Error::Corrupt`].
     pub fn records(
         &mut self,
         from: Lsn,
