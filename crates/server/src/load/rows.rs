@@ -27,6 +27,8 @@ pub(crate) struct Input {
     columns: Vec<String>,
     /// JSON text before each column's value.
     labels: Vec<String>,
+    /// Size of the JSON object of a row whose values are empty.
+    frame_bytes: usize,
     key: usize,
     skips_malformed: bool,
     pub(crate) rows: u64,
@@ -73,6 +75,7 @@ impl Input {
             name,
             columns: Vec::new(),
             labels: Vec::new(),
+            frame_bytes: 0,
             key: 0,
             skips_malformed,
             rows: 0,
@@ -101,12 +104,13 @@ impl Input {
         input.key = index;
         let label = |column| format!(",{}:", serde_json::Value::from(column));
         input.labels = input.columns.iter().map(|column| label(column.as_str())).collect();
+        input.frame_bytes = input.labels.iter().map(|label| label.len() + 2).sum::<usize>() + 1;
         let (mut keys, mut rows, mut malformed) = (HashSet::new(), 0, Vec::new());
         let mut reader = input.rows()?;
-        while let Some(row) = reader.read() {
+        while let Some(row) = reader.read(Rows::checked_key) {
             match row {
-                Ok(row) => {
-                    keys.insert(row.key);
+                Ok(key) => {
+                    keys.insert(key);
                     rows += 1;
                 }
                 Err(RowError::Malformed(error)) if skips_malformed => malformed.push(error),
@@ -190,12 +194,23 @@ pub(crate) struct Rows<'a> {
 }
 
 impl Rows<'_> {
-    fn read(&mut self) -> Option<Result<Row, RowError>> {
+    fn read<T>(&mut self, convert: fn(&Self) -> Result<T, Error>) -> Option<Result<T, RowError>> {
         match self.reader.read_record(&mut self.record) {
             Ok(false) => None,
-            Ok(true) => Some(self.row().map_err(RowError::Malformed)),
+            Ok(true) => Some(convert(self).map_err(RowError::Malformed)),
             Err(error) => Some(Err(self.input.row_error(&error))),
         }
+    }
+
+    /// Checks the sizes of the row, and returns the hash of its key. Only a large row is encoded.
+    fn checked_key(&self) -> Result<u128, Error> {
+        let key = self.record.get(self.input.key).unwrap_or_default();
+        // An escape has at most six bytes.
+        let at_most = self.input.frame_bytes + 6 * self.record.as_slice().len();
+        if key.len() > MAX_KEY_BYTES || at_most > MAX_VALUE_BYTES {
+            self.row()?;
+        }
+        Ok(xxhash_rust::xxh3::xxh3_128(key.as_bytes()))
     }
 
     fn row(&self) -> Result<Row, Error> {
@@ -206,11 +221,19 @@ impl Rows<'_> {
             let cause = format!("the key has {} bytes, {MAX_KEY_BYTES} at most", key.len());
             return Err(rows_error(cause));
         }
-        let mut object = Vec::with_capacity(2 * self.record.as_slice().len() + 256);
+        let text = self.record.as_slice();
+        let has_escapes = text.bytes().any(|byte| matches!(byte, ..b' ' | b'"' | b'\\'));
+        let mut object = Vec::with_capacity(self.input.frame_bytes + text.len());
         for (label, value) in self.input.labels.iter().zip(&self.record) {
             object.extend_from_slice(label.as_bytes());
-            serde_json::to_writer(&mut object, value)
-                .map_err(|error| rows_error(error.to_string()))?;
+            if has_escapes {
+                serde_json::to_writer(&mut object, value)
+                    .map_err(|error| rows_error(error.to_string()))?;
+            } else {
+                object.push(b'"');
+                object.extend_from_slice(value.as_bytes());
+                object.push(b'"');
+            }
         }
         // Each label starts with a comma.
         if let Some(first) = object.first_mut() {
@@ -230,7 +253,7 @@ impl Iterator for Rows<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            match self.read()? {
+            match self.read(Self::row)? {
                 Err(RowError::Malformed(_)) if self.input.skips_malformed => {}
                 row => return Some(row.map_err(Error::from)),
             }

@@ -28,6 +28,8 @@ const MAX_BYTES_PER_WRITE: usize = 256 << 10;
 const ROW_OVERHEAD_BYTES: usize = 40;
 /// Limit of the rows that are not acknowledged.
 const MAX_OPEN_BYTES: usize = 8 << 20;
+/// The connection shares the thread, so it sends and receives only between this many rows.
+const ROWS_PER_YIELD: u64 = 128;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LoadReport {
@@ -111,7 +113,10 @@ pub(crate) async fn run(
     }
     let began = Instant::now();
     let mut unreadable = None;
-    for row in rows {
+    for (number, row) in (1_u64..).zip(rows) {
+        if number.is_multiple_of(ROWS_PER_YIELD) {
+            tokio::task::yield_now().await;
+        }
         let row = match row {
             Ok(row) => row,
             Err(error) => {
