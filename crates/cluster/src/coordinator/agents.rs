@@ -158,6 +158,8 @@ impl Agents {
                 ProcessState::Running { .. } => {
                     Some(detect::Input::AgentReportsRunning { instance })
                 }
+                // The agent is still saving the first order of this instance, so nothing has ended.
+                ProcessState::Stopped if seen.run == 0 => None,
                 ProcessState::Exited { .. } | ProcessState::Stopped
                     if known != Some(&seen.process) =>
                 {
@@ -308,4 +310,19 @@ const fn has_process(seen: &InstanceStatus) -> bool {
         seen.process,
         ProcessState::Running { .. } | ProcessState::Starting | ProcessState::Rebuilding { .. }
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instance_that_was_never_started_has_not_ended() {
+        let ends = |run| {
+            let (dbid, instance, process) = (Dbid(2), InstanceId(2), ProcessState::Stopped);
+            let status = InstanceStatus { dbid, shard: CATALOG, instance, run, process };
+            Agents::default().set_statuses("sdw1", vec![status]).len()
+        };
+        assert_eq!((ends(0), ends(1)), (0, 1));
+    }
 }

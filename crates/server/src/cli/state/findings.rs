@@ -115,17 +115,24 @@ fn moment(at: SystemTime, now: SystemTime) -> String {
     format!("{} ({age} ago)", format_rfc3339_seconds(at))
 }
 
+fn host_advice(state: &ClusterState, host: &str) -> String {
+    let replicas = pairs(state).into_iter().flat_map(|pair| pair.replicas);
+    let left = replicas.filter(|it| it.host() == host && !it.is_being_removed());
+    let next = match left.map(|it| it.shard).max() {
+        None => format!("remove-host {host}"),
+        Some(CATALOG) => "remove-standby".to_owned(),
+        Some(_) => "recover -p NEWHOST --cluster FILE.toml".to_owned(),
+    };
+    format!("on {host}: `systemctl start outrigger-agent`; if the host is lost: `outrigger {next}`")
+}
+
 fn findings(state: &ClusterState) -> Vec<Finding> {
     let hosts = state.hosts.iter().filter(|at| !at.agent_connected).map(|at| Finding {
         subject: Subject::Host(at.host.name.clone()),
         what: "an agent does not answer".to_owned(),
         place: format!("host {} ({})", at.host.name, at.host.agent_addresses.join(", ")),
         why: "the agent has ended, or its host is down or cut off".to_owned(),
-        next: format!(
-            "on {}: `systemctl start outrigger-agent`; if the host is lost: `outrigger recover -p \
-             NEWHOST`",
-            at.host.name
-        ),
+        next: host_advice(state, &at.host.name),
     });
     let mut found: Vec<_> = hosts.collect();
     let votes = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
