@@ -1,13 +1,13 @@
 //! Progress of recovering replicas, until each of them is in sync.
 //!
-//! Nothing is changed here, so an interrupted command can simply be run again. A replica without
-//! progress for the given time counts as failed, with its last known condition.
+//! An interrupted command can simply be run again. A replica without progress for the given time
+//! counts as failed, with its last known condition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use outrigger_cluster::admin::{ClusterState, Subject};
+use outrigger_cluster::admin::{ClusterState, RecoverMode, Request, Subject};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{DesiredState, Rebuild};
 use outrigger_node::error::Error;
@@ -109,9 +109,18 @@ impl LagTracker {
 struct ReplicaProgress {
     seen: BTreeSet<(u64, u64, String)>,
     last: Option<Instant>,
+    was_readmitted: bool,
 }
 
 impl ReplicaProgress {
+    /// Returns whether a running replica was excluded only after the request to recover it, because
+    /// it still counted as in sync then. One that fails after its readmission stays excluded.
+    fn needs_readmission(&mut self, replica: &ReplicaEntry<'_>) -> bool {
+        let needs = !self.was_readmitted && replica.is_excluded() && replica.is_alive();
+        self.was_readmitted |= needs || !(replica.in_sync() || replica.is_excluded());
+        needs
+    }
+
     /// Records the present state. Returns when something new was last seen.
     fn record(&mut self, replica: &ReplicaEntry<'_>) -> Instant {
         let copied = match replica.process() {
@@ -255,6 +264,13 @@ pub(in crate::cli) async fn follow(
             {
                 methods.insert(id, how);
             }
+            if progress.entry(id).or_default().needs_readmission(replica) {
+                let (shards, mode) = (vec![replica.shard], RecoverMode::Auto);
+                // If this fails, the replica is reported as without progress.
+                drop(
+                    client.ask(&Request::RecoverReplicas { shards, mode, max_rate_bytes: 0 }).await,
+                );
+            }
             let since = progress.entry(id).or_default().record(replica);
             if let RecoveryStatus::InProgress { how, .. } = &status
                 && since.elapsed() >= stall_timeout(replica, stall_limit)
@@ -358,5 +374,24 @@ mod tests {
         let replica = replicas_by_id(&state)[&InstanceId(2)];
         let status = LagTracker::default().status(&replica);
         assert_eq!(progress_line(&replica, &status), "sdw1 (dbid 2): dead: refused");
+    }
+
+    #[test]
+    fn a_replica_that_is_excluded_after_the_request_is_readmitted_once() {
+        use crate::cli::state::tests::sample_clusters::{healthy, with_replica};
+        let requests = |states: &[(bool, bool)]| {
+            let mut progress = ReplicaProgress::default();
+            let asks = |flags: &&(bool, bool)| {
+                let mut state = healthy();
+                with_replica(&mut state, 4, |it| (it.in_sync, it.excluded) = **flags);
+                progress.needs_readmission(
+                    crate::cli::state::replicas::data_pairs(&state)[0].mirrors().next().unwrap(),
+                )
+            };
+            states.iter().filter(asks).count()
+        };
+        let (in_sync, joining, excluded) = ((true, false), (false, false), (false, true));
+        assert_eq!(requests(&[in_sync, excluded, excluded]), 1);
+        assert_eq!(requests(&[joining, excluded]), 0);
     }
 }
