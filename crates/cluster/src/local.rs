@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_replica::control::Identity;
+use outrigger_replica::core::Role;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{
     ClientService, ConfigSink, ConfigStore, Replica, ReplicaError, ReplicaOptions,
@@ -189,7 +190,9 @@ impl LocalCluster {
     pub fn wait_in_sync(&self, replica: &Replica, replicas: usize) -> bool {
         replica.wait_until(IN_SYNC_TIMEOUT, |status| {
             let config = status.config.as_ref();
-            config.is_some_and(|config| config.in_sync_set().count() >= replicas)
+            // A mirror can join before its primary serves.
+            let is_starting = status.role == Role::Primary && status.serving_epoch.is_none();
+            !is_starting && config.is_some_and(|config| config.in_sync_set().count() >= replicas)
         })
     }
 

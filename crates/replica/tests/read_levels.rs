@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_replica::control::Identity;
+use outrigger_replica::core::Role;
 use outrigger_replica::runtime::{
     CommitOutcome, ConfigStore, PendingCommit, ReadLevel, ReadToken, Replica, ReplicaError,
     ReplicaOptions, Status, SyncLevel,
@@ -74,7 +75,8 @@ fn put(replica: &Replica, key: &str) -> PendingCommit {
 }
 
 fn both_in_sync(status: &Status) -> bool {
-    status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2)
+    let is_starting = status.role == Role::Primary && status.serving_epoch.is_none();
+    !is_starting && status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2)
 }
 
 #[test]

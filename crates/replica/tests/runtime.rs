@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_replica::control::Identity;
+use outrigger_replica::core::Role;
 use outrigger_replica::core::{BackupRefused, Event};
 use outrigger_replica::runtime::{
     CommitOutcome, ConfigStore, Replica, ReplicaError, ReplicaOptions, Status,
@@ -76,7 +77,8 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
 
 /// Returns whether both replicas are in sync.
 fn both_in_sync(status: &Status) -> bool {
-    status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2)
+    let is_starting = status.role == Role::Primary && status.serving_epoch.is_none();
+    !is_starting && status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2)
 }
 
 /// A primary and its mirror, both in sync.

@@ -218,8 +218,9 @@ impl Member {
     pub(super) fn holds_data(&self) -> bool {
         let status = self.replica.status();
         let has_place = |config: &ShardConfig| config.replica(self.replica.instance()).is_some();
-        // A replica that was just accepted may serve before this node hears of it from the voters.
+        // A replica that was just accepted may serve or follow before the voters tell this node.
         status.serving_epoch.is_some()
+            || status.primary_heard_micros.is_some()
             || (!self.is_outsider.load(Ordering::Relaxed)
                 && status.config.as_ref().is_some_and(|config| has_place(config)))
     }

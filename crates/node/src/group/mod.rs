@@ -225,7 +225,7 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// # Errors
     /// As [`Replica::readable`](outrigger_replica::runtime::Replica::readable). A linearizable read
-    /// works on the primary only.
+    /// works on the primary only. A node without the data answers every read with `NotPrimary`.
     pub async fn read<T>(
         &self,
         level: ReadLevel,
@@ -233,7 +233,7 @@ impl<S: ReplicatedState> Node<S> {
     ) -> Result<T, ReplicaError> {
         let running = self.shared.running();
         if !running.member.holds_data() {
-            return Err(ReplicaError::Down("this node does not hold the data".to_owned()));
+            return Err(ReplicaError::NotPrimary);
         }
         running.member.replica.readable(level, self.shared.config.write_timeout()).await?;
         Ok(S::read(&running.store, look)?)

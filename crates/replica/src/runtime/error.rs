@@ -11,7 +11,7 @@ use crate::store::StoreError;
 #[non_exhaustive]
 pub enum ReplicaError {
     /// This replica is not the serving primary. Append there.
-    #[error("this replica does not serve as primary; ask the configuration store which one does")]
+    #[error("this replica does not serve as primary; use the one that its status names")]
     NotPrimary,
     /// Part of the log is corrupt on every replica. Writes are refused until an administrator has
     /// intervened.
