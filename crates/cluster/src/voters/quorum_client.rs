@@ -133,6 +133,7 @@ impl QuorumClient {
             Input::Reply(reply) => {
                 self.unreachable.remove(&reply.voter);
                 if let PaxosReply::Current { newest, .. } = &reply.reply
+                    && self.options.takeover_millis.is_some()
                     && self.proposer.awaits(reply.op)
                 {
                     let hears = !self.is_too_long(reply.primary_silence_millis);
@@ -530,8 +531,7 @@ impl QuorumClient {
         let me = self.identity.instance;
         // A voter with an old value may hear a deposed primary, such as that of its own process.
         let silent = self.heard.iter().filter(|(_, heard)| **heard != Some(newest.primary));
-        self.options.takeover_millis.is_some()
-            && newest.primary != me
+        newest.primary != me
             && newest.is_in_sync(me)
             && self.proposer.is_majority(&silent.map(|(voter, _)| *voter).collect())
     }

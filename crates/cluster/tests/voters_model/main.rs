@@ -264,7 +264,7 @@ fn no_interleaving_with_a_replaced_voter_loses_an_acknowledged_write() {
 
 #[test]
 fn no_interleaving_loses_an_acknowledged_write() {
-    let states = if cfg!(debug_assertions) { 200_000 } else { 6_500_000 };
+    let states = if cfg!(debug_assertions) { 200_000 } else { 9_000_000 };
     let found = explore(Rules::all(), BOUNDS, states);
     assert!(found.iter().all(|(name, _)| !ALWAYS.contains(name)), "{found:?}");
     if !cfg!(debug_assertions) {
