@@ -414,8 +414,6 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
     lost.run(&mut cluster, "remove-standby");
     lost.run(&mut cluster, "state -e");
     for content in 0..4 {
-        let has_reported = || cluster.replicas(content).iter().any(|it| it["in_touch"] == true);
-        wait_until(has_reported);
         lost.run(&mut cluster, &format!("promote --content {content}"));
     }
     cluster.write(20);

@@ -22,6 +22,7 @@ use super::step_down_requests::StepDownRequest;
 use super::{Coordinator, PendingRecord};
 use crate::admin::LossPolicy;
 use crate::catalog::Change;
+use crate::denial::{Denial, DenialReason};
 use crate::register::{Initiator, Register};
 
 impl Coordinator {
@@ -33,7 +34,7 @@ impl Coordinator {
         (shard, loss): (ShardId, LossPolicy),
         stepped_down_at: Option<Lsn>,
         out: &mut Vec<Action>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let register =
             self.reports.register(shard, &self.catalog).ok_or_else(|| no_shard(shard))?;
         let config = register.config().ok_or_else(|| no_shard(shard))?;
@@ -49,7 +50,8 @@ impl Coordinator {
             return Err(format!(
                 "{whole} is in sync and up, so no data need be lost; promote without accepting a \
                  loss, or wait"
-            ));
+            )
+            .into());
         }
         let answers = |at: InstanceId| {
             let known = self.detection.observation(at);
@@ -59,7 +61,7 @@ impl Coordinator {
         let best =
             others.max_by_key(|at| (self.reports.log_end(shard, *at), std::cmp::Reverse(*at)));
         let Some(to) = best else {
-            return Err(format!("no other replica of content {shard} is up; start one"));
+            return Err(not_ready(format!("no other replica of content {shard} is up; start one")));
         };
         current_end(&self.reports, shard, to)?;
         if loss == LossPolicy::Accepted && stepped_down_at.is_none() {
@@ -78,7 +80,7 @@ impl Coordinator {
         (shard, loss): (ShardId, LossPolicy),
         register: &Register,
         out: &mut Vec<Action>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let config = register.config().ok_or_else(|| no_shard(shard))?;
         let missing = self.reports.missing_followers(shard, config);
         let named: Vec<_> = missing.iter().map(ToString::to_string).collect();
@@ -88,14 +90,17 @@ impl Coordinator {
                  replicas, {} have not reported. Start them. If they will never serve again, use \
                  --old-primary-is-fenced",
                 named.join(", ")
-            ));
+            )
+            .into());
         }
         let here = |at: &InstanceId| !missing.contains(at) && self.is_reachable(shard, *at);
         let whole = config.in_sync_set().filter(here);
         let best = whole.max_by_key(|at| (self.reports.log_end(shard, *at), *at == config.primary));
         match best {
             Some(to) => self.record_accepted_loss(requester, (shard, to, None), register, out),
-            None => Err(format!("no in-sync replica of content {shard} is up; start one")),
+            None => {
+                Err(not_ready(format!("no in-sync replica of content {shard} is up; start one")))
+            }
         }
     }
 
@@ -106,7 +111,7 @@ impl Coordinator {
         (shard, to, stepped_down_at): (ShardId, InstanceId, Option<Lsn>),
         register: &Register,
         out: &mut Vec<Action>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let config = register.config().ok_or_else(|| no_shard(shard))?;
         let (of, end) = current_end(&self.reports, shard, to)?;
         let heard = config
@@ -130,7 +135,7 @@ impl Coordinator {
         if self.append(change, PendingRecord::Promote { requester, shard, to }, out) {
             Ok(())
         } else {
-            Err("too many changes are pending; try again".to_owned())
+            Err(not_ready("too many changes are pending; try again".to_owned()))
         }
     }
 
@@ -154,14 +159,14 @@ impl Coordinator {
         requester: Requester,
         (shard, config, to): (ShardId, &ShardConfig, InstanceId),
         out: &mut Vec<Action>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         if self.step_downs.contains(shard) {
-            return Err(format!("a promotion of content {shard} is already in progress"));
+            return Err(format!("a promotion of content {shard} is already in progress").into());
         }
         let (primary, epoch) = (config.primary, config.epoch);
         let link = self.connections.to(shard, primary).next();
         let link = link.filter(|_| self.is_reachable(shard, primary));
-        let Some(link) = link else { return Err(not_stepped_down(primary)) };
+        let Some(link) = link else { return Err(not_stepped_down(primary).into()) };
         let timeout_millis = self.catalog.setting("switchover_ms");
         let deadline = self.now.plus(timeout_millis.saturating_mul(2000));
         let request =
@@ -182,7 +187,7 @@ impl Coordinator {
             let (requester, loss) = (request.requester, (shard, LossPolicy::Accepted));
             let result = match request.stepped_down_at {
                 Some(at) if is_current => self.promote_with_loss(requester, loss, Some(at), out),
-                _ => Err(not_stepped_down(request.primary)),
+                _ => Err(not_stepped_down(request.primary).into()),
             };
             if let Err(text) = result {
                 self.deny(requester, text, out);
@@ -191,15 +196,22 @@ impl Coordinator {
     }
 }
 
+/// Replicas connect and report a moment after a coordinator's start, so the command asks again.
+const fn not_ready(text: String) -> Denial {
+    Denial { reason: DenialReason::NotReady, text }
+}
+
 /// S10: returns the epoch and LSN at which the log of a replica ends now. Earlier reports do not
 /// count: after a rebuild the log may end lower, and the durable floor would be wrong.
 fn current_end(
     reports: &ReplicaReports,
     shard: ShardId,
     at: InstanceId,
-) -> Result<(u64, Lsn), String> {
+) -> Result<(u64, Lsn), Denial> {
     reports.log_end(shard, at).ok_or_else(|| {
-        format!("{at} has not reported yet where its log of content {shard} ends; try again")
+        not_ready(format!(
+            "{at} has not reported yet where its log of content {shard} ends; try again"
+        ))
     })
 }
 

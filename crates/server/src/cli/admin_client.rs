@@ -3,12 +3,12 @@
 //!
 //! A refusal becomes an error with its original text.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request};
 use outrigger_cluster::catalog::tables::HistoryEntry;
+use outrigger_cluster::{Denial, DenialReason};
 use outrigger_node::admin_rpc::ask;
 use outrigger_node::error::Error;
 use outrigger_wal::ShardId;
@@ -19,6 +19,8 @@ use crate::output::{confirm, print_json, print_line};
 
 const UNEXPECTED_ANSWER: &str = "the coordinator sent an unexpected answer; is it of another \
                                release?";
+/// Pause before a request is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Default time limit of an answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default time without progress after which an operation is given up.
@@ -90,6 +92,21 @@ impl AdminClient {
         ask(&self.address.coordinator, request, self.timeouts.response()).await
     }
 
+    /// Repeats a request while the coordinator is not ready for it, within the time of an answer.
+    pub(super) async fn ask_until_ready(&self, request: &Request) -> Result<Answer, Error> {
+        let deadline = Instant::now() + self.timeouts.response();
+        loop {
+            match self.ask(request).await? {
+                Answer::Denied(Denial { reason: DenialReason::NotReady, .. })
+                    if Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(RETRY_INTERVAL).await
+                }
+                answer => return Ok(answer),
+            }
+        }
+    }
+
     /// Returns the state of the cluster.
     ///
     /// # Errors
@@ -125,7 +142,7 @@ impl AdminClient {
     /// # Errors
     /// The coordinator cannot be reached, or refuses.
     pub(super) async fn execute(&self, request: &Request) -> Result<String, Error> {
-        match self.ask(request).await? {
+        match self.ask_until_ready(request).await? {
             Answer::Done { text } => Ok(text),
             answer => Err(answer_error(answer)),
         }

@@ -49,7 +49,7 @@ impl Promote {
             self.confirm.plan(&plan, self.client.json, "Accept the loss of these commits?")?;
         }
         let request = Request::Promote { shard, loss };
-        match process::runtime()?.block_on(self.client.ask(&request))? {
+        match process::runtime()?.block_on(self.client.ask_until_ready(&request))? {
             Answer::Promoted { primary, epoch, version, .. } if self.client.json => {
                 print_json(&json!({
                     "content": shard.0,
