@@ -82,3 +82,11 @@ fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
     cluster.expect_refusal("restart --host sdw9 -a", "has no instance");
     cluster.assert_all_rows();
 }
+
+#[test]
+fn a_coordinator_logs_its_last_events_before_it_stops() {
+    let cluster = Hosts::cluster((2, 2), "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000");
+    let files = "data/sdw1/agent/instances/1";
+    cluster.ask(&format!("switchover --content 1 -a && kill $(cut -d' ' -f1 {files}.pid)")).ok();
+    wait_until(|| cluster.shell(&format!("grep 'over from dbid 3' {files}.log")).code == Some(0));
+}

@@ -103,6 +103,12 @@ impl Journal {
         due.into_iter().filter_map(|event| self.finish(event)).collect()
     }
 
+    /// Returns whether an event still waits for its cause.
+    #[must_use]
+    pub const fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
     /// Records why an instance is not in sync, if the state does not show it.
     pub fn set_cause(&mut self, dbid: Dbid, cause: String) {
         self.causes.insert(dbid, (Source::Process, cause));

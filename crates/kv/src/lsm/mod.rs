@@ -394,7 +394,7 @@ impl StateStore for LsmStore {
         self.checkpoint()?;
         let _still = self.shared.durable.lock();
         let at = self.shared.checkpointed();
-        let (files, kept) = self.shared.tree.io_error()?;
+        let (files, kept) = self.shared.tree.files()?;
         Ok(Some(StoreFiles::new(at, files, kept)))
     }
 

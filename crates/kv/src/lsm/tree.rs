@@ -195,7 +195,7 @@ impl Tree {
             })
         };
         // Opening the store depends on the manifest, so it is verified as well.
-        drop(self.io_error()?);
+        drop(self.files()?);
         let mut piece = vec![0; VERIFY_READ_BYTES];
         for (id, checksum) in tables()? {
             let path = self.path.join(TABLES).join(id.to_string());
@@ -241,7 +241,7 @@ impl Tree {
     }
 
     /// Returns the files of the latest version, and a guard that keeps them on disk.
-    pub(super) fn io_error(&self) -> Result<(Vec<StoreFile>, impl Send + use<>), StoreError> {
+    pub(super) fn files(&self) -> Result<(Vec<StoreFile>, impl Send + use<>), StoreError> {
         loop {
             let version = self.call("listing tables", || Ok(self.tree.current_version()))?;
             let found = manifest::read_manifest(&self.path);

@@ -49,6 +49,10 @@ impl EventLog {
         self.config = Some(config.clone());
     }
 
+    pub(super) const fn has_pending(&self) -> bool {
+        self.journal.has_pending()
+    }
+
     /// Forgets the incidents, because this process does not serve.
     pub(super) fn clear(&mut self) {
         self.journal = Journal::default();

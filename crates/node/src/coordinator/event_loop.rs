@@ -41,6 +41,8 @@ use crate::voter_client::{PrimarySilence, VoterClient};
 
 /// Time between two checks of the replica.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time in which an event gets its cause, and reaches the history and the agents.
+const LAST_EVENTS_TIME: Duration = Duration::from_millis(500);
 
 /// An event in the loop's queue.
 pub(super) enum LoopEvent {
@@ -116,7 +118,7 @@ pub(super) struct EventLoop {
 impl EventLoop {
     /// Runs until the replica fails, or until this process has nothing to coordinate. Returns the
     /// reason.
-    pub(super) async fn run(&mut self, mut queue: UnboundedReceiver<LoopEvent>) -> String {
+    pub(super) async fn run(&mut self, queue: &mut UnboundedReceiver<LoopEvent>) -> String {
         let mut next_check = Instant::now();
         loop {
             // Not only while the queue is empty: under load it never is.
@@ -152,6 +154,15 @@ impl EventLoop {
                 Some(event) => self.handle(event),
                 None => return "the event queue was closed".to_owned(),
             }
+        }
+    }
+
+    /// Reports the events that would be lost with this process.
+    pub(super) async fn report_last_events(&mut self, queue: &mut UnboundedReceiver<LoopEvent>) {
+        self.report_events();
+        if self.event_log.has_pending() {
+            drop(tokio::time::timeout(LAST_EVENTS_TIME, self.run(queue)).await);
+            self.report_events();
         }
     }
 

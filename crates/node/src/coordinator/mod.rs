@@ -101,7 +101,7 @@ pub fn run(
     if begin == StartMode::Init {
         create(config)?;
     }
-    let (events, queue) = unbounded_channel();
+    let (events, mut queue) = unbounded_channel();
     let OpenCoordinator {
         replica: catalog_replica,
         catalog,
@@ -160,7 +160,7 @@ pub fn run(
     let mut backup_source = None;
     let ended_by = runtime.block_on(async {
         tokio::select! {
-            failed = event_loop.run(queue) => Err(Error::Path {
+            failed = event_loop.run(&mut queue) => Err(Error::Path {
                 path: dir.clone(),
                 cause: failed,
                 advice: "check the disk, then start the coordinator again",
@@ -173,6 +173,9 @@ pub fn run(
             }
         }
     });
+    if ended_by.is_ok() {
+        runtime.block_on(event_loop.report_last_events(&mut queue));
+    }
     drop(backup_thread);
     let closed = close_replica(dir, &catalog_replica);
     let stop: Stop = ended_by?;

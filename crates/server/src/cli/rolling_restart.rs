@@ -16,9 +16,6 @@ use super::page::Page;
 use super::state::replicas::{CATALOG, ReplicaEntry};
 use super::switchover::{pair_of, switch_over, wait_for};
 
-/// Time in which a coordinator logs the events of the restarts before its own.
-const EVENT_DELAY: std::time::Duration = std::time::Duration::from_millis(600);
-
 /// Restarts the selected instances. `name` describes the selection.
 pub(super) async fn restart(
     client: &AdminClient,
@@ -104,7 +101,6 @@ async fn restart_coordinator(
     let (dbid, mut known_generation) = (it.dbid, 0);
     let host = state.hosts.iter().map(|at| &at.host).find(|host| host.name == it.row.host);
     let host = host.ok_or_else(|| Error::Partial(format!("dbid {dbid} has no host")))?;
-    tokio::time::sleep(EVENT_DELAY).await;
     ask_host(client, host, &AgentRequest::SetRunning { dbid, up: false }).await?;
     let stopped = loop {
         match ask_host(client, host, &AgentRequest::Watch { known_generation }).await {
