@@ -41,6 +41,16 @@ pub mod replica {
     };
 }
 
+/// Continuous archiving to a folder or an object store, and point-in-time restore.
+pub mod archive {
+    pub use outrigger_archive::{
+        Archive, ArchiveError, ArchiveOptions, ArchiveStatus, Archiver, Condition, Cut, Failure,
+        Inventory, Layout, Location, Objects, Plan, Position, RestorePoint, RowMap, ShardPlan,
+        ShardSummary, Target, Time, Verification, Version, restore, verify,
+    };
+    pub use outrigger_node::group::Restore;
+}
+
 /// Stores of your own, for state that is larger than memory.
 pub mod store {
     pub use outrigger_node::state_machine::Pairs;

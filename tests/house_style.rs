@@ -12,17 +12,18 @@ const MAX_LINES: usize = 800;
 const MEDIAN_LINES: usize = 200;
 
 /// Which of our crates each may build on: the arrows of ARCHITECTURE.md.
-const ARROWS: [(&str, &[&str]); 10] = [
+const ARROWS: [(&str, &[&str]); 11] = [
     ("crates/wal", &[]),
     ("crates/net", &["wal"]),
     ("crates/replica", &["net", "wal"]),
+    ("crates/archive", &["replica", "wal"]),
     ("crates/cluster", &["replica", "net", "wal"]),
-    ("crates/node", &["cluster", "replica", "net", "wal"]),
-    (".", &["node", "cluster", "replica", "net", "wal"]),
+    ("crates/node", &["cluster", "archive", "replica", "net", "wal"]),
+    (".", &["node", "cluster", "archive", "replica", "net", "wal"]),
     ("crates/kv", &["outrigger"]),
-    ("crates/server", &["kv", "node", "cluster", "replica", "net", "wal"]),
-    ("crates/sim", &["node", "cluster", "replica", "net", "wal"]),
-    ("benches", &["server", "kv", "node", "cluster", "replica", "net", "wal"]),
+    ("crates/server", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
+    ("crates/sim", &["node", "cluster", "archive", "replica", "net", "wal"]),
+    ("benches", &["server", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
 ];
 
 /// What an embedder should not have to build, by the crate that must do without it.

@@ -123,3 +123,11 @@ groups:
         annotations:
           summary: The voters have no majority, so failovers may stand still
           description: Start the agents that `outrigger state -e` names.
+
+      - alert: OutriggerArchiveLags
+        expr: outrigger_archive_needs_attention == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: New commits do not reach the archive, or this second site
+          description: Run `outrigger state -e`, which names the last error.

@@ -89,6 +89,7 @@ def start_cluster(outrigger):
         name = "monitored"
         segments_per_host = 1
         segment_bytes = 1048576
+        archive = "file://{here}/archive"
         coordinator = {{ host = "sdw1", data_dir = "{here}/sdw1/coordinator" }}
         standby = {{ host = "sdw2", data_dir = "{here}/sdw2/standby" }}
         data_dirs = ["{here}/{{host}}/primary"]

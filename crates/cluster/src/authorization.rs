@@ -38,6 +38,10 @@ pub enum Command<'a> {
     Move,
     /// Taking a base backup from a primary.
     BaseBackup,
+    /// Telling an instance the settings of the archive.
+    Archive,
+    /// Having an agent restore data directories.
+    Restore,
 }
 
 impl Principal {
@@ -84,7 +88,8 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
     );
     match command {
         Command::Rows => operator || instance || client,
-        Command::Move | Command::BaseBackup => operator || instance,
+        Command::Move | Command::BaseBackup | Command::Archive => operator || instance,
+        Command::Restore => operator,
         Command::Coordinator(request) => match request {
             Request::State | Request::LookUp { .. } => operator || instance || client,
             Request::Register(_) => operator || instance,
@@ -106,6 +111,9 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::History { .. }
             | Request::Diagnostics
             | Request::Set { .. }
+            | Request::SetArchiveSettings(_)
+            | Request::CreateRestorePoint(_)
+            | Request::RestorePartitionMap(_)
             | Request::Expand(_)
             | Request::Activate { .. }
             | Request::Restore { .. } => operator,

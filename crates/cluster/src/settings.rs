@@ -31,6 +31,11 @@ const DAY_MS: u64 = 86_400_000;
 /// The setting that coordinators and standbys read when they start.
 pub(crate) const COORDINATOR_TAKEOVER: &str = "coordinator_takeover_ms";
 
+/// The number of shards that a restore has filled. They never start empty. Only `restore` sets it.
+pub const RESTORED_SHARDS: &str = "restored_contents";
+/// The coordinator epoch up to which the source of a restore has moved rows.
+pub const RESTORED_EPOCH: &str = "restored_epoch";
+
 /// All settings, sorted by name.
 pub const SETTINGS: &[Setting] = &[
     Setting {
@@ -272,7 +277,7 @@ pub fn find(name: &str) -> Option<&'static Setting> {
 /// Returns whether instances use this setting.
 #[must_use]
 pub fn is_instance_setting(name: &str) -> bool {
-    find(name).is_some_and(|setting| setting.applies_to_instances)
+    name == RESTORED_SHARDS || find(name).is_some_and(|setting| setting.applies_to_instances)
 }
 
 /// Validates a value.

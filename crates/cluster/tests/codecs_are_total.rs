@@ -301,6 +301,7 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
                 CertificateEnd { at_seconds: at.into(), name: text },
             )],
             is_expanding: flag,
+            archive: Default::default(),
         }
     })
 }

@@ -70,6 +70,14 @@ pub fn store_opener(config: &InstanceConfig) -> OpenStore {
     Arc::new(move |folder| Ok(Arc::new(LsmStore::open(folder, options)?) as Arc<dyn StateStore>))
 }
 
+/// Opens a store outside of an instance, as a restore does.
+///
+/// # Errors
+/// The store cannot be opened.
+pub fn open_store(folder: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
+    Ok(Arc::new(LsmStore::open(folder, LsmOptions::default())?))
+}
+
 /// Starts the router of clients at the coordinator's port, and the task that moves rows.
 #[must_use]
 pub fn start_router(

@@ -13,6 +13,7 @@
 //!
 //! Scans and counts are in [`super::range_reads`].
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use bytes::Bytes;
 use outrigger::cluster::ApplicationRequests;
 use outrigger::replica::{ClientHandle, RequestHandler, Role, Status as ReplicaStatus};
 use outrigger::store::Rows;
-use outrigger::store::kv::{ClientId, Op, OwnershipVersion, Write, WriteStatus};
+use outrigger::store::kv::{ClientId, FollowMark, Op, OwnershipVersion, Write, WriteStatus};
 use outrigger::wal::{Lsn, record_frame_bytes};
 use outrigger::{CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, SyncLevel};
 use tokio::time::{Instant, sleep, timeout};
@@ -56,6 +57,8 @@ pub(crate) struct Service {
     write_admission: Admission,
     range_reads: RangeReads,
     promotion_queue: PromotionQueue<IncomingRequest>,
+    /// Set once the rows are known to follow no archive. That spares each write a lock.
+    is_independent: AtomicBool,
 }
 
 struct IncomingRequest {
@@ -76,6 +79,7 @@ impl Service {
             write_admission: Admission::default(),
             range_reads: RangeReads::default(),
             promotion_queue: PromotionQueue::default(),
+            is_independent: AtomicBool::new(false),
         })
     }
 
@@ -119,6 +123,7 @@ impl Service {
             }
             Request::Settle { client, sequence, .. } => {
                 let client = ClientId(client);
+                self.check_writer(replica, client).map_err(|text| Answer::Failed { text })?;
                 let settle = Write { client, sequence, op: Op::Settle };
                 append(replica, &[settle], client, sequence).map(AppendedWrite::into_settlement)
             }
@@ -131,6 +136,21 @@ impl Service {
         }
     }
 
+    /// Refuses the clients of a second site, and those that would pose as its follower.
+    fn check_writer(&self, replica: &Replica, client: ClientId) -> Result<(), String> {
+        if client.is_reserved() {
+            return Err("this client id is reserved; draw a random one".to_owned());
+        }
+        if !self.is_independent.load(Ordering::Relaxed) {
+            if FollowMark::is_following(replica.identity().cluster, &*self.rows) {
+                let text = "this cluster follows an archive, and is read-only until `outrigger backup promote`";
+                return Err(text.to_owned());
+            }
+            self.is_independent.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
     fn write(
         &self,
         replica: &Replica,
@@ -139,6 +159,7 @@ impl Service {
         changes: Vec<Change>,
         level: Option<SyncLevel>,
     ) -> Result<PendingAnswer, Answer> {
+        self.check_writer(replica, client).map_err(|text| Answer::Refused { text })?;
         // Held until the record is in the log: if the shard acquires the bucket again under a later
         // map, that record comes behind this one.
         let keys = changes.iter().map(Change::key);

@@ -5,9 +5,9 @@
 //! the other, so all rebuilds together use at most one processor and the configured rate. A client
 //! that does not read its answers is disconnected.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,7 @@ use outrigger_wal::Micros;
 use parking_lot::Mutex;
 
 use crate::application::ApplicationRequests;
+use crate::archive::{self, InstanceArchive};
 use crate::error::Error;
 use crate::repair_worker::RepairQueue;
 
@@ -39,6 +40,8 @@ pub(crate) struct RequestDispatcher {
     /// `None` while no backup thread runs.
     backup_queue: Mutex<Option<SyncSender<QueuedRequest>>>,
     row_requests: metrics::Counter,
+    /// Only in an instance of a cluster.
+    pub(crate) archive: OnceLock<Weak<InstanceArchive>>,
 }
 
 /// The thread that serves base backups and comparisons. It stops when this is dropped.
@@ -81,7 +84,12 @@ impl RequestDispatcher {
     /// until [`Self::start_backups`].
     pub(crate) fn new(application: Arc<dyn ApplicationRequests>) -> Arc<Self> {
         let row_requests = metrics::counter!("outrigger_replica_requests_total");
-        Arc::new(Self { application, backup_queue: Mutex::new(None), row_requests })
+        Arc::new(Self {
+            application,
+            backup_queue: Mutex::new(None),
+            row_requests,
+            archive: OnceLock::new(),
+        })
     }
 
     /// Starts to serve base backups of this replica, with at most `bytes_per_second` (0:
@@ -127,6 +135,7 @@ impl RequestHandler for RequestDispatcher {
         }
         let is_audit = compare::protocol::is_request(&body);
         let command = match &body {
+            body if body.starts_with(archive::QUESTION) => Command::Archive,
             body if is_audit || is_request(body) => Command::BaseBackup,
             body if self.application.moves_rows(body) => Command::Move,
             _ => Command::Rows,
@@ -138,6 +147,12 @@ impl RequestHandler for RequestDispatcher {
             tracing::warn!(who = ?caller.peer_identity(), ?command, "refused a request that this \
                                                            certificate does not permit");
             return caller.hang_up();
+        }
+        if command == Command::Archive {
+            return match self.archive.get().and_then(Weak::upgrade) {
+                Some(archive) => archive.request(caller, op, &body),
+                None => caller.hang_up(),
+            };
         }
         if !is_audit && !is_request(&body) {
             return self.application.request(caller, op, body);

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `instance` | `--config FILE`, and `--init` for an empty data directory |
 //! | `rebuild` | `--config FILE`, `--mode differential` or `full`, `--from ADDRESSES`, `--repair`, `--max-rate BYTES`, `--progress json` |
+//! | `restore-content` | `--config FILE` |
 //!
 //! With `--die-with PID` the process ends with that one. SIGTERM ends it cleanly. A rebuild prints
 //! its progress as lines of JSON, and a process that fails prints its error as the last line.
@@ -31,6 +32,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::application::{Application, ApplicationRequests};
+use crate::archive::restore;
 use crate::config::{self, InstanceConfig};
 use crate::error::{Error, Verdict};
 use crate::process::StartMode;
@@ -187,6 +189,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Arguments {
     rebuilds: bool,
+    restores: bool,
     config: PathBuf,
     init: bool,
     full: bool,
@@ -201,10 +204,11 @@ impl Arguments {
     fn parse(arguments: &[String]) -> Option<Self> {
         // The program's own arguments may contain these words, too.
         let command = arguments.windows(2).rposition(|pair| {
-            matches!(pair, [command, option] if (command == "instance" || command == "rebuild") && option == "--config")
+            matches!(pair, [command, option] if ["instance", "rebuild", restore::COMMAND].contains(&&**command) && option == "--config")
         })?;
         let rebuilds = arguments.get(command)? == "rebuild";
-        let mut parsed = Self { rebuilds, ..Self::default() };
+        let restores = arguments.get(command)? == restore::COMMAND;
+        let mut parsed = Self { rebuilds, restores, ..Self::default() };
         let mut rest = arguments.iter().skip(command + 1);
         while let Some(option) = rest.next() {
             match option.as_str() {
@@ -225,8 +229,11 @@ impl Arguments {
         self,
         serve: impl FnOnce(ClusterInstance<S>) -> io::Result<()> + Send + 'static,
     ) -> Result<Verdict, Error> {
-        let config: InstanceConfig = config::read(&self.config)?;
         self.die_with.map_or(Ok(()), signals::die_with)?;
+        if self.restores {
+            return restore::run(&self.config, &|folder| Ok(Arc::new(S::open_store(folder)?)));
+        }
+        let config: InstanceConfig = config::read(&self.config)?;
         if self.rebuilds {
             return rebuild::run(&config, &self.rebuild_options::<S>(&config));
         }

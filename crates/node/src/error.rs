@@ -169,6 +169,9 @@ pub enum Error {
     /// The data directory is in use.
     #[error(transparent)]
     Lock(#[from] LockError),
+    /// An archive cannot be written or restored.
+    #[error(transparent)]
+    Archive(#[from] outrigger_archive::ArchiveError),
     /// A peer cannot be reached, or does not answer.
     #[error("{address}: {what}: {cause}; {advice}")]
     Peer {

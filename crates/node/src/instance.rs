@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use outrigger_archive::restore;
 use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, Registration, Request, ShardLocation};
 use outrigger_net::message::Role as PeerRole;
@@ -28,6 +29,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin_rpc;
 use crate::application::{Application, OnListening, OpenApplication};
+use crate::archive::InstanceArchive;
 use crate::backup_service::{BackupThread, RequestDispatcher};
 use crate::comparison::compare;
 use crate::config::InstanceConfig;
@@ -108,6 +110,7 @@ pub fn run(
         }
     });
     // ORDER: the threads that still read the log end before the log is closed.
+    running.archive.stop();
     drop((running.repair_worker, running.backup_thread));
     let closed = close_replica(dir, &running.replica);
     let stop = ended_by?;
@@ -141,6 +144,7 @@ struct Running {
     rebuild_signal: RebuildSignal,
     repair_worker: RepairWorker,
     backup_thread: BackupThread,
+    archive: Arc<InstanceArchive>,
     /// These threads end when this is dropped.
     _store_check: StoreCheck,
     _heartbeat: HeartbeatResponder,
@@ -250,6 +254,7 @@ impl EmbeddedInstance {
     pub fn close(self) -> Result<(), Error> {
         drop(self.dialer);
         // ORDER: as in `run`.
+        self.running.archive.stop();
         drop((self.running.repair_worker, self.running.backup_thread));
         close_replica(&self.dir, &self.running.replica)
     }
@@ -303,6 +308,8 @@ fn open(
     options.checkpoint_bytes = config.checkpoint_bytes;
     options.store_corruption = store_corruption;
     options.recovery_progress = Some(progress);
+    let archive_settings = InstanceArchive::saved_settings(dir);
+    options.is_archived = archive_settings.location.is_some();
     let dispatcher = RequestDispatcher::new(Arc::clone(&requests));
     let replica = Replica::open_locked(
         lock,
@@ -325,6 +332,8 @@ fn open(
     let repair_worker = RepairWorker::start(&replica, config.scrub_bytes_per_second)?;
     let store_check =
         StoreCheck::start(dir, &replica, Arc::clone(&store), config.scrub_bytes_per_second)?;
+    let archive = InstanceArchive::start(dir, &replica, Arc::clone(&store), archive_settings);
+    dispatcher.archive.get_or_init(|| Arc::downgrade(&archive));
     let backup_thread = dispatcher.start_backups(
         &replica,
         store,
@@ -347,6 +356,7 @@ fn open(
         rebuild_signal: rebuild_needed,
         repair_worker,
         backup_thread,
+        archive,
         _store_check: store_check,
         _heartbeat: heartbeat,
         disk_probe,
@@ -387,6 +397,24 @@ fn heartbeat_keys(config: &InstanceConfig, config_path: &Path) -> Result<Heartbe
 async fn create(config: &InstanceConfig, listen: &[String]) -> Result<(), Error> {
     let dir = &config.data_dir;
     let assigned = config.identity;
+    let restored = config.replica_identity().filter(|it| it.shard.0 < config.restored_contents);
+    if let Some(identity) = restored {
+        if restore::is_staged(dir) {
+            return Ok(restore::create_replica(
+                dir,
+                Identity { segment_bytes: config.segment_bytes, ..identity },
+            )?);
+        }
+        // An empty primary would hide that the restored rows are gone.
+        if Replica::read_identity(dir).is_err() {
+            let cause = "has lost its restored data".to_owned();
+            return Err(Error::Path {
+                path: dir.clone(),
+                cause,
+                advice: "run `outrigger recover`, or restore again",
+            });
+        }
+    }
     let Some(instance) = data_dir::prepare(dir, assigned.map(|assigned| assigned.instance))? else {
         return Ok(());
     };

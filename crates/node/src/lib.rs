@@ -12,6 +12,7 @@
 //! - [`agent`]: the agent of a host, which starts and watches its instances
 //! - [`coordinator`]: the coordinator and its standby
 //! - [`application`]: what a server brings along
+//! - [`archive`]: a cluster's archive, its restore, and a second site
 //! - [`client_port`]: clients at the coordinator's port
 //! - [`config`]: the configuration files of these processes
 //! - [`identity`]: their certificates
@@ -40,6 +41,7 @@ pub mod admin_rpc;
 pub mod agent;
 pub mod agent_rpc;
 pub mod application;
+pub mod archive;
 pub mod backup_service;
 pub mod client_port;
 pub mod cluster_instance;

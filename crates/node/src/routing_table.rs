@@ -28,11 +28,11 @@ pub struct PrimaryRoute {
 /// Conditions under which the service may move rows to other shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MoveConditions {
-    /// Number of the coordinator's epoch.
+    /// Number of the coordinator's epoch, plus that of the source in a restored cluster.
     pub epoch: u64,
     /// Shards whose replicas are all in sync. No other shard may receive rows.
     pub ready_shards: BTreeSet<ShardId>,
-    /// Whether all planned shards exist. New moves begin only then.
+    /// Whether all planned shards exist, and the archive knows of them. New moves begin only then.
     pub is_layout_complete: bool,
     /// In bytes per second; 0 means unlimited.
     pub max_rate_bytes: u64,

@@ -1,10 +1,12 @@
 //! What the state of a cluster does not tell: since when something is wrong, and why.
 
+use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_wal::ShardId;
 
 use super::{MAX_TEXT_BYTES, TEXT, put_text};
 use crate::agent::certificate::{CertificateEnd, take_seconds};
+use crate::catalog::rows;
 use crate::catalog::tables::{Dbid, MAX_HOSTS};
 
 const ENTRIES: &str = "the number of entries";
@@ -22,6 +24,8 @@ pub struct Diagnostics {
     pub certificates: Vec<(String, CertificateEnd)>,
     /// Whether rows move to new shards, or will once these are in sync.
     pub is_expanding: bool,
+    /// The status of the archive, in the encoding of the processes; empty if there is none.
+    pub archive: Bytes,
 }
 
 /// What an incident is about.
@@ -74,6 +78,7 @@ impl Diagnostics {
             end.put(put);
         });
         put.flag(self.is_expanding);
+        rows::put_archive(put, &self.archive);
     }
 
     pub(super) fn take(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
@@ -86,7 +91,12 @@ impl Diagnostics {
         let certificates = take.list(ENTRIES, MAX_HOSTS, CERTIFICATE_BYTES, |take| {
             Ok((take.text(TEXT, MAX_TEXT_BYTES)?, CertificateEnd::take(take)?))
         })?;
-        Ok(Self { incidents, certificates, is_expanding: take.flag()? })
+        Ok(Self {
+            incidents,
+            certificates,
+            is_expanding: take.flag()?,
+            archive: rows::take_archive(take)?,
+        })
     }
 }
 

@@ -28,11 +28,11 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
 pub use crate::agent::certificate::CertificateEnd;
 use crate::catalog::record::MAX_RESTORED_BYTES;
-use crate::catalog::rows;
 use crate::catalog::state::MAX_SHARDS;
 use crate::catalog::tables::{
     Dbid, HistoryEntry, Host, Instance, MAX_INSTANCES, MAX_ROW_TEXT_BYTES,
 };
+use crate::catalog::{PartitionMap, rows};
 use crate::denial::{Denial, put_denial, take_denial};
 pub use caveat::{Caveat, CaveatKind};
 pub use diagnostics::{Diagnostics, Incident, Subject};
@@ -168,6 +168,12 @@ pub enum Request {
         /// The body of [`Change::Restore`](crate::catalog::Change::Restore).
         body: Bytes,
     },
+    /// Replace the settings of the archive, in the encoding of the processes.
+    SetArchiveSettings(Bytes),
+    /// Name the present state in the archive. The answer comes when it can be restored.
+    CreateRestorePoint(String),
+    /// Set the first partition map of a restored cluster. Nothing changes if it has one.
+    RestorePartitionMap(PartitionMap),
     /// Register the key for an instance's heartbeats, sent over TLS. The coordinator's process uses
     /// it from now on.
     HeartbeatKey {
@@ -304,6 +310,18 @@ impl Request {
                 });
             }
             Self::Diagnostics => put.u8(40),
+            Self::SetArchiveSettings(value) => {
+                put.u8(41);
+                rows::put_archive(&mut put, value);
+            }
+            Self::CreateRestorePoint(name) => {
+                put.u8(42);
+                put.text(TEXT, MAX_ROW_TEXT_BYTES, name);
+            }
+            Self::RestorePartitionMap(map) => {
+                put.u8(43);
+                map.put(&mut put);
+            }
             Self::RecoveryStatus { shard } => {
                 put.u8(2);
                 put.i32(shard.0);
@@ -464,6 +482,9 @@ impl Request {
             17 => Self::Restore { body: take.bytes(BODY, MAX_RESTORED_BYTES)? },
             18 => Self::HeartbeatKey { key: take.u128()? },
             40 => Self::Diagnostics,
+            41 => Self::SetArchiveSettings(rows::take_archive(&mut take)?),
+            42 => Self::CreateRestorePoint(take.text(TEXT, MAX_ROW_TEXT_BYTES)?),
+            43 => Self::RestorePartitionMap(PartitionMap::take(&mut take)?),
             found => return Err(CodecError::UnknownKind { found }),
         };
         take.expect_end()?;

@@ -39,6 +39,7 @@ impl CatalogBackup {
             settings: state.settings.clone(),
             run_state: state.run_state.clone(),
             partition_map: state.partition_map.clone(),
+            archive_settings: state.archive_settings.clone(),
             ..CatalogState::default()
         };
         Self { voters: voters.to_vec(), rows }

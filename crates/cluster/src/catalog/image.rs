@@ -24,6 +24,7 @@ const HEARD: &str = "the number of durability reports";
 const SHARDS: &str = "the number of shards";
 
 const CLUSTER_KEY: &[u8] = b"a";
+const ARCHIVE_KEY: &[u8] = b"b";
 const SHARD_KEY: u8 = b'c';
 const HOST_KEY: u8 = b'h';
 const INSTANCE_KEY: u8 = b'i';
@@ -83,6 +84,7 @@ pub(crate) fn encode(state: &CatalogState, applied: Lsn) -> Result<Bytes, CodecE
     put.u64(state.dropped_history);
     rows::put_histories(&mut put, &state.history);
     put.option(state.partition_map.as_ref(), |put, map| map.put(put));
+    rows::put_archive(&mut put, &state.archive_settings);
     put.finish()
 }
 
@@ -101,6 +103,7 @@ pub(super) fn decode(body: &[u8]) -> Result<(CatalogState, Lsn), CodecError> {
     let forgotten = take.u64()?;
     let history = rows::take_histories(&mut take)?;
     let partition_map = take.option(PartitionMap::take)?.map(Arc::new);
+    let archive_settings = rows::take_archive(&mut take)?;
     take.expect_end()?;
     let state = CatalogState {
         cluster,
@@ -112,6 +115,7 @@ pub(super) fn decode(body: &[u8]) -> Result<(CatalogState, Lsn), CodecError> {
         dropped_history: forgotten,
         history: history.into(),
         partition_map,
+        archive_settings,
     };
     Ok((state, applied))
 }
@@ -143,6 +147,10 @@ pub(super) fn pairs(state: &CatalogState) -> Result<Vec<Pair>, CodecError> {
         let mut put = FieldWriter::versioned(VERSION);
         put.u128(cluster.0);
         pairs.push((Bytes::from_static(CLUSTER_KEY), put.finish()?));
+    }
+    if !state.archive_settings.is_empty() {
+        let key = Bytes::from_static(ARCHIVE_KEY);
+        pairs.push(pair(key, |put| rows::put_archive(put, &state.archive_settings))?);
     }
     for (id, shard) in &state.shards {
         let mut put = FieldWriter::versioned(VERSION);
@@ -192,6 +200,9 @@ pub(super) fn restore(state: &mut CatalogState, (key, value): &Pair) -> Result<(
         }
         (_, MAP_KEY) => {
             state.partition_map = Some(Arc::new(PartitionMap::take(&mut take).map_err(corrupt)?));
+        }
+        (_, ARCHIVE_KEY) => {
+            state.archive_settings = rows::take_archive(&mut take).map_err(corrupt)?
         }
         (_, UP_KEY) => state.run_state = rows::take_run_state(&mut take).map_err(corrupt)?,
         (Some((&HOST_KEY, name)), _) => {

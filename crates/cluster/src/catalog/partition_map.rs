@@ -46,7 +46,7 @@ impl PartitionMap {
         epoch.saturating_mul(1 << 32)
     }
 
-    pub(super) fn put(&self, put: &mut FieldWriter) {
+    pub(crate) fn put(&self, put: &mut FieldWriter) {
         put.u64(self.version);
         let shards: Vec<_> = self.shards.iter().collect();
         put.list(SHARDS, MAX_SHARDS, &shards, |put, shard| put.i32(shard.0));
@@ -57,7 +57,7 @@ impl PartitionMap {
         put.bytes(VALUE, MAX_RESTORED_BYTES, &self.value);
     }
 
-    pub(super) fn take(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn take(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
         let version = take.u64()?;
         let shards = take.list(SHARDS, MAX_SHARDS, 4, FieldReader::shard)?;
         if !shards.is_sorted_by(|a, b| a < b) {

@@ -127,6 +127,8 @@ pub enum Change {
         /// The new map.
         map: Arc<PartitionMap>,
     },
+    /// Replaces the settings of the archive.
+    SetArchiveSettings(Bytes),
     /// Adds a row to the history.
     Note {
         /// The instance; 0 for the cluster.
@@ -160,6 +162,7 @@ impl Record {
             Change::SetPartitionMap { .. } => 11,
             Change::Restore { .. } => 12,
             Change::RecordReports { .. } => 13,
+            Change::SetArchiveSettings(_) => 14,
         });
         put.u64(self.ticket.epoch);
         put.u64(self.ticket.number);
@@ -200,6 +203,7 @@ impl Record {
             }
             Change::RemoveInstance { dbid } => put.u16(dbid.0),
             Change::Set { key, value } => rows::put_setting(&mut put, key, *value),
+            Change::SetArchiveSettings(value) => rows::put_archive(&mut put, value),
             Change::SetRunState(up) => rows::put_run_state(&mut put, up),
             Change::SetPartitionMap { expected, map } => {
                 put.u64(*expected);
@@ -270,6 +274,7 @@ impl Record {
                     Ok((take.shard()?, take_report(take)?))
                 })?,
             },
+            14 => Change::SetArchiveSettings(rows::take_archive(&mut take)?),
             found => return Err(CodecError::UnknownKind { found }),
         };
         take.expect_end()?;

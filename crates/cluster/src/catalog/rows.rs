@@ -2,6 +2,7 @@
 //!
 //! Decoding is total. Each row has one encoding.
 
+use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_wal::ShardId;
 
@@ -217,4 +218,23 @@ pub(crate) fn put_histories<'a>(
 
 pub(crate) fn take_histories(take: &mut FieldReader<'_>) -> Result<Vec<HistoryEntry>, CodecError> {
     take.list(HISTORY, MAX_HISTORY, HISTORY_BYTES, take_history)
+}
+
+const ARCHIVE: &str = "the settings or the status of the archive";
+const MAX_ARCHIVE_BYTES: usize = 512 << 10;
+
+/// Writes a value of the archive as the last field. An empty one takes no bytes, so releases
+/// without archives read everything until one is set.
+pub(crate) fn put_archive(put: &mut FieldWriter, value: &[u8]) {
+    if !value.is_empty() {
+        put.bytes(ARCHIVE, MAX_ARCHIVE_BYTES, value);
+    }
+}
+
+pub(crate) fn take_archive(take: &mut FieldReader<'_>) -> Result<Bytes, CodecError> {
+    if take.expect_end().is_ok() {
+        return Ok(Bytes::new());
+    }
+    let value = take.bytes(ARCHIVE, MAX_ARCHIVE_BYTES)?;
+    if value.is_empty() { Err(CodecError::Trailing) } else { Ok(value) }
 }

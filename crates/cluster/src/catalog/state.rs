@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
@@ -178,6 +179,8 @@ pub struct CatalogState {
     pub dropped_history: u64,
     /// Distribution of rows over shards; `None` until the service sets one.
     pub partition_map: Option<Arc<PartitionMap>>,
+    /// The settings of the archive, which only the processes read; empty if it never had any.
+    pub archive_settings: Bytes,
 }
 
 /// Role, mode and status of an instance, as the WarehousePG tables show them.
@@ -283,6 +286,15 @@ impl CatalogState {
                         row.record_report(*shard, report);
                     }
                 }
+                Ok(())
+            }
+            Change::SetArchiveSettings(value) => {
+                self.archive_settings = value.clone();
+                self.add_history(
+                    at,
+                    Dbid(0),
+                    "the settings of the archive were changed".to_owned(),
+                );
                 Ok(())
             }
             Change::Restore { body } => self.restore(at, body),

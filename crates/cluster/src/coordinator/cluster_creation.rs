@@ -84,7 +84,8 @@ impl Coordinator {
                  MiB to 1 GiB"
             ));
         }
-        for (name, value) in &settings {
+        let of_restore = [settings::RESTORED_SHARDS, settings::RESTORED_EPOCH];
+        for (name, value) in settings.iter().filter(|(name, _)| !of_restore.contains(&&**name)) {
             settings::check(name, *value)?;
         }
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;

@@ -104,6 +104,29 @@ impl Coordinator {
                 let text = "the catalog is restored".to_owned();
                 self.submit_changes(vec![Change::Restore { body }], Some(requester), text, out);
             }
+            Request::SetArchiveSettings(value) => {
+                let text = "the settings of the archive are recorded".to_owned();
+                self.submit_changes(
+                    vec![Change::SetArchiveSettings(value)],
+                    Some(requester),
+                    text,
+                    out,
+                );
+            }
+            // The driver answers this itself, if it has an archive.
+            Request::CreateRestorePoint(_) => {
+                let text =
+                    "the cluster has no archive; run `outrigger backup configure --archive URL`";
+                self.deny(requester, text, out);
+            }
+            Request::RestorePartitionMap(map) => {
+                let text = "the rows are assigned to their contents".to_owned();
+                if self.catalog.read(|state| state.partition_map.is_some()) {
+                    return self.respond_done(requester, text, out);
+                }
+                let change = Change::SetPartitionMap { expected: 0, map: map.into() };
+                self.submit_changes(vec![change], Some(requester), text, out);
+            }
             Request::Expand(spec) => self.expand(requester, spec, out),
             Request::HeartbeatKey { .. } => {
                 let text = "heartbeat keys require TLS".to_owned();

@@ -63,6 +63,24 @@ struct RunningChild {
     killed: bool,
 }
 
+/// Returns the program of instances with data: the agent's choice, the cluster's, or this one.
+pub(super) fn instance_command(
+    of_agent: &[String],
+    of_cluster: &[String],
+) -> Result<Command, Error> {
+    let (program, arguments) = match (of_agent.split_first(), of_cluster.split_first()) {
+        (Some((program, arguments)), _) => (program.into(), arguments),
+        (_, Some((program, arguments))) => {
+            crate::instance_program::check(program.as_ref())?;
+            (program.into(), arguments)
+        }
+        _ => (own_program(), &[][..]),
+    };
+    let mut command = Command::new(program);
+    command.args(arguments);
+    Ok(command)
+}
+
 impl ChildProcesses {
     pub(super) fn new(
         config: &AgentConfig,
@@ -204,17 +222,12 @@ impl ChildProcesses {
         self.configured.insert(dbid, spec.clone());
         let log = log_files::open(&self.log_path(dbid));
         let data_dir = PathBuf::from(&spec.data_dir);
-        let (program, arguments) = match (self.program.split_first(), spec.program.split_first()) {
-            (Some((program, arguments)), _) if spec.shard.0 >= 0 => (program.into(), arguments),
-            (_, Some((program, arguments))) if spec.shard.0 >= 0 => {
-                crate::instance_program::check(program.as_ref())?;
-                (program.into(), arguments)
-            }
-            _ => (own_program(), &[][..]),
+        let mut command = match spec.shard.0 {
+            0.. => instance_command(&self.program, &spec.program)?,
+            _ => Command::new(own_program()),
         };
+        let program = PathBuf::from(command.get_program());
         let failed = |cause| Error::file("cannot be started", &program, cause);
-        let mut command = Command::new(&program);
-        command.args(arguments);
         command.arg(match (spec.shard.0 < 0, spec.desired_state) {
             (true, _) => "coordinator",
             (false, DesiredState::Rebuild(_)) => "rebuild",

@@ -18,6 +18,9 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::AgentEvent;
+use super::restores::Restores;
+use crate::archive::{self, restore};
+use crate::config::AgentConfig;
 use crate::error::Error;
 use crate::reserved_ports::ReservedPorts;
 
@@ -36,6 +39,7 @@ struct Shared {
     /// For each pending request: its connection, and its number on that connection.
     pending: Mutex<BTreeMap<u64, (ConnectionId, u64)>>,
     last_op: AtomicU64,
+    restores: Mutex<Restores>,
 }
 
 struct ClientConnection {
@@ -44,15 +48,17 @@ struct ClientConnection {
 }
 
 impl AgentListener {
-    /// Listens on all of these addresses.
+    /// Listens on all of the agent's addresses.
     ///
     /// # Errors
     /// An address is in use or cannot be bound.
     pub(super) async fn open(
-        addresses: &[String],
+        config: &AgentConfig,
         events: UnboundedSender<AgentEvent>,
     ) -> Result<Self, Error> {
+        let addresses = &config.listen;
         let shared = Arc::new(Shared {
+            restores: Mutex::new(Restores::new(config)),
             events,
             connections: Mutex::default(),
             pending: Mutex::default(),
@@ -137,8 +143,25 @@ impl Shared {
             Message::Request { op, body } if greeted && body == crate::release::QUESTION => {
                 self.send(id, &Message::Response { op, body: crate::release::answer() });
             }
+            Message::Request { op, body } if greeted && body.starts_with(restore::QUESTION) => {
+                let shared = Arc::clone(self);
+                tokio::task::spawn_blocking(move || {
+                    let answer = match archive::decode(restore::QUESTION, &body) {
+                        _ if !shared.is_allowed(id, &Command::Restore) => {
+                            Err("this certificate does not permit it".to_owned())
+                        }
+                        Some(job) => {
+                            shared.restores.lock().answer(job).map_err(|error| error.to_string())
+                        }
+                        None => {
+                            Err("the request cannot be read; is it of another release?".to_owned())
+                        }
+                    };
+                    shared.send(id, &Message::Response { op, body: archive::encode(b"", &answer) });
+                });
+            }
             Message::Request { op, body } if greeted => match AgentRequest::decode(&body) {
-                Ok(ask) if !self.is_allowed(id, &ask) => {
+                Ok(ask) if !self.is_allowed(id, &Command::Agent(&ask)) => {
                     let text = "this certificate does not permit it".to_owned();
                     let body = AgentResponse::Denied(text.into()).encode().unwrap_or_default();
                     self.send(id, &Message::Response { op, body });
@@ -188,11 +211,11 @@ impl Shared {
     }
 
     /// Returns whether the client may send this request.
-    fn is_allowed(&self, id: ConnectionId, ask: &AgentRequest) -> bool {
+    fn is_allowed(&self, id: ConnectionId, command: &Command<'_>) -> bool {
         let connections = self.connections.lock();
         let who = connections.get(&id).and_then(|connection| connection.outbox.peer_identity());
         // All other roles are refused at the handshake.
-        let allowed = is_allowed(Principal::identify(who, Role::Operator), &Command::Agent(ask));
+        let allowed = is_allowed(Principal::identify(who, Role::Operator), command);
         if let (false, Some(who)) = (allowed, who) {
             tracing::warn!(%who, "refused a request that this certificate does not permit");
         }

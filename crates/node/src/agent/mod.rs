@@ -12,6 +12,7 @@
 //! - `network_survey`: the network as this host sees it
 //! - `inspection`: reads their control files
 //! - `listener`: the connections to the agent
+//! - `restores`: the processes that restore data directories from an archive
 //! - `voter`: its vote
 
 mod children;
@@ -21,6 +22,7 @@ mod listener;
 mod log_files;
 mod network_survey;
 mod obstacles;
+mod restores;
 mod voter;
 
 use std::time::{Duration, Instant};
@@ -94,7 +96,7 @@ pub fn run(
     let agent = Agent::new(memory);
     let mut agent_loop = AgentLoop { agent, memory_file, children, listener: None, voter };
     runtime.block_on(async {
-        let listener = AgentListener::open(&config.listen, events).await?;
+        let listener = AgentListener::open(config, events).await?;
         on_listening(listener.local_addr());
         agent_loop.listener = Some(listener);
         agent_loop.start()?;

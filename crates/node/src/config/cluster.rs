@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use outrigger_archive::{ArchiveError, ArchiveOptions, Location};
 use outrigger_cluster::placement::{
     CoordinatorPlacement, Directories, HostSpec, LayoutRequest, Mirroring, PlacementError, Ports,
     plan,
@@ -15,7 +16,7 @@ use serde::Deserialize;
 
 use super::identity::one_or_more;
 use super::instance::{check_addresses, check_range, retain_bytes};
-use super::{ConfigFile, InvalidValue, Key};
+use super::{ConfigFile, InvalidValue, Key, archive};
 
 /// The configuration of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
@@ -83,6 +84,16 @@ pub struct ClusterConfig {
     /// How long a write with sync may take.
     #[serde(default = "disk_probe_timeout_ms")]
     pub disk_probe_timeout_ms: u64,
+    archive: Option<String>,
+    archive_key_file: Option<PathBuf>,
+    #[serde(default = "archive::interval", deserialize_with = "archive::duration")]
+    archive_interval: Duration,
+    #[serde(default = "archive::keep", deserialize_with = "archive::duration")]
+    archive_keep: Duration,
+    #[serde(default = "archive::keep_snapshots")]
+    archive_keep_snapshots: usize,
+    follow: Option<String>,
+    follow_key_file: Option<PathBuf>,
     /// The hosts, in the order of placement.
     #[serde(rename = "host")]
     pub hosts: Vec<HostConfig>,
@@ -283,6 +294,37 @@ impl ClusterConfig {
         .collect()
     }
 
+    /// Returns the archive that the cluster writes.
+    pub fn archive(&self) -> Option<Location> {
+        Some(Location { url: self.archive.clone()?, key_file: self.archive_key_file.clone() })
+    }
+
+    /// Returns the options for writing it.
+    pub fn archive_options(&self) -> ArchiveOptions {
+        archive::options(self.archive_interval, self.archive_keep, self.archive_keep_snapshots)
+    }
+
+    /// Returns the archive that the cluster follows as a second site.
+    pub fn follow(&self) -> Option<Location> {
+        Some(Location { url: self.follow.clone()?, key_file: self.follow_key_file.clone() })
+    }
+
+    fn check_archives(&self) -> Result<(), InvalidValue> {
+        let of = |key: &'static str| move |error: ArchiveError| (key, error.to_string());
+        self.archive().iter().try_for_each(Location::check).map_err(of("archive"))?;
+        self.follow().iter().try_for_each(Location::check).map_err(of("follow"))?;
+        archive::options(self.archive_interval, archive::keep(), 1)
+            .check()
+            .map_err(of("archive_interval"))?;
+        self.archive_options().check().map_err(of("archive_keep"))?;
+        if self.follow.is_some() && !self.program.is_empty() {
+            return Err(
+                ("follow", "only the key-value server can follow an archive".to_owned()).into()
+            );
+        }
+        Ok(())
+    }
+
     /// Returns the request for the planner.
     pub fn layout_request(&self) -> LayoutRequest {
         let host = |host: &HostConfig| HostSpec {
@@ -463,6 +505,7 @@ impl ConfigFile for ClusterConfig {
         check_range("fts_probe_retries", u64::from(self.fts_probe_retries), 0, 100)?;
         let attempts = u64::from(self.fts_replication_attempt_count);
         check_range("fts_replication_attempt_count", attempts, 0, 100)?;
+        self.check_archives()?;
         self.check_data_dirs()?;
         self.check_hosts()?;
         match plan(&self.layout_request()) {
@@ -481,7 +524,7 @@ const fn key(
     Key { name, unit, default, meaning }
 }
 
-const KEYS: [Key; 32] = [
+const KEYS: [Key; 39] = [
     key("name", "name", "", "the name of the cluster"),
     key(
         "mirroring",
@@ -618,6 +661,13 @@ const KEYS: [Key; 32] = [
         "2000",
         "how long a disk probe may take to write and sync before the disk counts as failed",
     ),
+    key("archive", "URL", "none", "the folder or object store that gets the log and the state"),
+    key("archive_key_file", "path", "none", "the key that encrypts the archive, on every host"),
+    key("archive_interval", "duration", "\"5s\"", "the pause between two uploads of log"),
+    key("archive_keep", "duration", "\"14d\"", "how far back any moment can be restored"),
+    key("archive_keep_snapshots", "number", "2", "snapshots that stay, however old they are"),
+    key("follow", "URL", "none", "the archive that this cluster follows as a second site"),
+    key("follow_key_file", "path", "none", "the key of that archive, on every host"),
     key(
         "host.name",
         "name",

@@ -33,6 +33,9 @@ pub struct InstanceConfig {
     #[serde(default)]
     #[serde(rename = "content")]
     pub shard: u16,
+    /// The number of shards that a restore has filled; for `--init` only.
+    #[serde(default)]
+    pub restored_contents: i32,
     /// The size of log segments in bytes; for `--init` of a shard's first instance only.
     #[serde(default = "segment_bytes")]
     pub segment_bytes: u64,
@@ -248,6 +251,12 @@ impl ConfigFile for InstanceConfig {
             unit: "number",
             default: "0",
             meaning: "the content that it serves; used by `--init` only",
+        },
+        Key {
+            name: "restored_contents",
+            unit: "number",
+            default: "0",
+            meaning: "set by the agent: `--init` of a lower content needs restored data",
         },
         Key {
             name: "segment_bytes",

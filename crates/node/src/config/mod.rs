@@ -6,6 +6,7 @@
 //! [`CoordinatorConfig::KEYS`].
 
 mod agent;
+pub(crate) mod archive;
 mod cluster;
 mod coordinator;
 mod identity;

@@ -96,7 +96,7 @@ impl EventLog {
     }
 
     /// Returns the incidents. The history fills in what the journal has not seen.
-    pub(super) fn diagnostics(&self, catalog: &CatalogState) -> Diagnostics {
+    pub(super) fn diagnostics(&self, catalog: &CatalogState, archive: bytes::Bytes) -> Diagnostics {
         let mut incidents = self.journal.incidents();
         for (subject, incident) in &mut incidents {
             let Subject::Instance(dbid) = subject else { continue };
@@ -118,7 +118,7 @@ impl EventLog {
         let is_expanding = catalog.partition_map.as_ref().is_some_and(|map| {
             map.moves.is_some() || catalog.shards.keys().any(|shard| !map.shards.contains(shard))
         });
-        Diagnostics { incidents, certificates, is_expanding }
+        Diagnostics { incidents, certificates, is_expanding, archive }
     }
 
     /// Returns why this process does not serve, and what helps.

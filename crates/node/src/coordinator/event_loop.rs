@@ -32,6 +32,7 @@ use super::agent_connections::AgentConnections;
 use super::event_log::EventLog;
 use super::partition_maps::MapRequests;
 use crate::EVENT_TARGET;
+use crate::archive::ClusterArchive;
 use crate::backup_service::RequestDispatcher;
 use crate::heartbeat_prober::HeartbeatProber;
 use crate::monitoring::{ClusterReport, HISTORY_ENTRIES, ReplicaReporter};
@@ -113,6 +114,7 @@ pub(super) struct EventLoop {
     pub(super) agents: AgentConnections,
     pub(super) map_requests: MapRequests,
     pub(super) prober: HeartbeatProber,
+    pub(super) archive: ClusterArchive,
 }
 
 impl EventLoop {
@@ -205,7 +207,8 @@ impl EventLoop {
             let older = state.history.len().saturating_sub(HISTORY_ENTRIES.into());
             state.history.iter().skip(older).cloned().collect()
         });
-        let diagnostics = self.catalog.read(|state| self.event_log.diagnostics(state));
+        let diagnostics =
+            self.catalog.read(|state| self.event_log.diagnostics(state, self.archive.report()));
         let state = Box::new(self.coordinator.cluster_state());
         Some(ClusterReport::Active { state, diagnostics, history })
     }
@@ -253,6 +256,11 @@ impl EventLoop {
                             return connection
                                 .send(&envelope, &Message::Response { op: *op, body });
                         }
+                        if let Ok(Request::CreateRestorePoint(name)) = Request::decode(body)
+                            && self.create_restore_point(name, &connection, envelope, *op)
+                        {
+                            return;
+                        }
                         // A coordinator whose majority is lost for good is forced like a standby.
                         // The end of its epoch must not close this connection.
                         if Request::decode(body) == Ok(Request::Activate { force: true })
@@ -299,6 +307,31 @@ impl EventLoop {
         }
     }
 
+    /// Answers in the background. Returns `false` if there is no archive.
+    fn create_restore_point(
+        &self,
+        name: String,
+        connection: &ConnectionHandle,
+        envelope: Envelope,
+        op: u64,
+    ) -> bool {
+        let Some(creation) = self.archive.create_point(name.clone()) else { return false };
+        let connection = connection.clone();
+        tokio::spawn(async move {
+            let answer = match creation.await {
+                Ok(time) => Answer::Done {
+                    text: format!("the restore point {name} has every commit before {time}"),
+                },
+                Err(error) => Answer::Denied(error.to_string().into()),
+            };
+            connection.send(
+                &envelope,
+                &Message::Response { op, body: answer.encode().unwrap_or_default() },
+            );
+        });
+        true
+    }
+
     /// Answers what the coordinator does not need to see: requests without permission,
     /// diagnostics, and heartbeat keys.
     fn answer_directly(
@@ -324,9 +357,14 @@ impl EventLoop {
             (Request::Diagnostics, _) if self.coordinator.serving().is_some() => {
                 self.report_events();
                 Some(Answer::Diagnostics(
-                    self.catalog.read(|state| self.event_log.diagnostics(state)),
+                    self.catalog
+                        .read(|state| self.event_log.diagnostics(state, self.archive.report())),
                 ))
             }
+            (Request::Expand(_), _) if self.archive.is_following() => Some(Answer::Denied(
+                "a second site keeps the contents of its source until `outrigger backup promote`"
+                    .into(),
+            )),
             (Request::HeartbeatKey { key }, Some(PeerIdentity::Instance { id, .. }))
                 if self.coordinator.serving().is_some() =>
             {
@@ -399,8 +437,15 @@ impl EventLoop {
         }
         let mut out = Vec::new();
         self.coordinator.step(self.now(), event, &mut out);
+        let serving = self.coordinator.serving().map(|epoch| epoch.number);
+        self.archive.update(&self.catalog, self.identity.cluster, serving);
         // ORDER: the service finds its new partition map here once it is told of the success.
-        let table = super::routes::from_catalog(&self.catalog, self.identity, &self.coordinator);
+        let table = super::routes::from_catalog(
+            &self.catalog,
+            self.identity,
+            &self.coordinator,
+            &self.archive,
+        );
         self.routes.publish(table);
         for action in out {
             self.perform(action);

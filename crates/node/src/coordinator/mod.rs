@@ -49,6 +49,7 @@ use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
 use self::local_register::LocalRegister;
 use self::partition_maps::MapRequests;
 use crate::application::{ClientRouter, OnListening, StartRouter};
+use crate::archive::ClusterArchive;
 use crate::backup_service::RequestDispatcher;
 use crate::client_port::ClientPort;
 use crate::config::CoordinatorConfig;
@@ -156,6 +157,7 @@ pub fn run(
         reporter: ReplicaReporter::new(coordinator_identity.instance),
         primary_silence: PrimarySilence::default(),
         prober,
+        archive: ClusterArchive::default(),
     };
     let mut backup_source = None;
     let ended_by = runtime.block_on(async {

@@ -5,6 +5,7 @@ use outrigger_cluster::catalog::tables::ClusterRunState;
 use outrigger_cluster::coordinator::{Coordinator, CoordinatorIdentity};
 use outrigger_cluster::settings;
 
+use crate::archive::ClusterArchive;
 use crate::routing_table::{MoveConditions, PrimaryRoute, RoutingTable};
 
 /// Builds the routing table from what the catalog has applied. It is empty while this coordinator
@@ -13,6 +14,7 @@ pub(super) fn from_catalog(
     catalog: &Catalog,
     identity: CoordinatorIdentity,
     coordinator: &Coordinator,
+    archive: &ClusterArchive,
 ) -> RoutingTable {
     let CoordinatorIdentity { cluster, instance, .. } = identity;
     let Some(epoch) = coordinator.serving() else {
@@ -41,12 +43,12 @@ pub(super) fn from_catalog(
             shards: routes.filter(|(shard, _)| shard.0 >= 0).collect(),
             partition_map: state.partition_map.clone(),
             move_conditions: may_move.then(|| MoveConditions {
-                epoch: epoch.number,
+                epoch: ClusterArchive::move_epoch(state, epoch.number),
                 ready_shards: state
                     .data_shards()
                     .filter(|shard| state.is_fully_in_sync(*shard))
                     .collect(),
-                is_layout_complete,
+                is_layout_complete: is_layout_complete && archive.permits_new_map(state),
                 max_rate_bytes: settings::expand_rate_bytes(state),
             }),
         }

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
+use outrigger_archive::{Location, Target};
 
-use super::NodeConfig;
+use super::{NodeConfig, Restore};
 
 /// One node of a group that fails over by itself
 #[derive(Parser)]
@@ -30,6 +31,15 @@ struct Arguments {
     /// Listen on other addresses than loopback without certificates
     #[arg(long, conflicts_with = "tls")]
     plaintext: bool,
+    /// The archive that gets the log and the state, such as file:///backups/prod
+    #[arg(long, value_name = "URL")]
+    archive: Option<String>,
+    /// The archive of another group, from which a new group takes its first state
+    #[arg(long, value_name = "URL")]
+    restore_from: Option<String>,
+    /// The state to restore
+    #[arg(long, value_name = "NAME|TIME|latest", default_value_t, requires = "restore_from")]
+    restore_to: Target,
 }
 
 impl NodeConfig {
@@ -49,8 +59,27 @@ impl NodeConfig {
         let starts = [1, 2, 3].map(start).join("\n");
         let help = format!("Three nodes on this machine, each in a terminal of its own:\n{starts}");
         let matches = Arguments::command().after_help(help).get_matches();
-        let Arguments { dir, address, peers, clients, replicas, tls, plaintext } =
-            Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-        Self { client_address: clients, replicas, tls, plaintext, ..Self::new(dir, address, peers) }
+        let Arguments {
+            dir,
+            address,
+            peers,
+            clients,
+            replicas,
+            tls,
+            plaintext,
+            archive,
+            restore_from,
+            restore_to,
+        } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        let restore = restore_from.map(|url| Restore::new(Location::new(url), restore_to));
+        Self {
+            client_address: clients,
+            archive,
+            restore,
+            replicas,
+            tls,
+            plaintext,
+            ..Self::new(dir, address, peers)
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use outrigger_archive::{Location, Target};
 use outrigger_net::transport::TcpOptions;
 use outrigger_replica::runtime::{SlotBudget, SyncLevel};
 use outrigger_wal::{ClusterId, Compress};
@@ -10,6 +11,7 @@ use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::tuning;
+use crate::config::archive;
 use crate::error::Error;
 
 /// Configuration of a node. All nodes of a new group need the same `peers` and `replicas`.
@@ -86,6 +88,45 @@ pub struct NodeConfig {
     /// The options of the sockets that carry the log.
     #[serde(default, deserialize_with = "tuning::tcp")]
     pub tcp: TcpOptions,
+    /// The URL of the group's archive, the same on each node. Object stores need the feature
+    /// `cloud`. Default: none.
+    pub archive: Option<String>,
+    /// The file with the key that encrypts it. Default: none.
+    pub archive_key_file: Option<PathBuf>,
+    /// The pause between two uploads of log. Default `"5s"`.
+    #[serde(default = "archive::interval", deserialize_with = "archive::duration")]
+    pub archive_interval: Duration,
+    /// How far back any moment can be restored. Default `"14d"`.
+    #[serde(default = "archive::keep", deserialize_with = "archive::duration")]
+    pub archive_keep: Duration,
+    /// The number of snapshots that stay, however old they are. Default 2.
+    #[serde(default = "archive::keep_snapshots")]
+    pub archive_keep_snapshots: usize,
+    /// The first state of a new group, the same on each node. A node that has files ignores it.
+    /// Default: the empty state.
+    pub restore: Option<Restore>,
+}
+
+/// A state in the archive of another group.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Restore {
+    /// The URL of the archive.
+    pub from: String,
+    /// Default `"latest"`.
+    #[serde(default)]
+    pub to: Target,
+    /// The file with its key. Default: none.
+    pub key_file: Option<PathBuf>,
+}
+
+impl Restore {
+    /// Names a state in the archive at this location.
+    #[must_use]
+    pub fn new(Location { url, key_file }: Location, to: Target) -> Self {
+        Self { from: url, to, key_file }
+    }
 }
 
 const fn replicas() -> usize {
@@ -140,6 +181,12 @@ impl NodeConfig {
             compress: Compress::Off,
             slots: SlotBudget::default(),
             tcp: TcpOptions::default(),
+            archive: None,
+            archive_key_file: None,
+            archive_interval: archive::interval(),
+            archive_keep: archive::keep(),
+            archive_keep_snapshots: archive::keep_snapshots(),
+            restore: None,
         }
     }
 
@@ -157,6 +204,12 @@ impl NodeConfig {
         with_compress(compress: Compress) => compress;
         with_slots(slots: SlotBudget) => slots;
         with_tcp(tcp: TcpOptions) => tcp;
+        with_archive(archive: impl Into<String>) => Some(archive.into());
+        with_archive_key_file(archive_key_file: impl Into<PathBuf>) => Some(archive_key_file.into());
+        with_archive_interval(archive_interval: Duration) => archive_interval;
+        with_archive_keep(archive_keep: Duration) => archive_keep;
+        with_archive_keep_snapshots(archive_keep_snapshots: usize) => archive_keep_snapshots;
+        with_restore(restore: Restore) => Some(restore);
     }
 
     /// Returns the place of this node in `peers`.
@@ -189,9 +242,15 @@ impl NodeConfig {
         Ok(position)
     }
 
-    /// Returns the id of a new group with these peers.
+    /// Returns the id of a new group with these peers. A restored group has another one than its
+    /// source.
     pub(super) fn first_cluster(&self) -> ClusterId {
-        ClusterId(xxh3_128(format!("outrigger group {}", self.peers.join(" ")).as_bytes()))
+        let source = self
+            .restore
+            .as_ref()
+            .map(|it| format!(" from {} at {}", it.from, it.to))
+            .unwrap_or_default();
+        ClusterId(xxh3_128(format!("outrigger group {}{source}", self.peers.join(" ")).as_bytes()))
     }
 
     pub(super) const fn write_timeout(&self) -> Duration {

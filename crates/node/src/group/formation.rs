@@ -106,6 +106,13 @@ fn form(
     let all: Option<Vec<u128>> =
         nodes.iter().map(|node| node.as_ref().map(|node| node.instance)).collect();
     let Some(all) = all else { return FormationStep::Wait };
+    let mut clusters = nodes.iter().flatten().map(|node| node.cluster);
+    if clusters.next().is_some_and(|first| clusters.any(|other| other != first)) {
+        return FormationStep::Refuse(
+            "the nodes of a new group differ in `peers` or `restore`; correct that, remove their \
+             directories, and start them again",
+        );
+    }
     let first = first_value(peers, &all, replicas);
     if votes().any(|vote| vote.accepted().as_ref() != Some(&first)) {
         return FormationStep::Refuse(

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use outrigger_archive::Archiver;
 use outrigger_cluster::dual_slot_file::FileSlots;
 use outrigger_cluster::voters::membership::{self, MemberStep, NodeIdentity};
 use outrigger_cluster::voters::{
@@ -16,7 +17,7 @@ use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{ClientService, Replica, ReplicaOptions, RequestHandler, Status};
-use outrigger_replica::store::StateStore;
+use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
@@ -78,6 +79,7 @@ pub(super) struct Member {
     pub(super) replacement: watch::Sender<Option<Replacement>>,
     /// These threads end when this is dropped.
     threads: Mutex<Option<(RepairWorker, BackupThread)>>,
+    pub(super) archiver: Mutex<Option<Arc<Archiver>>>,
 }
 
 impl Member {
@@ -88,7 +90,7 @@ impl Member {
         status: watch::Sender<NodeStatus>,
         tasks: &Handle,
         requests: Arc<NodeRequests>,
-        open_store: impl FnOnce(&Path) -> Result<Arc<T>, Error>,
+        open_store: impl Fn(&Path) -> Result<T, StoreError>,
     ) -> Result<(Arc<Self>, Arc<T>), Error> {
         let position = config.position()?;
         let listen = config.listen.clone().unwrap_or_else(|| config.address.clone());
@@ -96,16 +98,23 @@ impl Member {
         identity::check_exposure(std::slice::from_ref(&listen), tls, config.plaintext)?;
         let dir = &config.data_dir;
         let failed = |error| replica_error(dir, error);
+        let archive = super::archive::open(&config)?;
         data_dir::create_dir(dir)?;
         if !dir.join("control-0").exists() {
             // A vote without a replica still belongs to its group.
             let group = open_vote(dir)?.map(|vote| vote.acceptor().cluster());
-            create_replica(dir, group.unwrap_or_else(|| config.first_cluster()))?;
+            let identity = new_identity(group.unwrap_or_else(|| config.first_cluster()))?;
+            let open = |dir: &Path| Ok(Arc::new(open_store(dir)?) as Arc<dyn StateStore>);
+            if group.is_some() || !super::archive::restore(&config, identity, &open)? {
+                Replica::init(dir, identity).map_err(failed)?;
+            }
         }
         let lock = crate::process::lock_replica(dir)?;
         let identity = Replica::read_identity(dir).map_err(failed)?;
         identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;
-        let store = open_store(&dir.join("store"))?;
+        let folder = dir.join("store");
+        let store =
+            Arc::new(open_store(&folder).map_err(|error| Error::Store { dir: folder, error })?);
         let vote = Arc::new(Mutex::new(open_vote(dir)?));
         requests.set_vote(&vote);
         let value = Arc::new(watch::Sender::new(None));
@@ -119,6 +128,7 @@ impl Member {
         options.core.slots = config.slots;
         options.core.log.compress = config.compress;
         options.net.tcp = config.tcp;
+        options.is_archived = archive.is_some();
         options.net.tls = identity::process_tls();
         let replica = Replica::open_locked(
             lock,
@@ -131,6 +141,9 @@ impl Member {
         let repairs = RepairWorker::start(&replica, SCRUB_BYTES_PER_SECOND)?;
         let backups = Arc::clone(&store) as Arc<dyn StateStore>;
         let backups = dispatcher.start_backups(&replica, backups, repairs.queue(), 0)?;
+        let archived = Arc::clone(&store) as Arc<dyn StateStore>;
+        let archiver =
+            archive.map(|(archive, options)| Archiver::start(&replica, archived, archive, options));
         let member = Arc::new(Self {
             config,
             position,
@@ -144,6 +157,7 @@ impl Member {
             is_outsider: AtomicBool::new(false),
             replacement: watch::Sender::new(None),
             threads: Mutex::new(Some((repairs, backups))),
+            archiver: Mutex::new(archiver.transpose()?.map(Arc::new)),
         });
         tasks.spawn(form_group(Arc::downgrade(&member)));
         tasks.spawn(watch_replica(Arc::downgrade(&member)));
@@ -471,7 +485,8 @@ impl Member {
         self.voters.stop();
         drop(self.vote.lock().take());
         // ORDER: the threads that still read the log end before the log is closed.
-        drop(threads);
+        let archiver = self.archiver.lock().take();
+        drop((threads, archiver));
         close_replica(&self.config.data_dir, &self.replica)
     }
 }
@@ -486,14 +501,17 @@ fn open_vote(dir: &Path) -> Result<Option<VoterHost>, Error> {
 
 /// Creates an empty replica of a group.
 pub(super) fn create_replica(dir: &Path, cluster: ClusterId) -> Result<(), Error> {
-    let identity = Identity {
+    Replica::init(dir, new_identity(cluster)?).map_err(|error| replica_error(dir, error))
+}
+
+fn new_identity(cluster: ClusterId) -> Result<Identity, Error> {
+    Ok(Identity {
         cluster,
         shard: SHARD,
         instance: InstanceId(data_dir::random()?),
         log: LogId(cluster.0),
         segment_bytes: DEFAULT_SEGMENT_BYTES,
-    };
-    Replica::init(dir, identity).map_err(|error| replica_error(dir, error))
+    })
 }
 
 fn voter_client(

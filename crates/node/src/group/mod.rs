@@ -12,6 +12,7 @@
 //!
 //! # Layout
 //! - [`NodeConfig`]: its configuration; `arguments` and `tuning` parse it
+//! - `archive`: the group's archive, and the restore from one
 //! - `blocking`: the methods for threads without a runtime
 //! - `running`: the open files of a node, and the writes to them
 //! - `member`: the replica and the vote of a node
@@ -20,6 +21,7 @@
 //! - `requests`, `protocol`: what the nodes ask each other
 //! - `control_thread`: runs the node's tasks
 
+mod archive;
 #[cfg(feature = "clap")]
 mod arguments;
 mod blocking;
@@ -38,13 +40,14 @@ mod tuning;
 use std::sync::Arc;
 use std::time::Duration;
 
+use outrigger_archive::{ArchiveError, ArchiveStatus};
 use outrigger_replica::runtime::{ReadLevel, ReplicaError};
 use outrigger_replica::store::StateStore;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-pub use self::config::NodeConfig;
+pub use self::config::{NodeConfig, Restore};
 use self::control_thread::ControlThread;
 use self::member::Member;
 use self::protocol::{MemberChange, NodeRequest, NodeResponse, decode, encode};
@@ -285,6 +288,28 @@ impl<S: ReplicatedState> Node<S> {
         let taking = tokio::task::spawn_blocking(move || store.checkpoint());
         taking.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
         Ok(())
+    }
+
+    /// Returns the lag, the newest restorable moment and the last error of the group's archive.
+    /// `None` without an archive, and on a node without the data.
+    #[must_use]
+    pub fn archive_status(&self) -> Option<ArchiveStatus> {
+        let member = &self.shared.running().member;
+        let archiver = member.archiver.lock().clone();
+        archiver.filter(|_| member.holds_data()).map(|archiver| archiver.status())
+    }
+
+    /// Names the present state in the archive, and returns when it can be restored.
+    ///
+    /// # Errors
+    /// This node is not the primary, the name is taken, or the archive lags for longer than a write
+    /// may take.
+    pub async fn create_restore_point(&self, name: impl Into<String>) -> Result<(), ArchiveError> {
+        let archiver = self.shared.running().member.archiver.lock().clone();
+        let archiver =
+            archiver.ok_or_else(|| ArchiveError::Config("the node has no archive".to_owned()))?;
+        let (name, max_wait) = (name.into(), self.shared.config.write_timeout());
+        crate::archive::detached(move || archiver.create_restore_point(&name, max_wait)).await
     }
 
     /// Returns the status of this node, and notifies of its changes.

@@ -40,10 +40,8 @@ impl<S: ReplicatedState> Running<S> {
             rebuild::settle_interrupted(&config.data_dir, store_opener::<S>())?;
         }
         let requests = NodeRequests::new(tasks.clone());
-        let (member, store) = Member::open(config, status, tasks, Arc::clone(&requests), |dir| {
-            let opened = S::open_store(dir);
-            opened.map(Arc::new).map_err(|error| Error::Store { dir: dir.to_owned(), error })
-        })?;
+        let (member, store) =
+            Member::open(config, status, tasks, Arc::clone(&requests), S::open_store)?;
         let running = Arc::new(Self { member, store });
         let service = Arc::downgrade(&running);
         requests.set_service(service);

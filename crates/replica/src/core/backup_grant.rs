@@ -68,6 +68,8 @@ pub enum RetainReason {
     Rebuild(InstanceId),
     /// The repair of corrupt log.
     Repair,
+    /// The archive. Its slot has the limits of a mirror's for bytes and free space.
+    Archive,
 }
 
 /// Start of the retained log for each reason.

@@ -192,6 +192,8 @@ pub(super) struct Slots {
     writes_paused_for: Option<InstanceId>,
     /// Log retained for rebuilds and repairs.
     holds: RetentionHolds,
+    /// The LSN from which the archive needs the log.
+    archive: Option<Lsn>,
     free_bytes: Option<u64>,
     growth: Growth,
 }
@@ -205,6 +207,7 @@ impl Slots {
             dropped: BTreeMap::new(),
             writes_paused_for: None,
             holds: RetentionHolds::default(),
+            archive: None,
             free_bytes: None,
             growth: Growth::default(),
         }
@@ -232,7 +235,10 @@ impl Slots {
 
     /// Retains the log from `from` on, or releases it for `None`. `start` is the start of the log.
     pub(super) fn set_hold(&mut self, reason: RetainReason, from: Option<Lsn>, start: Lsn) {
-        self.holds.set(reason, from, start);
+        match reason {
+            RetainReason::Archive => self.archive = from.map(|from| from.max(start)),
+            reason => self.holds.set(reason, from, start),
+        }
     }
 
     /// Releases the log for the rebuild of a replica that is now in sync.
@@ -241,7 +247,7 @@ impl Slots {
     }
 
     /// Returns the LSN from which log is retained although no mirror needs it: recent log, and log
-    /// for rebuilds and repairs. `end` is the end of the log.
+    /// for rebuilds, repairs and the archive. `end` is the end of the log.
     pub(super) fn retain_from(&self, end: Lsn, recent_bytes: u64, max_hold_bytes: u64) -> Lsn {
         let is_disk_low = self.free_bytes.is_some_and(|free| free < self.budget.min_free_bytes);
         let recent = end.0.saturating_sub(if is_disk_low { 0 } else { recent_bytes });
@@ -252,7 +258,9 @@ impl Slots {
         } else {
             self.holds.retain_from(end, max_hold_bytes)
         };
-        held.min(Lsn(recent))
+        let is_within_budget =
+            |from: &Lsn| !is_disk_low && end.since(*from) <= self.budget.max_bytes;
+        self.archive.filter(is_within_budget).unwrap_or(held).min(held).min(Lsn(recent))
     }
 
     /// Returns the LSN from which each mirror needs the log, except those without a slot.
@@ -455,6 +463,17 @@ mod tests {
         assert_eq!(left(&BUDGET, PLENTY, 1 << 10), Some(59_000), "it has been away for a second");
         assert_eq!(left(&budget, PLENTY, 0), None, "nothing is written");
         assert_eq!(millis_left(&SlotNeed { blocks_commits: true, ..OUT }, &BUDGET, None, 1), None);
+    }
+
+    #[test]
+    fn an_archive_that_has_stopped_cannot_fill_the_disk() {
+        let mut slots = Slots::new(BUDGET);
+        let retained = |slots: &Slots, end| slots.retain_from(Lsn(end), 0, u64::MAX).0;
+        slots.set_hold(RetainReason::Archive, Some(Lsn::ZERO), Lsn(SEGMENT));
+        assert_eq!(retained(&slots, 101 * SEGMENT), SEGMENT);
+        assert_eq!(retained(&slots, 102 * SEGMENT), 102 * SEGMENT);
+        slots.set_free_bytes(BUDGET.min_free_bytes - 1);
+        assert_eq!(retained(&slots, 5 * SEGMENT), 5 * SEGMENT);
     }
 
     #[test]

@@ -97,6 +97,9 @@ pub struct ReplicaOptions {
     /// Receives the LSN up to which the log has been read while the replica opens. Default: not
     /// reported.
     pub recovery_progress: Option<Arc<AtomicU64>>,
+    /// Whether the log is retained until an archiver says how much of it is archived. Without this,
+    /// a restart may leave a gap in an archive that lags. Default `false`.
+    pub is_archived: bool,
 }
 
 impl ReplicaOptions {
@@ -119,6 +122,7 @@ impl ReplicaOptions {
             tick_millis: 100,
             store_corruption: None,
             recovery_progress: None,
+            is_archived: false,
         }
     }
 }
@@ -342,8 +346,23 @@ impl Replica {
     /// # Errors
     /// The same as for [`Replica::append`].
     pub fn append_batch(&self, records: &[&[u8]]) -> Result<PendingCommit, ReplicaError> {
+        self.append_batch_in(None, records)
+    }
+
+    /// As [`Replica::append_batch`], but only in this epoch, if one is given. Then the batch cannot
+    /// be committed without the earlier ones of that epoch.
+    ///
+    /// # Errors
+    /// The same as for [`Replica::append`].
+    pub fn append_batch_in(
+        &self,
+        epoch: Option<Epoch>,
+        records: &[&[u8]],
+    ) -> Result<PendingCommit, ReplicaError> {
         self.shared.corruption.check_writable()?;
-        let handle = self.shared.serving_handle().ok_or_else(|| match self.status().failed {
+        let handle = self.shared.serving_handle();
+        let handle = handle.filter(|handle| epoch.is_none_or(|epoch| epoch == handle.epoch));
+        let handle = handle.ok_or_else(|| match self.status().failed {
             Some(cause) => ReplicaError::Down(cause),
             None => ReplicaError::NotPrimary,
         })?;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use outrigger_wal::disk::{Dir, DiskExt, FileId, MethodConstraints, select_method_cached};
-use outrigger_wal::{Compress, CreateOptions, Error, Micros, create};
+use outrigger_wal::{Compress, CreateOptions, Error, Lsn, Micros, create};
 
 use super::apply_thread::Applier;
 use super::client_service::ClientService;
@@ -20,7 +20,7 @@ use super::connections::Connections;
 use super::driver::{DriverState, Shared};
 use super::{AcceptedVersion, ReplicaError, ReplicaOptions, disk_space};
 use crate::control::{ControlError, ControlFile, Identity};
-use crate::core::ReplicaCore;
+use crate::core::{ReplicaCore, RetainReason};
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
 use crate::store::StateStore;
@@ -185,6 +185,10 @@ pub(super) fn open(
         options.core,
         Micros(0),
     );
+    if options.is_archived {
+        // ORDER: the first step of the core may recycle log.
+        core.retain_log(RetainReason::Archive, Some(Lsn::ZERO));
+    }
     if let Some(text) = options.store_corruption {
         // ORDER: this happens before a primary can connect.
         core.mark_store_corrupt(text);

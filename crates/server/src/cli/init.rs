@@ -1,19 +1,21 @@
-//! `outrigger init`: plans a cluster, shows the plan, and creates the cluster.
+//! `outrigger init` and `outrigger restore`: plan a cluster, show the plan, and create the cluster.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use comfy_table::{Table, presets};
+use outrigger_archive::{Location, Plan, Target};
 use outrigger_cluster::placement::{
     CATALOG, FailureImpact, HostLoss, Layout, PlacedInstance, Role, failure_impact,
 };
+use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_node::error::{Error, Verdict};
-use outrigger_wal::ShardId;
+use outrigger_wal::{Lsn, ShardId};
 use serde::Serialize;
 
 use super::admin_client::Timeouts;
 use super::hosts::hosts_from_file;
-use crate::launcher::{create_cluster_within, plan_cluster};
+use crate::launcher::{ClusterRestore, create_cluster_within, plan_cluster};
 use crate::output::{Lines, confirm, print_json, print_line};
 
 /// With fewer voters, the loss of a single one leaves no majority.
@@ -37,6 +39,37 @@ pub(super) struct Init {
     json: bool,
 }
 
+#[derive(Debug, Args)]
+pub(super) struct Restore {
+    /// The archive of the old cluster; every new host must reach it
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// A restore point, a time with its zone (2026-03-01T09:30:00Z), or `latest`
+    #[arg(long, value_name = "NAME|TIME|latest")]
+    to: Target,
+    /// The key of an encrypted archive, at this path on every new host
+    #[arg(long, value_name = "FILE", value_parser = super::backup::absolute)]
+    key_file: Option<PathBuf>,
+    /// Verify the archive first; if it lacks the target or is corrupt, take the newest sound state
+    /// before it
+    #[arg(long)]
+    nearest: bool,
+    #[command(flatten)]
+    init: Init,
+}
+
+impl Restore {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        let from = Location { url: self.from, key_file: self.key_file };
+        self.init.run(Some(RestoreRequest {
+            from,
+            to: self.to,
+            accepts_nearest: self.nearest,
+            follows: false,
+        }))
+    }
+}
+
 #[derive(Serialize)]
 struct PlanJson<'a> {
     cluster: &'a str,
@@ -50,6 +83,8 @@ struct PlanJson<'a> {
     fatal_hosts: Vec<FatalJson<'a>>,
     fatal_pairs: Vec<FatalJson<'a>>,
     notes: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restored_until: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -85,13 +120,35 @@ struct FatalJson<'a> {
 }
 
 impl Init {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
+    pub(super) fn run(self, request: Option<RestoreRequest>) -> Result<Verdict, Error> {
         let (config, layout) = plan_cluster(&self.file)?;
+        let follow = config.follow().map(|from| RestoreRequest {
+            from,
+            to: Target::Latest,
+            accepts_nearest: false,
+            follows: true,
+        });
+        if request.is_some() && follow.is_some() {
+            return Err(Error::Denied {
+                text: "the cluster file has `follow`; create a second site with `outrigger init`"
+                    .to_owned(),
+            });
+        }
+        let (runtime, request) = (outrigger_node::process::runtime()?, request.or(follow));
+        let max_wait = (!self.dry_run).then(|| self.timeouts.response());
+        let prepare = |request| {
+            runtime.block_on(ClusterRestore::prepare(&config, &layout, request, max_wait))
+        };
+        let restore = request.clone().map(prepare).transpose()?;
         let impact = failure_impact(&layout);
         if self.json {
-            print_json(&as_json(&config.name, &layout, &impact))?;
+            let restored_until = restore.as_ref().map(|it| it.plan.time.to_string());
+            print_json(&PlanJson { restored_until, ..as_json(&config.name, &layout, &impact) })?;
         } else {
             print(&config.name, &layout, &impact)?;
+            if let Some((request, restore)) = request.as_ref().zip(restore.as_ref()) {
+                print_restore(request, &restore.plan, &layout)?;
+            }
         }
         if self.dry_run {
             return Ok(Verdict::Good);
@@ -99,14 +156,18 @@ impl Init {
         if !self.yes && !confirm("Create this cluster?")? {
             return Ok(Verdict::Wrong);
         }
-        let runtime = outrigger_node::process::runtime()?;
         let hosts: Vec<_> =
             hosts_from_file(&self.file)?.1.into_iter().map(|(_, row)| row).collect();
         let places = layout.instances.iter().map(|placed| &placed.location);
         let ports: Vec<_> = places.map(|place| (place.host.as_str(), place.port)).collect();
         runtime.block_on(super::network_check::check(&hosts, &ports, self.timeouts.stall()))?;
-        let creation = create_cluster_within(&config, &layout, !self.json, self.timeouts.stall());
-        let address = runtime.block_on(creation)?;
+        let (show_progress, timeout) = (!self.json, self.timeouts.stall());
+        let address = match &restore {
+            Some(restore) => runtime.block_on(restore.run(show_progress, timeout))?,
+            None => {
+                runtime.block_on(create_cluster_within(&config, &layout, show_progress, timeout))?
+            }
+        };
         if !self.json {
             print_line(format_args!("connect to {address}"))?;
         }
@@ -197,6 +258,44 @@ fn print(name: &str, layout: &Layout, impact: &FailureImpact) -> Result<(), Erro
     lines.finish()
 }
 
+fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Result<(), Error> {
+    let mut ends = table(&["content", "up to LSN", "epoch", "bytes of state and log"]);
+    for it in &plan.shards {
+        ends.add_row([
+            it.shard.to_string(),
+            Lsn(it.end.lsn).to_string(),
+            it.end.epoch.to_string(),
+            it.bytes().to_string(),
+        ]);
+    }
+    let mut lines = Lines::new();
+    lines.text(format_args!(
+        "\nrestore from {}: every commit before {}",
+        request.from.url, plan.time
+    ))?;
+    lines.text(format_args!("{}", trimmed(&ends)))?;
+    let note = match request.to {
+        _ if request.accepts_nearest => "with --nearest, this may be earlier than the target",
+        Target::Time(_) => {
+            "each content ends by the clock of its own primary. If a clock was 1 s slow, that \
+             content has 1 s of later writes; leave a margin before a mistake"
+        }
+        Target::Latest => {
+            "each content gets all of its archived log, so some have later commits too"
+        }
+        Target::Name(_) => "a restore point names one LSN for each content, so no clock matters",
+    };
+    lines.text(format_args!("note: {note}"))?;
+    if plan.layout.map.as_ref().is_some_and(|map| map.moves.is_some())
+        || layout.segments(Role::Primary).len() > plan.shards.len()
+    {
+        lines.text(format_args!(
+            "note: rows then move to the further contents, as after `outrigger expand`"
+        ))?;
+    }
+    lines.finish()
+}
+
 fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING);
@@ -276,5 +375,6 @@ fn as_json<'a>(name: &'a str, layout: &'a Layout, impact: &'a FailureImpact) -> 
             .map(|pair| fatal(vec![pair.hosts.0.as_str(), pair.hosts.1.as_str()], &pair.shards))
             .collect(),
         notes: notes(layout),
+        restored_until: None,
     }
 }

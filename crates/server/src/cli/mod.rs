@@ -4,6 +4,7 @@
 //! files shut down cleanly, and those that write say what is left unfinished.
 
 mod admin_client;
+mod backup;
 mod catalog;
 mod cert;
 mod compare;
@@ -76,6 +77,14 @@ enum Verb {
     /// Create a cluster from its file; --dry-run only shows the plan
     #[command(after_long_help = key_help(ClusterConfig::KEYS))]
     Init(init::Init),
+    /// Create a new cluster from an archive; repeat the command after an interruption
+    Restore(init::Restore),
+    /// Restore one data directory for an agent
+    #[command(hide = true, name = outrigger_node::archive::restore::COMMAND)]
+    RestoreContent(process::Process),
+    /// Configure, list, verify and read the archive; name restore points; promote a second site
+    #[command(subcommand)]
+    Backup(backup::Backup),
     /// Start a cluster
     Start(lifecycle::Start),
     /// Stop a cluster, or the instances of one host
@@ -160,6 +169,7 @@ impl Verb {
                 | Self::Coordinator(_)
                 | Self::Instance(_)
                 | Self::Rebuild(_)
+                | Self::RestoreContent(_)
                 | Self::Cert(_)
                 | Self::Demo(_)
                 | Self::Wal(_)
@@ -180,7 +190,10 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
     }
     match arguments.verb {
         Verb::Agent(agent) => agent.run(),
-        Verb::Init(init) => init.run(),
+        Verb::Init(init) => init.run(None),
+        Verb::Restore(restore) => restore.run(),
+        Verb::RestoreContent(process) => process.restore(),
+        Verb::Backup(backup) => backup.run(),
         Verb::Coordinator(process) => process.coordinator(),
         Verb::Instance(process) => process.instance(),
         Verb::Rebuild(rebuild) => rebuild.run(),

@@ -92,6 +92,11 @@ impl Process {
         )
     }
 
+    pub(super) fn restore(self) -> Result<Verdict, Error> {
+        self.prepare("warn")?;
+        outrigger_node::archive::restore::run(&self.config, &outrigger_kv::open_store)
+    }
+
     const fn start_mode(&self) -> StartMode {
         if self.init { StartMode::Init } else { StartMode::Existing }
     }

@@ -19,6 +19,7 @@ use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardC
 use outrigger_net::transport::join_address;
 use outrigger_node::admin_rpc;
 use outrigger_node::agent_rpc::{ask_agent, read_voters};
+use outrigger_node::archive::{ArchiveSettings, FollowSettings};
 use outrigger_node::config::{self, ClusterConfig};
 use outrigger_node::error::Error;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
@@ -27,6 +28,7 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId};
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::archive;
 use super::host_survey::ENDED_PROCESS_TIMEOUT;
 use crate::output::print_line;
 use crate::wait_progress::WaitProgress;
@@ -69,24 +71,9 @@ pub(crate) async fn create_cluster_within(
     show_progress: bool,
     timeout: Duration,
 ) -> Result<String, Error> {
-    let cluster = existing_or_new_cluster(config, timeout.min(REQUEST_TIMEOUT)).await?;
-    let creation = ClusterCreation { config, layout, cluster, timeout };
-    let report =
-        |text: String| if show_progress { print_line(format_args!("{text}")) } else { Ok(()) };
-    creation.claim_agents().await?;
-    report(format!("claimed {} agents as voters for cluster {cluster}", config.hosts.len()))?;
-    let progress = WaitProgress::new("waiting for the coordinator", show_progress);
-    let address = creation.start_coordinator().await?;
-    drop(progress);
-    report(format!("the coordinator runs at {address}"))?;
-    creation.submit_plan(&address).await?;
-    let state = wait_in_sync(&address, timeout, show_progress).await?;
-    super::heartbeat_check::wait_for_heartbeats(&address, timeout).await?;
-    report(format!(
-        "{} instances of {} contents are up and in sync",
-        state.instances.len(),
-        state.shards.iter().filter(|shard| shard.shard != CATALOG).count()
-    ))?;
+    let creation = ClusterCreation::begin(config, layout, show_progress, timeout).await?;
+    let address = creation.start(Vec::new(), None).await?;
+    creation.wait_for_archive(&address).await?;
     Ok(address)
 }
 
@@ -173,14 +160,79 @@ async fn existing_or_new_cluster(
     }
 }
 
-struct ClusterCreation<'a> {
+pub(super) struct ClusterCreation<'a> {
     config: &'a ClusterConfig,
     layout: &'a Layout,
-    cluster: ClusterId,
+    pub(super) cluster: ClusterId,
+    show_progress: bool,
     timeout: Duration,
 }
 
-impl ClusterCreation<'_> {
+impl<'a> ClusterCreation<'a> {
+    /// Claims the agents. No process starts yet.
+    pub(super) async fn begin(
+        config: &'a ClusterConfig,
+        layout: &'a Layout,
+        show_progress: bool,
+        timeout: Duration,
+    ) -> Result<Self, Error> {
+        let cluster = existing_or_new_cluster(config, timeout.min(REQUEST_TIMEOUT)).await?;
+        archive::check_free(config.archive(), cluster).await?;
+        let creation = Self { config, layout, cluster, show_progress, timeout };
+        creation.claim_agents().await?;
+        creation.report(&format!(
+            "claimed {} agents as voters for cluster {cluster}",
+            config.hosts.len()
+        ))?;
+        Ok(creation)
+    }
+
+    pub(super) fn report(&self, text: &str) -> Result<(), Error> {
+        if self.show_progress { print_line(format_args!("{text}")) } else { Ok(()) }
+    }
+
+    /// Creates the coordinator and the instances, and returns the coordinator's address. `settings`
+    /// and `follow` are those of a restore.
+    pub(super) async fn start(
+        &self,
+        settings: Vec<(String, u64)>,
+        follow: Option<FollowSettings>,
+    ) -> Result<String, Error> {
+        let progress = WaitProgress::new("waiting for the coordinator", self.show_progress);
+        let address = self.start_coordinator().await?;
+        drop(progress);
+        self.report(&format!("the coordinator runs at {address}"))?;
+        self.submit_plan(&address, settings).await?;
+        let state = wait_in_sync(&address, self.timeout, self.show_progress).await?;
+        let wanted = ArchiveSettings {
+            location: self.config.archive(),
+            options: self.config.archive_options(),
+            follow,
+        };
+        // A repeated command must not undo what an administrator has changed since.
+        if wanted != ArchiveSettings::default()
+            && archive::report(&address, self.timeout).await?.is_none()
+        {
+            self.execute(&address, &Request::SetArchiveSettings(wanted.encode())).await?;
+        }
+        super::heartbeat_check::wait_for_heartbeats(&address, self.timeout).await?;
+        self.report(&format!(
+            "{} instances of {} contents are up and in sync",
+            state.instances.len(),
+            state.shards.iter().filter(|shard| shard.shard != CATALOG).count()
+        ))?;
+        Ok(address)
+    }
+
+    pub(super) async fn wait_for_archive(&self, address: &str) -> Result<(), Error> {
+        match self.config.archive() {
+            Some(_) => self.report(
+                &archive::wait_restorable(address, self.timeout, self.show_progress).await?,
+            ),
+            None => Ok(()),
+        }
+    }
+
     /// Derives an identity from the cluster's, so that a repeated creation gets the same one.
     fn derived_id(&self, of: &str) -> u128 {
         let mut input = self.cluster.0.to_le_bytes().to_vec();
@@ -343,7 +395,11 @@ impl ClusterCreation<'_> {
     }
 
     /// Sends the whole plan to the coordinator.
-    async fn submit_plan(&self, address: &str) -> Result<(), Error> {
+    async fn submit_plan(
+        &self,
+        address: &str,
+        more_settings: Vec<(String, u64)>,
+    ) -> Result<(), Error> {
         let hosts = self.layout.hosts.iter().zip(&self.config.hosts).map(|(host, file)| Host {
             name: host.name.clone(),
             addresses: host.addresses.clone(),
@@ -373,9 +429,13 @@ impl ClusterCreation<'_> {
             hosts: hosts.collect(),
             rows: rows.collect(),
             segment_bytes: self.config.segment_bytes,
-            settings: self.config.settings(),
+            settings: [self.config.settings(), more_settings].concat(),
         };
-        match admin_rpc::ask(address, &Request::CreateCluster(spec), self.timeout).await? {
+        self.execute(address, &Request::CreateCluster(spec)).await
+    }
+
+    pub(super) async fn execute(&self, address: &str, request: &Request) -> Result<(), Error> {
+        match admin_rpc::ask(address, request, self.timeout).await? {
             Answer::Done { .. } => Ok(()),
             Answer::Denied(Denial { text, .. }) => Err(Error::Refused { shard: CATALOG, text }),
             _ => Err(Error::Partial("the coordinator sent an unexpected answer".to_owned())),

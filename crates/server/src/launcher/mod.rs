@@ -1,5 +1,6 @@
 //! Starts the processes of a cluster, for the demo, benchmarks and tests.
 
+pub(crate) mod archive;
 mod bootstrap;
 mod child_process;
 mod heartbeat_check;
@@ -7,6 +8,7 @@ pub(crate) mod host_survey;
 mod local_hosts;
 mod loopback_network;
 mod memory;
+mod restore;
 
 pub(crate) use bootstrap::create_cluster_within;
 pub use bootstrap::{create_cluster, plan_cluster};
@@ -16,3 +18,4 @@ pub use local_hosts::{
 };
 pub use loopback_network::LoopbackNetwork;
 pub use memory::MemorySampler;
+pub use restore::{ClusterRestore, plan_restore};

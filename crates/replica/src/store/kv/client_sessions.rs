@@ -216,7 +216,9 @@ impl ClientSessions {
     pub fn status(&self, client: ClientId, sequence: u64) -> WriteStatus {
         match self.sessions.get(&client) {
             Some(session) => session.status(sequence),
-            None if self.evicted > 0 && client != ClientId::NONE => WriteStatus::TooOld,
+            None if self.evicted > 0 && client != ClientId::NONE && !client.is_reserved() => {
+                WriteStatus::TooOld
+            }
             None => WriteStatus::Unknown,
         }
     }
@@ -259,9 +261,9 @@ impl ClientSessions {
     fn session_mut(&mut self, client: ClientId, first: u64, at: Lsn) -> &mut ClientSession {
         // The client may have been evicted earlier, so nothing is known of its older writes.
         let floor = if self.evicted > 0 { first } else { 0 };
-        if !self.sessions.contains_key(&client) && self.sessions.len() >= self.limits.clients.max(1)
-        {
-            let oldest = self.sessions.iter().min_by_key(|(id, session)| (session.last_used, **id));
+        if !self.sessions.contains_key(&client) && !client.is_reserved() && self.is_full() {
+            let clients = self.sessions.iter().filter(|(id, _)| !id.is_reserved());
+            let oldest = clients.min_by_key(|(id, session)| (session.last_used, **id));
             if let Some(oldest) = oldest.map(|(id, _)| *id) {
                 self.sessions.remove(&oldest);
                 self.evicted = self.evicted.saturating_add(1);
@@ -274,6 +276,16 @@ impl ClientSessions {
         let session = self.sessions.entry(client).or_insert_with(begun);
         session.last_used = at;
         session
+    }
+
+    fn is_full(&self) -> bool {
+        let reserved = self.sessions.range(ClientId::RESERVED).count();
+        self.sessions.len().saturating_sub(reserved) >= self.limits.clients.max(1)
+    }
+
+    /// Returns the highest sequence number in the session of a client.
+    pub(super) fn last_sequence(&self, client: ClientId) -> Option<u64> {
+        Some(self.sessions.get(&client)?.entries.last()?.sequence)
     }
 
     /// Returns the exported pairs, in key order.

@@ -55,6 +55,19 @@ impl ClientId {
     /// No client. The write has no name, so it takes effect each time it is in the log, and it has
     /// no status.
     pub const NONE: Self = Self(0);
+
+    /// The ids of [`FollowMark`](super::FollowMark)s. Their sessions are never evicted, and do not
+    /// count. A server must refuse clients that use them.
+    pub const RESERVED: std::ops::Range<Self> = {
+        let prefix = u64::from_be_bytes(*b"\xFFfollow\0") as u128;
+        Self(prefix << 64)..Self((prefix + 1) << 64)
+    };
+
+    /// Returns whether the id is in [`Self::RESERVED`].
+    #[must_use]
+    pub fn is_reserved(self) -> bool {
+        Self::RESERVED.contains(&self)
+    }
 }
 
 impl fmt::Display for ClientId {

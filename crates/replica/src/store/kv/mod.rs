@@ -18,6 +18,7 @@ pub mod bucket_ownership;
 mod client_sessions;
 mod codec;
 mod decide;
+mod follow_mark;
 
 pub use bucket_ownership::{
     BucketOwnership, MoveToken, Ownership, OwnershipChange, OwnershipError, OwnershipVersion,
@@ -26,6 +27,7 @@ pub use bucket_ownership::{
 pub use client_sessions::{ClientSessions, SessionError, SessionLimits, WriteStatus};
 pub use codec::{ClientId, MAX_KEY_BYTES, Op, Write, WriteError};
 pub use decide::{Change, decide};
+pub use follow_mark::FollowMark;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use outrigger_wal::Lsn;

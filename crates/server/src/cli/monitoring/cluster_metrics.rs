@@ -5,19 +5,22 @@
 
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::admin::{ClusterState, Diagnostics};
+use outrigger_node::archive::ArchiveReport;
 
 use super::overview::is_available;
 use super::process_metrics::describe;
+use crate::cli::state::archive;
 use crate::cli::state::problems::has_problems;
 use crate::cli::state::replicas::pairs;
 
 /// Returns the metrics in the text format of Prometheus.
-pub(super) fn render(state: &ClusterState) -> String {
+pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, || {
         describe();
         record(state);
+        ArchiveReport::of(diagnostics).inspect(record_archive);
     });
     recorder.handle().render()
 }
@@ -49,6 +52,33 @@ fn record(state: &ClusterState) {
             set("outrigger_instance_in_sync", &labels, replica.in_sync());
             set("outrigger_instance_lag_bytes", &labels, replica.lag_bytes());
         }
+    }
+}
+
+fn record_archive(report: &ArchiveReport) {
+    set("outrigger_archive_needs_attention", &[], !archive::problems(report).is_empty());
+    let uses = [
+        (
+            "written",
+            report.settings.location.is_some(),
+            report.restorable_until(),
+            report.archive_failure(),
+        ),
+        (
+            "followed",
+            report.settings.follow.is_some(),
+            report.followed_until(),
+            report.follow_failure(),
+        ),
+    ];
+    for (archive, _, moment, failure) in uses.into_iter().filter(|(_, is_used, ..)| *is_used) {
+        let labels = [("archive", archive.to_owned())];
+        gauge!("outrigger_archive_age_seconds", &labels).set(report.age(moment));
+        set(
+            "outrigger_archive_last_error_timestamp_seconds",
+            &labels,
+            failure.map_or(0, |it| it.since.0 / 1_000_000),
+        );
     }
 }
 

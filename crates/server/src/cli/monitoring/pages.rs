@@ -116,8 +116,8 @@ impl Site {
             },
             ("/metrics", report) => {
                 let mut text = process_metrics::render(&self.metrics);
-                if let Some(ClusterReport::Active { state, .. }) = report {
-                    text.push_str(&cluster_metrics::render(state));
+                if let Some(ClusterReport::Active { state, diagnostics, .. }) = report {
+                    text.push_str(&cluster_metrics::render(state, diagnostics));
                 }
                 Response::ok("text/plain; version=0.0.4", text)
             }

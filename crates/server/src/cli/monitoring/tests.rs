@@ -75,10 +75,13 @@ fn top_reaches_the_last_row_on_a_small_terminal() {
 fn metrics_show_a_content_without_primary_and_clusters_without_agents() {
     let mut state = healthy();
     with_replica(&mut state, 2, |primary| primary.is_reachable = false);
-    let text = cluster_metrics::render(&state);
+    let text = cluster_metrics::render(&state, &Default::default());
     assert!(text.contains("outrigger_content_available{content=\"0\"} 0"), "{text}");
     assert!(text.contains("outrigger_content_available{content=\"1\"} 1"), "{text}");
-    assert!(cluster_metrics::render(&without_agents()).contains("outrigger_instance_up{"));
+    assert!(
+        cluster_metrics::render(&without_agents(), &Default::default())
+            .contains("outrigger_instance_up{")
+    );
 }
 
 #[test]

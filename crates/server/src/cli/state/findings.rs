@@ -10,8 +10,10 @@ use outrigger_cluster::admin::{
 };
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::ClusterRunState;
+use outrigger_node::archive::ArchiveReport;
 use outrigger_node::identity::{self, EXPIRY_WARNING, Expiry};
 
+use super::archive::{self, Problem};
 use super::problems::is_down;
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use crate::cli::page::{Cell, Fact, Page};
@@ -50,6 +52,12 @@ pub(in crate::cli) fn add(
     // ORDER: caveats come first, because a recovery may discard what they are about.
     let mut blocks: Vec<_> = state.caveats.iter().map(|at| caveat(state, at, now)).collect();
     blocks.extend(findings(state).into_iter().map(describe));
+    for Problem { what, url, since, why, next } in
+        ArchiveReport::of(diagnostics).iter().flat_map(archive::problems)
+    {
+        let since = moment(now.min(UNIX_EPOCH + Duration::from_micros(since.0)), now);
+        blocks.push(block([what.into(), url.into(), since.into(), why.into(), next.into()]));
+    }
     let hosts = diagnostics.certificates.iter();
     let hosts = hosts.map(|(host, end)| (format!("host {host}"), Expiry::from(end.clone())));
     // On the status page, this process has the certificate of one of the hosts.

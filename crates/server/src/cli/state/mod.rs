@@ -5,12 +5,14 @@
 //! # Layout
 //! - `replicas`: shards and their replicas, from which all tables are made
 //! - `problems`: `-e`; `corruption`: corrupt ranges in the logs
+//! - `archive`: the archive, and a second site
 //! - `findings`: the cause of each problem, and the next command
 //! - `without_coordinator`: what the agents know
 //! - `tables`: `-m`, `-c`, `-Q`, `-p`
 //! - `details`: `-b`, `-s`, `-f`
 //! - `shards_json`: all shards and replicas, in the JSON form
 
+pub(super) mod archive;
 mod corruption;
 mod details;
 pub(super) mod findings;
@@ -24,6 +26,7 @@ mod without_coordinator;
 
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
+use outrigger_node::archive::ArchiveReport;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use serde_json::{Map, Value, json};
@@ -122,9 +125,10 @@ impl State {
             Ok::<_, Error>((state, corrupt_ranges))
         })?;
         let (mut page, mut wrong) = self.view.page(&state, corrupt_ranges);
-        if self.view.problems {
+        if self.view.problems || self.view.name() == "brief" {
             let diagnostics = runtime.block_on(self.client.diagnostics()).unwrap_or_default();
-            wrong |= findings::add(&mut page, &state, &diagnostics);
+            ArchiveReport::of(&diagnostics).inspect(|report| archive::add(&mut page, report));
+            wrong |= self.view.problems && findings::add(&mut page, &state, &diagnostics);
         }
         if self.client.json {
             print_json(&as_json(&state, self.view, &page, wrong))?;

@@ -1,0 +1,264 @@
+//! The handle of an archive: immutable objects, and manifests that change by compare-and-swap.
+//!
+//! A manifest has a copy, which takes its place if it is lost or corrupt.
+
+use std::io::Read;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::envelope::Keys;
+use crate::error::{ArchiveError, Result};
+use crate::objects::{Condition, Objects};
+
+/// Limits of the objects that are read at the same time.
+const READ_OBJECTS: usize = 16;
+const READ_BYTES: u64 = 16 << 20;
+/// Limit of a manifest or index without compression.
+const MAX_DOCUMENT_BYTES: u64 = 256 << 20;
+const MAX_SWAP_ATTEMPTS: usize = 20;
+
+/// A safety rule of the archive. The simulator finds a violation without any one of them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rule {
+    /// An object is written only if its name is free.
+    WriteIfAbsent,
+    /// A manifest is replaced only if it is unchanged.
+    CompareAndSwap,
+    /// A manifest stops naming an object before that is deleted.
+    FloorBeforeDeletion,
+    /// A manifest accepts only objects that were uploaded since the last deletion began.
+    SameGeneration,
+    /// A snapshot enters a timeline only if both have the same history.
+    SameHistory,
+}
+
+/// An immutable object, as a manifest names it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ObjectRef {
+    pub(crate) name: String,
+    /// Length and XXH3-128 of the payload.
+    pub(crate) bytes: u64,
+    pub(crate) hash: u128,
+}
+
+impl ObjectRef {
+    pub(crate) fn new(name: String, payload: &[u8]) -> Self {
+        Self { name, bytes: payload.len() as u64, hash: xxh3_128(payload) }
+    }
+}
+
+/// A manifest and its revision, which grows with each change.
+type Revised<T> = (u64, T);
+
+/// An archive. Clones share its connections.
+#[derive(Clone)]
+pub struct Archive {
+    pub(crate) objects: Arc<dyn Objects>,
+    key_file: Option<PathBuf>,
+    disabled: Option<Rule>,
+}
+
+impl std::fmt::Debug for Archive {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Archive").finish_non_exhaustive()
+    }
+}
+
+impl Archive {
+    /// Prepares the access to an archive, with the credentials of the environment. It sends no
+    /// request.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Config`] if the location is not valid.
+    #[cfg(feature = "folder")]
+    pub fn open(location: &crate::options::Location) -> Result<Self> {
+        location.check()?;
+        let backend = crate::backend::Backend::open(&location.url)?;
+        Ok(Self::new(Arc::new(backend), location.key_file.clone()))
+    }
+
+    /// Returns the archive in a store of your own.
+    #[must_use]
+    pub fn new(objects: Arc<dyn Objects>, key_file: Option<PathBuf>) -> Self {
+        Self { objects, key_file, disabled: None }
+    }
+
+    /// Disables a safety rule.
+    #[cfg(feature = "seeded-bugs")]
+    #[must_use]
+    pub fn without(self, disabled: Option<Rule>) -> Self {
+        Self { disabled, ..self }
+    }
+
+    pub(crate) fn enforces(&self, rule: Rule) -> bool {
+        self.disabled != Some(rule)
+    }
+
+    /// Reads the key file for each object, so that a new key needs no restart.
+    fn keys(&self) -> Result<Keys> {
+        Keys::read(self.key_file.as_deref())
+    }
+
+    /// Writes an immutable object. Returns `false` if its name is taken.
+    pub(crate) fn create(&self, name: &str, payload: Vec<u8>) -> Result<bool> {
+        let condition =
+            if self.enforces(Rule::WriteIfAbsent) { Condition::Absent } else { Condition::Always };
+        self.objects.write(name, self.keys()?.seal(name, payload)?, condition)
+    }
+
+    /// Reads an object that no manifest names yet.
+    pub(crate) fn read_unlisted(&self, name: &str) -> Result<Bytes> {
+        self.payload(name, self.objects.read(name)?.map(|(stored, _)| stored))
+    }
+
+    fn payload(&self, name: &str, stored: Option<Bytes>) -> Result<Bytes> {
+        self.keys()?.open(name, stored.ok_or_else(|| ArchiveError::corrupt(name, "is missing"))?)
+    }
+
+    /// Reads and checks objects, several at a time. Yields one result for each, in their order.
+    pub(crate) fn read_each(&self, objects: Vec<ObjectRef>) -> impl Iterator<Item = Result<Bytes>> {
+        let mut objects = objects.into_iter().peekable();
+        let groups = std::iter::from_fn(move || {
+            let first = objects.next()?;
+            let (mut bytes, mut group) = (first.bytes, vec![first]);
+            while group.len() < READ_OBJECTS
+                && let Some(next) =
+                    objects.next_if(|it| bytes.saturating_add(it.bytes) <= READ_BYTES)
+            {
+                bytes += next.bytes;
+                group.push(next);
+            }
+            let names: Vec<_> = group.iter().map(|it| it.name.as_str()).collect();
+            Some(self.objects.read_many(&names).into_iter().zip(group))
+        });
+        groups
+            .flatten()
+            .map(|(stored, object)| checked(&object, self.payload(&object.name, stored?)?))
+    }
+
+    pub(crate) fn read_index<T: DeserializeOwned>(&self, object: &ObjectRef) -> Result<T> {
+        decode(&object.name, &checked(object, self.read_unlisted(&object.name)?)?)
+    }
+
+    /// Reads one copy of a manifest, and the condition for replacing it.
+    fn read_copy<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<(Result<Revised<T>>, Condition)> {
+        let (stored, version) = self.objects.read(name)?.unzip();
+        let condition = version.map_or(Condition::Absent, Condition::Unchanged);
+        match self.payload(name, stored).and_then(|payload| decode(name, &payload)) {
+            found @ (Ok(_) | Err(ArchiveError::Corrupt { .. })) => Ok((found, condition)),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn read_revised<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<(Option<Revised<T>>, Condition)> {
+        let (error, condition) = match self.read_copy(name)? {
+            (Ok(found), condition) => return Ok((Some(found), condition)),
+            (Err(error), condition) => (error, condition),
+        };
+        match (self.read_copy(&copy_of(name))?, &condition) {
+            ((Ok(found), _), _) => Ok((Some(found), condition)),
+            ((_, Condition::Absent), Condition::Absent) => Ok((None, condition)),
+            _ => Err(error),
+        }
+    }
+
+    pub(crate) fn read_manifest<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+        Ok(self.read_revised(name)?.0.map(|(_, manifest)| manifest))
+    }
+
+    /// Reads both copies of a manifest, returns the newer one, and reports what is wrong with them.
+    pub(crate) fn check_manifest<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        findings: &mut Vec<ArchiveError>,
+    ) -> Result<Option<T>> {
+        // ORDER: the copy is written last, so it is never newer than a later read of the manifest.
+        let copy = self.read_copy::<T>(&copy_of(name))?.0.map_err(|error| findings.push(error));
+        let main = self.read_copy::<T>(name)?.0.map_err(|error| findings.push(error));
+        if matches!((&copy, &main), (Ok(copy), Ok(main)) if copy.0 > main.0) {
+            findings.push(ArchiveError::corrupt(name, "was replaced by an older version"));
+        }
+        Ok(copy.into_iter().chain(main).max_by_key(|found| found.0).map(|found| found.1))
+    }
+
+    /// Replaces a manifest by the result of `change`, and returns that. `change` is repeated after
+    /// a conflict, and may then find its own earlier result.
+    pub(crate) fn update<T: Serialize + DeserializeOwned + Clone + PartialEq>(
+        &self,
+        name: &str,
+        mut change: impl FnMut(Option<T>) -> Result<T>,
+    ) -> Result<T> {
+        for _ in 0..MAX_SWAP_ATTEMPTS {
+            let (old, condition) = self.read_revised::<T>(name)?;
+            let (revision, old) = old.unzip();
+            let new = change(old.clone())?;
+            if old.as_ref() == Some(&new) {
+                return Ok(new);
+            }
+            let (keys, payload) =
+                (self.keys()?, encode(&(revision.unwrap_or(0).saturating_add(1), &new))?);
+            let condition =
+                if self.enforces(Rule::CompareAndSwap) { condition } else { Condition::Always };
+            if self.objects.write(name, keys.seal(name, payload.clone())?, condition)? {
+                let copy = copy_of(name);
+                self.objects.write(&copy, keys.seal(&copy, payload)?, Condition::Always)?;
+                return Ok(new);
+            }
+        }
+        Err(ArchiveError::Unavailable(format!("{name} changed during each attempt to replace it")))
+    }
+
+    /// Refuses a store that ignores the conditions of writes, as some that imitate S3 do.
+    pub(crate) fn check_conditions(&self, name: &str) -> Result<()> {
+        let write =
+            |text: &'static str, condition| self.objects.write(name, text.into(), condition);
+        write("first", Condition::Always)?;
+        let outdated = self.objects.read(name)?.unwrap_or_default().1;
+        write("second", Condition::Always)?;
+        let is_ignored =
+            write("third", Condition::Absent)? || write("third", Condition::Unchanged(outdated))?;
+        self.objects.delete(vec![name.to_owned()])?;
+        if is_ignored {
+            let cause = "the object store ignores If-None-Match or If-Match, so an old primary \
+                         could corrupt the archive; upgrade it, or use another one";
+            return Err(ArchiveError::Config(cause.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+fn copy_of(name: &str) -> String {
+    format!("{name}-copy")
+}
+
+fn checked(object: &ObjectRef, payload: Bytes) -> Result<Bytes> {
+    if xxh3_128(&payload) == object.hash {
+        return Ok(payload);
+    }
+    Err(ArchiveError::corrupt(&object.name, "is not the object that the manifest names"))
+}
+
+/// Encodes a manifest or an index.
+pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
+    let plain = postcard::to_stdvec(value).map_err(ArchiveError::local)?;
+    zstd::bulk::compress(&plain, 1).map_err(ArchiveError::local)
+}
+
+fn decode<T: DeserializeOwned>(name: &str, payload: &[u8]) -> Result<T> {
+    let mut plain = Vec::new();
+    let read = zstd::Decoder::with_buffer(payload)
+        .and_then(|it| it.take(MAX_DOCUMENT_BYTES).read_to_end(&mut plain));
+    let value = read.ok().and_then(|_| postcard::from_bytes(&plain).ok());
+    value.ok_or_else(|| ArchiveError::corrupt(name, "cannot be decoded"))
+}

@@ -1,0 +1,305 @@
+//! The archiver of a replica: one thread for its log, and one for snapshots and retention.
+//!
+//! No commit waits for either. If the archive hangs, the replica itself keeps the budget of the
+//! slot.
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use outrigger_replica::runtime::Replica;
+use outrigger_replica::store::StateStore;
+use outrigger_wal::Lsn;
+use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::cluster_manifest::{Cut, Layout, RestorePoint};
+use crate::error::{ArchiveError, Result};
+use crate::maintenance::Maintenance;
+use crate::manifest::Manifest;
+use crate::options::ArchiveOptions;
+use crate::replica_source::ReplicaSource;
+use crate::source::Source;
+use crate::target::Time;
+use crate::uploader::Uploader;
+use crate::worker::{Failure, spawn};
+
+/// How often the growth of the log is checked.
+const TICK: Duration = Duration::from_millis(100);
+/// The interval in the first rounds of an archive, so that it is soon restorable.
+const START_INTERVAL: Duration = Duration::from_millis(250);
+const START_TIME: Duration = Duration::from_secs(10);
+/// Time limit of the last upload.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The status of a shard's archive, as one replica sees it.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ArchiveStatus {
+    /// Committed log that is not known to be archived, in bytes of log space.
+    pub lag_bytes: u64,
+    /// The newest restorable moment; `None` before the first snapshot.
+    pub restorable_until: Option<Time>,
+    /// The last error since the archiver started.
+    pub failure: Option<Failure>,
+}
+
+#[derive(Default)]
+struct State {
+    manifest: Option<Arc<Manifest>>,
+    log_failure: Option<Failure>,
+    maintenance_failure: Option<Failure>,
+    /// Rounds of the uploader that have succeeded.
+    rounds: u64,
+    is_urgent: bool,
+    is_stopping: bool,
+    has_stopped: bool,
+}
+
+struct Shared {
+    archive: Archive,
+    options: ArchiveOptions,
+    source: ReplicaSource,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+/// The continuous archiving of one replica. Run one beside every replica of a shard.
+///
+/// Drop it before the replica is closed. That uploads the rest of the log, for at most 3 s.
+///
+/// ```no_run
+/// # use outrigger_archive::*;
+/// # fn run(replica: outrigger_replica::runtime::Replica, archive: Archive,
+/// #        store: std::sync::Arc<dyn outrigger_replica::store::StateStore>)
+/// #        -> Result<(), ArchiveError> {
+/// let archiver = Archiver::start(&replica, store, archive, ArchiveOptions::default())?;
+/// let newest = archiver.status().restorable_until;
+/// # Ok(()) }
+/// ```
+pub struct Archiver {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl std::fmt::Debug for Archiver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Archiver").field("status", &self.status()).finish()
+    }
+}
+
+impl Archiver {
+    /// Starts to archive a replica and its store. Open the replica with `is_archived`, and give the
+    /// archiver a handle that is not a clone: its end interrupts all requests.
+    ///
+    /// # Errors
+    /// The options are invalid, or no thread starts. Errors of the archive show in the status.
+    pub fn start(
+        replica: &Replica,
+        store: Arc<dyn StateStore>,
+        archive: Archive,
+        options: ArchiveOptions,
+    ) -> Result<Self> {
+        Self::start_with(replica, store, archive, options, true)
+    }
+
+    /// As [`Self::start`]. Without `claims`, it leaves the cluster's manifest to a coordinator.
+    #[doc(hidden)]
+    pub fn start_with(
+        replica: &Replica,
+        store: Arc<dyn StateStore>,
+        archive: Archive,
+        options: ArchiveOptions,
+        claims: bool,
+    ) -> Result<Self> {
+        options.check()?;
+        let source = ReplicaSource { replica: replica.clone(), store };
+        source.retain(Lsn::ZERO);
+        let shared = Arc::new(Shared {
+            archive,
+            options,
+            source,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        });
+        let (log, maintenance) = (Arc::clone(&shared), Arc::clone(&shared));
+        let mut archiver =
+            Self { shared, threads: vec![spawn("archive-log", move || log.upload(claims))?] };
+        archiver.threads.push(spawn("archive-state", move || maintenance.maintain())?);
+        Ok(archiver)
+    }
+
+    /// Returns the status, without a request to the archive.
+    #[must_use]
+    pub fn status(&self) -> ArchiveStatus {
+        self.shared.status()
+    }
+
+    /// Begins to upload the committed log, without waiting for the interval.
+    pub fn flush(&self) {
+        self.shared.notify(|state| state.is_urgent = true);
+    }
+
+    /// Names the committed state of this shard, and waits until it can be restored.
+    ///
+    /// # Errors
+    /// This replica is not the primary, the name is taken, or the archive lags after `max_wait`.
+    pub fn create_restore_point(&self, name: &str, max_wait: Duration) -> Result<()> {
+        let Shared { source, archive, state, changed, .. } = &*self.shared;
+        // A first snapshot that is taken later could not restore the point.
+        let is_empty = |state: &mut State| {
+            state.manifest.as_ref().is_none_or(|it| it.current.snapshots.is_empty())
+        };
+        changed.wait_while_for(&mut state.lock(), is_empty, max_wait);
+        let (identity, began) = (source.identity(), Time::now());
+        let position = source
+            .confirm()
+            .ok_or_else(|| ArchiveError::local("only the primary creates restore points"))?;
+        let cut =
+            Cut { began, ended: Time::now(), positions: [(identity.shard.0, position)].into() };
+        let layout = Layout { shards: [identity.shard.0].into(), ..Layout::default() };
+        self.flush();
+        archive.create_point(
+            identity.cluster,
+            &RestorePoint { name: name.to_owned(), layout, cut },
+            max_wait,
+        )
+    }
+}
+
+impl Drop for Archiver {
+    fn drop(&mut self) {
+        let shared = &self.shared;
+        shared.notify(|state| state.is_stopping = true);
+        shared.changed.wait_while_for(
+            &mut shared.state.lock(),
+            |state| !state.has_stopped,
+            STOP_TIMEOUT,
+        );
+        shared.archive.objects.interrupt();
+        // A panic has already been reported.
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+    }
+}
+
+impl Shared {
+    fn notify(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.state.lock());
+        self.changed.notify_all();
+    }
+
+    fn status(&self) -> ArchiveStatus {
+        let view = self.source.view();
+        let state = self.state.lock();
+        let manifest = state.manifest.as_deref();
+        ArchiveStatus {
+            lag_bytes: view.commit.since(manifest.map_or(view.start, |it| Lsn(it.current.tip.lsn))),
+            restorable_until: manifest.and_then(Manifest::restorable_until),
+            failure: Failure::most_relevant(
+                state.log_failure.iter().chain(&state.maintenance_failure),
+            )
+            .cloned(),
+        }
+    }
+
+    fn upload(&self, claims: bool) {
+        let mut uploader = Uploader::new(self.archive.clone(), self.options.clone());
+        let (identity, started) = (self.source.identity(), Instant::now());
+        let (mut due_at, mut due_lsn) = (started, Lsn(u64::MAX));
+        loop {
+            let (is_urgent, is_stopping) = {
+                let mut state = self.state.lock();
+                let pause = due_at.saturating_duration_since(Instant::now());
+                let pause = if pause.is_zero() && self.source.view().commit == Lsn::ZERO {
+                    TICK
+                } else {
+                    pause.min(TICK)
+                };
+                self.changed.wait_while_for(
+                    &mut state,
+                    |it| !it.is_urgent && !it.is_stopping,
+                    pause,
+                );
+                (std::mem::take(&mut state.is_urgent) || state.is_stopping, state.is_stopping)
+            };
+            let (began, commit) = (Instant::now(), self.source.view().commit);
+            // A witness has no log.
+            if commit > Lsn::ZERO && (is_urgent || began >= due_at || commit >= due_lsn) {
+                let mut result = uploader.round(&self.source, is_urgent);
+                if claims && matches!(result, Err(ArchiveError::NoArchive) | Ok(true)) {
+                    result = self.archive.claim(identity.cluster, identity.shard.0).map(|()| true);
+                }
+                self.publish(&uploader, result.as_ref().err());
+                let is_new =
+                    uploader.restorable_until().is_none() && started.elapsed() < START_TIME;
+                due_at = began
+                    + if is_new {
+                        START_INTERVAL.min(self.options.interval)
+                    } else {
+                        self.options.interval
+                    };
+                let uploads =
+                    uploader.manifest.as_ref().is_some_and(|it| it.uploader == identity.instance.0);
+                due_lsn = commit.saturating_add(if uploads && result.is_ok() {
+                    self.options.object_bytes
+                } else {
+                    u64::MAX
+                });
+                if matches!(result, Ok(true)) {
+                    due_at = began;
+                    self.state.lock().is_urgent |= is_urgent;
+                    continue;
+                }
+            }
+            if is_stopping {
+                return self.notify(|state| state.has_stopped = true);
+            }
+        }
+    }
+
+    fn publish(&self, uploader: &Uploader, error: Option<&ArchiveError>) {
+        self.notify(|state| {
+            let old =
+                std::mem::replace(&mut state.manifest, uploader.manifest.clone().map(Arc::new));
+            if let (Some(old), Some(new)) = (old, &state.manifest)
+                && old.current.number != new.current.number
+            {
+                let gap = ArchiveError::Local(format!(
+                    "log was lost or recycled before it was archived, so moments between {} and \
+                     the next snapshot cannot be restored",
+                    new.earlier.last().unwrap_or(&old.current).complete
+                ));
+                tracing::warn!(%gap, "the archive continues with a new timeline");
+                state.log_failure =
+                    Some(Failure { cause: gap.to_string(), since: Time::now(), is_over: true });
+            }
+            Failure::record(&mut state.log_failure, "archiving the log", error);
+            state.rounds += u64::from(error.is_none());
+        });
+        metrics::gauge!("outrigger_archive_lag_bytes").set(self.status().lag_bytes as f64);
+    }
+
+    /// Looks for work after each round of the uploader.
+    fn maintain(&self) {
+        let mut maintenance = Maintenance::new(self.archive.clone(), self.options.clone());
+        let mut rounds = 0;
+        loop {
+            let mut state = self.state.lock();
+            self.changed.wait_while(&mut state, |it| it.rounds == rounds && !it.is_stopping);
+            if state.is_stopping {
+                return;
+            }
+            rounds = state.rounds;
+            let manifest = state.manifest.clone();
+            drop(state);
+            let is_due = manifest.is_some_and(|it| maintenance.is_due(&self.source, &it));
+            let result = if is_due { maintenance.round(&self.source) } else { Ok(false) };
+            self.notify(|state| {
+                state.is_urgent |= matches!(result, Ok(true));
+                let error = result.as_ref().err().filter(|_| !state.is_stopping);
+                Failure::record(&mut state.maintenance_failure, "archiving the state", error);
+            });
+        }
+    }
+}

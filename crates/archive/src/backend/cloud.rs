@@ -1,0 +1,90 @@
+//! Clients of S3, Google Cloud Storage and Azure, with the credentials of the environment.
+
+use std::env::{home_dir, var, var_os};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::{ObjectStore, RetryConfig};
+
+pub(super) fn client(scheme: &str, url: &str) -> object_store::Result<Box<dyn ObjectStore>> {
+    // This fails if the embedder has chosen a provider, which then stays.
+    #[expect(deprecated, reason = "the provider that the cluster's connections use")]
+    drop(rustls::crypto::ring::default_provider().install_default());
+    // The default would hide an outage from `state` for three minutes.
+    let retry = RetryConfig {
+        max_retries: 4,
+        retry_timeout: Duration::from_secs(10),
+        ..RetryConfig::default()
+    };
+    Ok(match scheme {
+        "gs" => {
+            Box::new(GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry).build()?)
+        }
+        "az" => {
+            Box::new(MicrosoftAzureBuilder::from_env().with_url(url).with_retry(retry).build()?)
+        }
+        _ => Box::new(s3_builder().with_url(url).with_retry(retry).build()?),
+    })
+}
+
+/// Adds what the files of the AWS tools say, and the environment does not.
+fn s3_builder() -> AmazonS3Builder {
+    let mut builder = AmazonS3Builder::from_env();
+    let has_keys = builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_some();
+    let profile = var("AWS_PROFILE").unwrap_or_else(|_| "default".to_owned());
+    for (variable, name) in
+        [("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config")]
+    {
+        let path = var_os(variable)
+            .map(PathBuf::from)
+            .or_else(|| Some(home_dir()?.join(".aws").join(name)));
+        let text = path.and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
+        for (key, value) in profile_entries(&text, &profile) {
+            let is_foreign_token = has_keys && key == AmazonS3ConfigKey::Token;
+            if builder.get_config_value(&key).is_none() && !is_foreign_token {
+                builder = builder.with_config(key, value);
+            }
+        }
+    }
+    // As for those tools, an endpoint with http:// is consent to plaintext.
+    match builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
+        Some(endpoint) if endpoint.starts_with("http://") => builder.with_allow_http(true),
+        _ => builder,
+    }
+}
+
+fn profile_entries<'a>(
+    text: &'a str,
+    profile: &str,
+) -> impl Iterator<Item = (AmazonS3ConfigKey, &'a str)> {
+    let headings = [format!("[{profile}]"), format!("[profile {profile}]")];
+    let lines =
+        text.lines().map(str::trim).skip_while(move |line| headings.iter().all(|it| it != line));
+    let entries = lines
+        .skip(1)
+        .take_while(|line| !line.starts_with('['))
+        .filter_map(|line| line.split_once('='));
+    entries.filter_map(|(key, value)| Some((key.trim().parse().ok()?, value.trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_chosen_profile_counts() {
+        let text = "[default]\nregion=a\n[profile b]\n# region = x\nregion = b\noutput = json\n[c]\nregion=c";
+        assert_eq!(Vec::from_iter(profile_entries(text, "b")), [(AmazonS3ConfigKey::Region, "b")]);
+        assert_eq!(profile_entries(text, "d").count(), 0);
+    }
+
+    #[test]
+    fn a_url_without_credentials_fails_at_its_first_request_only() {
+        for (scheme, url) in [("s3", "s3://bucket/a/b"), ("gs", "gs://bucket/a")] {
+            client(scheme, url).unwrap();
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Folders and object stores, through the crate `object_store`.
+//!
+//! # Layout
+//! - `folder`: compare-and-swap of a file, which that crate lacks
+//! - `cloud`: clients and their credentials
+
+#[cfg(feature = "cloud")]
+mod cloud;
+mod folder;
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, future, stream};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
+use outrigger_wal::disk::plain::make_dir;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
+
+use crate::error::{ArchiveError, Result};
+use crate::objects::{Condition, Objects, Version};
+
+pub(crate) struct Backend {
+    store: PrefixStore<Box<dyn ObjectStore>>,
+    folder: Option<PathBuf>,
+    /// `None` only while this is dropped.
+    runtime: Option<Runtime>,
+    is_interrupted: watch::Sender<bool>,
+}
+
+impl Backend {
+    pub(crate) fn open(url: &str) -> Result<Self> {
+        let invalid =
+            |cause: &dyn std::fmt::Display| ArchiveError::Config(format!("{url}: {cause}"));
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        let prefix = rest.split_once('/').unwrap_or_default().1;
+        let prefix = Path::parse(prefix).map_err(|cause| invalid(&cause))?;
+        let store: Box<dyn ObjectStore> = match scheme {
+            "file" => Box::new(LocalFileSystem::new().with_fsync(true)),
+            #[cfg(feature = "cloud")]
+            _ => cloud::client(scheme, url).map_err(|cause| invalid(&cause))?,
+            #[cfg(not(feature = "cloud"))]
+            _ => return Err(invalid(&"build this program with the feature `cloud`")),
+        };
+        let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build();
+        Ok(Self {
+            store: PrefixStore::new(store, prefix),
+            folder: (scheme == "file").then(|| rest.into()),
+            runtime: Some(runtime.map_err(ArchiveError::local)?),
+            is_interrupted: watch::Sender::new(false),
+        })
+    }
+
+    fn run<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let interrupted = || ArchiveError::Unavailable("the request was interrupted".to_owned());
+        let mut is_interrupted = self.is_interrupted.subscribe();
+        self.runtime.as_ref().ok_or_else(interrupted)?.block_on(async {
+            tokio::select! {
+                biased;
+                _ = is_interrupted.wait_for(|it| *it) => Err(interrupted()),
+                result = request => result,
+            }
+        })
+    }
+
+    /// Works on files in another thread, so that a hanging mount can be interrupted.
+    fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.run(async {
+            tokio::task::spawn_blocking(work).await.map_err(unavailable)?.map_err(unavailable)
+        })
+    }
+
+    async fn fetch(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
+        let found = match self.store.get(&name.into()).await {
+            Err(Error::NotFound { .. }) => return Ok(None),
+            found => found.map_err(unavailable)?,
+        };
+        let version =
+            Version { tag: found.meta.e_tag.clone(), generation: found.meta.version.clone() };
+        Ok(Some((found.bytes().await.map_err(unavailable)?, version)))
+    }
+}
+
+impl Objects for Backend {
+    fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
+        if let Some(root) = self.folder.clone() {
+            if let Condition::Unchanged(version) = condition {
+                let path = root.join(name);
+                return self.run_blocking(move || folder::swap(&path, &bytes, &version));
+            }
+            // The cluster's manifest is written first. Other users must not read the rows.
+            if !name.contains('/') {
+                self.run_blocking(move || make_dir(&root).map_err(std::io::Error::other))?;
+            }
+        }
+        let mode = match condition {
+            Condition::Always => PutMode::Overwrite,
+            Condition::Absent => PutMode::Create,
+            Condition::Unchanged(Version { tag, generation }) => {
+                PutMode::Update(UpdateVersion { e_tag: tag, version: generation })
+            }
+        };
+        self.run(async {
+            match self.store.put_opts(&name.into(), bytes.into(), mode.into()).await {
+                Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
+                result => result.map(|_| true).map_err(unavailable),
+            }
+        })
+    }
+
+    fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
+        Ok(self.run(self.fetch(name))?.map(|(bytes, version)| {
+            let version = if self.folder.is_some() { folder::version(&bytes) } else { version };
+            (bytes, version)
+        }))
+    }
+
+    fn read_many(&self, names: &[&str]) -> Vec<Result<Option<Bytes>>> {
+        let reads = names.iter().map(|name| async { Ok(self.fetch(name).await?.map(|it| it.0)) });
+        let results = self.run(async { Ok(future::join_all(reads).await) });
+        results.unwrap_or_else(|error| vec![Err(error); names.len()])
+    }
+
+    fn list(&self, folder: &str, found: &mut dyn FnMut(String)) -> Result<()> {
+        self.run(async {
+            let mut listing = self.store.list(Some(&folder.into()));
+            while let Some(object) = listing.next().await {
+                found(object.map_err(unavailable)?.location.into());
+            }
+            Ok(())
+        })
+    }
+
+    fn delete(&self, names: Vec<String>) -> Result<()> {
+        self.run(async {
+            let paths = stream::iter(names).map(|name| Ok(name.into())).boxed();
+            let mut results = self.store.delete_stream(paths);
+            while let Some(result) = results.next().await {
+                if !matches!(result, Err(Error::NotFound { .. })) {
+                    result.map_err(unavailable)?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn interrupt(&self) {
+        self.is_interrupted.send_replace(true);
+    }
+}
+
+impl Drop for Backend {
+    fn drop(&mut self) {
+        // This neither waits for a hanging mount, nor panics inside another runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Describes an error with its root cause, which HTTP clients leave out.
+fn unavailable(error: impl std::error::Error) -> ArchiveError {
+    let root = std::iter::successors(error.source(), |it| it.source()).last();
+    let text = match root.and_then(|root| root.downcast_ref::<std::io::Error>()) {
+        Some(root) => format!("{}: {error}", root.kind()),
+        None => error.to_string(),
+    };
+    ArchiveError::Unavailable(text.replace(char::is_control, " "))
+}

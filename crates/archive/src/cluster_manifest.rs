@@ -1,0 +1,252 @@
+//! The manifest of a cluster: its owner, the distribution of its rows over time, and its restore
+//! points.
+//!
+//! Shards may be restored to any positions that they had under the same partition map. A move of
+//! rows continues from there, as after a crash. So each map has a *period* between two cuts, and a
+//! restore keeps every shard within it, whatever the clocks say.
+//!
+//! A period is *open* while no rows can move. The coordinator closes it before any do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use outrigger_wal::ClusterId;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::error::{ArchiveError, Result};
+use crate::target::Time;
+use crate::timeline::Position;
+
+pub(crate) const NAME: &str = "cluster";
+/// A time between two periods restores the end of the first one, if they are at most this far apart.
+const MAX_BRIDGED_GAP: Duration = Duration::from_secs(60);
+
+/// The partition map of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RowMap {
+    /// Its version in the catalog.
+    pub version: u64,
+    /// The buckets that have moved and all that move, during an expansion.
+    pub moves: Option<(u32, u32)>,
+    /// The map, which only the service reads.
+    pub value: Vec<u8>,
+}
+
+/// The shards of a cluster, and the distribution of its rows.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct Layout {
+    /// The shards that hold rows.
+    pub shards: BTreeSet<i32>,
+    /// `None` for replicas without a coordinator.
+    pub map: Option<RowMap>,
+    /// Whether the stores are those of the key-value server.
+    pub is_key_value: bool,
+}
+
+impl Layout {
+    /// Returns a value that changes whenever rows move. A recovered catalog has the same one.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        self.map.as_ref().map_or(0, |map| xxhash_rust::xxh3::xxh3_64(&map.value))
+    }
+}
+
+/// The commit positions of all shards under one partition map.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct Cut {
+    /// The cut has all commits before this time.
+    pub began: Time,
+    /// It has none after this time.
+    pub ended: Time,
+    /// By shard.
+    pub positions: BTreeMap<i32, Position>,
+}
+
+/// A named state of a cluster. Retention keeps it until it is deleted.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RestorePoint {
+    /// Unique in the archive.
+    pub name: String,
+    /// The layout during the cut.
+    pub layout: Layout,
+    /// One LSN for each shard.
+    pub cut: Cut,
+}
+
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct Period {
+    pub(crate) layout: Layout,
+    pub(crate) first: Cut,
+    pub(crate) last: Cut,
+    pub(crate) is_open: bool,
+}
+
+impl Period {
+    /// Returns the position within this period that is nearest to `wanted`.
+    pub(crate) fn clamp(&self, shard: i32, wanted: Position) -> Position {
+        let first = self.first.positions.get(&shard).map_or(wanted, |first| wanted.max(*first));
+        self.last
+            .positions
+            .get(&shard)
+            .filter(|_| !self.is_open)
+            .map_or(first, |last| first.min(*last))
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterManifest {
+    pub(crate) cluster: u128,
+    /// The epoch of the newest coordinator that has written here.
+    pub(crate) epoch: u64,
+    pub(crate) periods: Vec<Period>,
+    pub(crate) points: Vec<RestorePoint>,
+}
+
+impl ClusterManifest {
+    fn observe(&mut self, layout: &Layout, is_open: bool, cut: Option<&Cut>) {
+        if let Some(period) = self.periods.last_mut() {
+            let is_same = period.layout.fingerprint() == layout.fingerprint();
+            period.is_open = is_same && is_open;
+            if is_same {
+                period.last = cut.unwrap_or(&period.last).clone();
+                return;
+            }
+        }
+        let period = |cut: &Cut| Period {
+            layout: layout.clone(),
+            first: cut.clone(),
+            last: cut.clone(),
+            is_open,
+        };
+        self.periods.extend(cut.map(period));
+    }
+
+    /// Returns each period with the times that it restores, the oldest first.
+    pub(crate) fn timed_periods(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = (&Period, RangeInclusive<Time>)> {
+        self.periods.iter().enumerate().map(|(index, period)| {
+            let next = self.periods.get(index + 1).map(|next| next.first.ended);
+            let next = next.filter(|next| next.since(period.last.ended) <= MAX_BRIDGED_GAP);
+            let until =
+                if period.is_open { Time(u64::MAX) } else { next.unwrap_or(period.last.ended) };
+            (period, period.first.ended..=until)
+        })
+    }
+}
+
+impl Archive {
+    pub(crate) fn cluster_manifest(&self) -> Result<ClusterManifest> {
+        self.read_manifest(NAME)?.ok_or(ArchiveError::NoArchive)
+    }
+
+    /// Checks that the archive belongs to this cluster.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Foreign`], [`ArchiveError::NoArchive`], or it cannot be read.
+    pub fn check_owner(&self, cluster: ClusterId) -> Result<()> {
+        if self.cluster_manifest()?.cluster == cluster.0 {
+            Ok(())
+        } else {
+            Err(ArchiveError::Foreign)
+        }
+    }
+
+    /// Changes the manifest of this cluster, and claims an empty archive for it.
+    pub(crate) fn change_cluster(
+        &self,
+        cluster: u128,
+        mut change: impl FnMut(&mut ClusterManifest) -> Result<()>,
+    ) -> Result<()> {
+        let claim_and_change = |found: Option<ClusterManifest>| {
+            if found.is_none() {
+                self.check_conditions(&format!("probe-{cluster:x}-{}", Time::now().0))?;
+            }
+            let mut manifest =
+                found.unwrap_or_else(|| ClusterManifest { cluster, ..ClusterManifest::default() });
+            if manifest.cluster != cluster {
+                return Err(ArchiveError::Foreign);
+            }
+            change(&mut manifest).map(|()| manifest)
+        };
+        self.update(NAME, claim_and_change).map(drop)
+    }
+
+    /// Claims the archive for a shard without a coordinator. Its rows never move.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Foreign`], or the manifest cannot be replaced.
+    pub fn claim(&self, cluster: ClusterId, shard: i32) -> Result<()> {
+        self.change_cluster(cluster.0, |manifest| {
+            let mut period = manifest.periods.pop().unwrap_or_default();
+            period.layout.shards.insert(shard);
+            manifest.periods.push(Period { is_open: true, ..period });
+            Ok(())
+        })
+    }
+
+    /// Records the present layout for the coordinator of `epoch`, with a cut if all shards answer.
+    /// With `is_open`, no rows may move until a later call without it has succeeded.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Foreign`], or the manifest cannot be replaced.
+    pub fn record_layout(
+        &self,
+        (cluster, epoch): (ClusterId, u64),
+        layout: &Layout,
+        is_open: bool,
+        cut: Option<&Cut>,
+    ) -> Result<()> {
+        self.change_cluster(cluster.0, |manifest| {
+            if manifest.epoch > epoch {
+                return Err(ArchiveError::local(
+                    "a newer coordinator writes to the archive; stop this one",
+                ));
+            }
+            manifest.epoch = epoch;
+            manifest.observe(layout, is_open, cut);
+            Ok(())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(lsn: u64) -> Position {
+        Position { epoch: 1, lsn, nonce: 0 }
+    }
+
+    fn observe(manifest: &mut ClusterManifest, map: u8, is_open: bool, lsn: Option<u64>) {
+        let map = Some(RowMap { version: map.into(), moves: None, value: vec![map] });
+        let cut = lsn.map(|lsn| Cut {
+            began: Time(lsn),
+            ended: Time(lsn),
+            positions: [(0, at(lsn))].into(),
+        });
+        manifest.observe(&Layout { map, ..Layout::default() }, is_open, cut.as_ref());
+    }
+
+    /// The source of a move deletes its rows at LSN 35. Its clock decides nothing about the map.
+    #[test]
+    fn no_clock_takes_a_shard_beyond_its_partition_map() {
+        let mut manifest = ClusterManifest::default();
+        observe(&mut manifest, 1, true, Some(10));
+        assert_eq!(manifest.periods[0].clamp(0, at(15)), at(15));
+        observe(&mut manifest, 1, false, Some(20));
+        observe(&mut manifest, 2, true, Some(40));
+        let clamped = manifest.periods.iter().map(|period| period.clamp(0, at(35)).lsn);
+        assert_eq!(Vec::from_iter(clamped), [20, 40]);
+    }
+
+    #[test]
+    fn another_map_closes_the_period_even_without_a_cut() {
+        let mut manifest = ClusterManifest::default();
+        observe(&mut manifest, 1, true, Some(10));
+        observe(&mut manifest, 2, true, None);
+        assert_eq!(Vec::from_iter(manifest.timed_periods().map(|it| it.1)), [Time(10)..=Time(10)]);
+    }
+}

@@ -1,0 +1,63 @@
+//! Errors of archiving and restoring.
+
+use std::path::Path;
+
+use outrigger_replica::store::StoreError;
+
+pub(crate) type Result<T> = std::result::Result<T, ArchiveError>;
+
+/// An error of archiving or restoring.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ArchiveError {
+    /// A URL, a key file or a name is not usable.
+    #[error("{0}")]
+    Config(String),
+    /// A request failed. A write may still take effect.
+    #[error("the archive is not available: {0}; check its address, credentials and free space")]
+    Unavailable(String),
+    /// The location has no archive.
+    #[error("there is no archive at this location; check the URL, and mount a folder on all hosts")]
+    NoArchive,
+    /// Another cluster writes to this archive.
+    #[error("the archive belongs to another cluster; give each cluster a URL of its own")]
+    Foreign,
+    /// An object is sound, but none of the given keys belongs to it.
+    #[error("wrong key: {0}")]
+    WrongKey(String),
+    /// An object is missing, or is not what was written.
+    #[error(
+        "the archive is corrupt: {object} {cause}; `outrigger backup verify` shows what is left"
+    )]
+    Corrupt {
+        /// Its name below the archive's URL.
+        object: String,
+        /// The finding, for people.
+        cause: String,
+    },
+    /// The archive does not contain the requested state.
+    #[error("{0}")]
+    NotRestorable(String),
+    /// The local log or local files cannot be used.
+    #[error("{0}")]
+    Local(String),
+    /// The local store has failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl ArchiveError {
+    pub(crate) fn corrupt(object: &str, cause: impl Into<String>) -> Self {
+        Self::Corrupt { object: object.to_owned(), cause: cause.into() }
+    }
+
+    pub(crate) fn local(cause: impl std::fmt::Display) -> Self {
+        Self::Local(cause.to_string())
+    }
+
+    pub(crate) fn file(path: &Path) -> impl Fn(std::io::Error) -> Self {
+        move |cause| {
+            Self::Local(format!("{}: {cause}; check the path and the disk", path.display()))
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! The follower of a key-value shard at a second site: it repeats the archived log in its own.
+//!
+//! The primary appends each batch of the source together with its LSN there ([`FollowMark`]). So
+//! each batch takes effect exactly once, also across failovers, and mirrors need nothing special.
+//! A follower only reads the archive. It stops where the source has moved rows or begun a timeline.
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_replica::runtime::{PendingCommit, ReadLevel, ReadToken, Replica};
+use outrigger_replica::store::StateStore;
+use outrigger_replica::store::kv::FollowMark;
+use outrigger_wal::format::{Block, RecordFlag};
+use outrigger_wal::{ClusterId, Epoch};
+use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::error::{ArchiveError, Result};
+use crate::inventory::Plan;
+use crate::log_reader::records;
+use crate::target::Time;
+use crate::worker::{Failure, block_on, spawn};
+
+/// The pause between two looks at the archive.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Log that is appended before its commit is awaited, in bytes.
+const WINDOW_BYTES: u64 = 2 << 20;
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The history that a second site was restored from, and follows.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FollowSource {
+    layout: u64,
+    /// Each shard with its log and its timeline.
+    shards: Vec<(i32, u128, u64)>,
+}
+
+impl FollowSource {
+    /// Returns the history behind a plan.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        Self {
+            layout: plan.layout.fingerprint(),
+            shards: plan.shards.iter().map(|it| (it.shard, it.log, it.timeline)).collect(),
+        }
+    }
+
+    /// Returns the records that make a restored store follow from this LSN and time on.
+    #[must_use]
+    pub fn first_records(cluster: ClusterId, lsn: u64, time: Time) -> Vec<Bytes> {
+        let marks = [
+            (FollowMark::Stage, FollowMark::FOLLOWING),
+            (FollowMark::Lsn, lsn),
+            (FollowMark::Time, time.0),
+        ];
+        marks.map(|(mark, value)| mark.record(cluster, value)).into()
+    }
+}
+
+/// The order that a follower has.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub enum FollowMode {
+    /// Follow, and refuse the writes of clients.
+    #[default]
+    Follow,
+    /// Take the rest of the archive, then become independent.
+    Promote,
+    /// Become independent without a look at the archive.
+    PromoteNow,
+}
+
+/// The status of a follower on a primary.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FollowStatus {
+    /// The shard has all commits of its source before this time; `None` on a mirror.
+    pub complete_until: Option<Time>,
+    /// Archived log that it lacks, in bytes of log space.
+    pub lag_bytes: u64,
+    /// Whether it is independent.
+    pub is_promoted: bool,
+    /// The last error since it started.
+    pub failure: Option<Failure>,
+}
+
+#[derive(Default)]
+struct Shared {
+    status: Mutex<FollowStatus>,
+    is_stopping: Mutex<bool>,
+    stopped: Condvar,
+}
+
+/// The thread that follows an archive while its replica is primary. It ends when this is dropped.
+pub struct Follower {
+    archive: Archive,
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Follower {
+    /// Starts the thread. A replica must have only one.
+    ///
+    /// # Errors
+    /// No thread starts. Errors of the archive show in the status.
+    pub fn start(
+        replica: &Replica,
+        store: Arc<dyn StateStore>,
+        archive: Archive,
+        source: FollowSource,
+        mode: FollowMode,
+    ) -> Result<Self> {
+        let shared = Arc::<Shared>::default();
+        let task = Task {
+            replica: replica.clone(),
+            store,
+            archive: archive.clone(),
+            source,
+            mode,
+            shared: Arc::clone(&shared),
+        };
+        Ok(Self { archive, shared, thread: Some(spawn("follower", move || task.run())?) })
+    }
+
+    /// Returns the status, without a request to the archive.
+    #[must_use]
+    pub fn status(&self) -> FollowStatus {
+        self.shared.status.lock().clone()
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        *self.shared.is_stopping.lock() = true;
+        self.shared.stopped.notify_all();
+        self.archive.objects.interrupt();
+        // A panic has already been reported.
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}
+
+struct Task {
+    replica: Replica,
+    store: Arc<dyn StateStore>,
+    archive: Archive,
+    source: FollowSource,
+    mode: FollowMode,
+    shared: Arc<Shared>,
+}
+
+/// The marks at the end of the local log. They are valid in one epoch.
+#[derive(Default)]
+struct Cursor {
+    epoch: Option<Epoch>,
+    lsn: u64,
+    time: Time,
+    stage: u64,
+    /// Dropping one of these would end the block that it shares with the next.
+    pending: Vec<PendingCommit>,
+}
+
+impl Task {
+    fn run(&self) {
+        let mut cursor = Cursor::default();
+        loop {
+            if let Some(epoch) = self.replica.status().serving_epoch {
+                let result = self.round(epoch, &mut cursor);
+                let error = result.err().filter(|_| !*self.shared.is_stopping.lock());
+                Failure::record(
+                    &mut self.shared.status.lock().failure,
+                    "following the archive",
+                    error.as_ref(),
+                );
+            } else {
+                *self.shared.status.lock() = FollowStatus::default();
+            }
+            let mut is_stopping = self.shared.is_stopping.lock();
+            self.shared.stopped.wait_while_for(&mut is_stopping, |it| !*it, INTERVAL);
+            if *is_stopping {
+                return;
+            }
+        }
+    }
+
+    fn round(&self, epoch: Epoch, cursor: &mut Cursor) -> Result<()> {
+        if cursor.epoch != Some(epoch) {
+            let mut new = Cursor { epoch: Some(epoch), ..Cursor::default() };
+            // ORDER: all that earlier followers have appended is applied before the marks are read.
+            self.append(&mut new, &[], FollowMark::Time, 0)?;
+            self.wait_applied(&mut new)?;
+            let read = |mark: FollowMark| mark.read(self.replica.identity().cluster, &*self.store);
+            *cursor = Cursor {
+                lsn: read(FollowMark::Lsn)?,
+                time: Time(read(FollowMark::Time)?),
+                stage: read(FollowMark::Stage)?,
+                ..new
+            };
+        }
+        self.commit(cursor, cursor.time)?;
+        if cursor.stage != FollowMark::FOLLOWING {
+            return Ok(());
+        }
+        if self.mode != FollowMode::PromoteNow {
+            self.catch_up(cursor)?;
+        }
+        if self.mode != FollowMode::Follow {
+            self.append(cursor, &[], FollowMark::Stage, FollowMark::PROMOTED)?;
+            cursor.stage = FollowMark::PROMOTED;
+        }
+        self.commit(cursor, cursor.time)
+    }
+
+    fn catch_up(&self, cursor: &mut Cursor) -> Result<()> {
+        let shard = self.replica.identity().shard.0;
+        let manifest = self.archive.manifest(shard)?;
+        let followed = self.source.shards.iter().find(|it| (it.0, it.1) == (shard, manifest.log));
+        let timeline = manifest.timeline(followed.ok_or(ArchiveError::Foreign)?.2)?;
+        // ORDER: if the period is still open now, no rows have moved in the log of that manifest.
+        let periods = self.archive.cluster_manifest()?.periods;
+        let period = periods.iter().rfind(|it| it.layout.fingerprint() == self.source.layout);
+        let period = period.ok_or_else(|| manifest.expired())?;
+        let to = period.clamp(shard, timeline.end()).lsn.min(timeline.tip.lsn);
+        self.archive.read_log((&manifest, timeline), (cursor.lsn, to), |block| {
+            self.shared.status.lock().lag_bytes = to.saturating_sub(cursor.lsn);
+            self.repeat(&block, to, cursor)
+        })?;
+        self.commit(
+            cursor,
+            if period.is_open {
+                timeline.complete
+            } else {
+                timeline.complete.min(period.last.began)
+            },
+        )?;
+        self.shared.status.lock().lag_bytes = timeline.tip.lsn.saturating_sub(cursor.lsn);
+        let cause = match (period.is_open, timeline.number == manifest.current.number) {
+            (true, true) => return Ok(()),
+            (false, _) => "the source was expanded",
+            (_, false) => "the archived log has a gap",
+        };
+        Err(ArchiveError::NotRestorable(format!(
+            "{cause}, so this site cannot follow it any further; create the site again"
+        )))
+    }
+
+    fn repeat(&self, block: &Block, to: u64, cursor: &mut Cursor) -> Result<()> {
+        for batch in records(block, cursor.lsn, to)?
+            .split_inclusive(|it| it.flag != RecordFlag::BatchContinues)
+        {
+            let end = batch.last().map_or(cursor.lsn, |last| last.end.0);
+            let bodies: Vec<_> = batch.iter().map(|record| &*record.body).collect();
+            self.append(cursor, &bodies, FollowMark::Lsn, end)?;
+            cursor.lsn = end;
+            let open = cursor.pending.first().zip(cursor.pending.last());
+            if open.is_some_and(|(first, last)| last.end().since(first.start()) >= WINDOW_BYTES) {
+                // The rest of this block was not acknowledged before it was sealed.
+                self.commit(cursor, Time(block.header().sealed_micros))?;
+            }
+        }
+        cursor.lsn = block.end().0.min(to);
+        Ok(())
+    }
+
+    fn append(
+        &self,
+        cursor: &mut Cursor,
+        batch: &[&[u8]],
+        mark: FollowMark,
+        value: u64,
+    ) -> Result<()> {
+        let mark = mark.record(self.replica.identity().cluster, value);
+        let appended = self.replica.append_batch_in(cursor.epoch, &[batch, &[&mark]].concat());
+        cursor.pending.push(appended.map_err(ArchiveError::local)?);
+        Ok(())
+    }
+
+    /// Waits until everything that was appended is visible, and then reports `time`.
+    fn commit(&self, cursor: &mut Cursor, time: Time) -> Result<()> {
+        if time > cursor.time {
+            // Blocks without records move the LSN too, and retention may remove them.
+            self.append(cursor, &[], FollowMark::Lsn, cursor.lsn)?;
+            self.append(cursor, &[], FollowMark::Time, time.0)?;
+            cursor.time = time;
+        }
+        self.wait_applied(cursor)?;
+        let mut status = self.shared.status.lock();
+        (status.complete_until, status.is_promoted) =
+            (Some(cursor.time), cursor.stage != FollowMark::FOLLOWING);
+        Ok(())
+    }
+
+    fn wait_applied(&self, cursor: &mut Cursor) -> Result<()> {
+        let token =
+            cursor.pending.last().map(|last| ReadToken { epoch: last.epoch(), end: last.end() });
+        cursor.pending.clear();
+        let Some(token) = token else { return Ok(()) };
+        // After an error the marks are read again.
+        let epoch = cursor.epoch.take();
+        block_on(self.replica.readable(ReadLevel::Token(token), COMMIT_TIMEOUT))?
+            .map_err(ArchiveError::local)?;
+        cursor.epoch = epoch;
+        Ok(())
+    }
+}

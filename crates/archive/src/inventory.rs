@@ -1,0 +1,313 @@
+//! The inventory of an archive: its restorable moments, and the plan for restoring one of them.
+//!
+//! A moment that the archive lacks is refused. It is never replaced by another one silently.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::cluster_manifest::{self, ClusterManifest, Layout, Period, RestorePoint};
+use crate::error::{ArchiveError, Result};
+use crate::manifest::{Manifest, not_archived};
+use crate::target::{Target, Time};
+use crate::timeline::{Position, Snapshot, Window};
+
+/// The way to one state of a shard: a snapshot, and the log from there to a position.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardPlan {
+    /// The shard.
+    pub shard: i32,
+    /// The end of the restored log.
+    pub end: Position,
+    /// The segment size of the archived log, in bytes.
+    pub segment_bytes: u64,
+    pub(crate) log: u128,
+    pub(crate) timeline: u64,
+    pub(crate) snapshot: Snapshot,
+}
+
+impl ShardPlan {
+    pub(crate) fn new(manifest: &Manifest, window: &Window<'_>, end: Position) -> Self {
+        let Manifest { shard, log, segment_bytes, .. } = *manifest;
+        Self {
+            shard,
+            end,
+            segment_bytes,
+            log,
+            timeline: window.timeline.number,
+            snapshot: window.snapshot.clone(),
+        }
+    }
+
+    /// Returns the size of the snapshot plus the log space to replay, in bytes.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.snapshot.bytes.saturating_add(self.end.lsn.saturating_sub(self.snapshot.at))
+    }
+}
+
+/// The way to one state of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The state has every commit that was acknowledged before this time.
+    pub time: Time,
+    /// The distribution of its rows.
+    pub layout: Layout,
+    /// The newest epoch of the source's coordinator.
+    pub epoch: u64,
+    /// In the order of their numbers.
+    pub shards: Vec<ShardPlan>,
+}
+
+/// The contents of an archive for one shard.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ShardSummary {
+    /// The shard.
+    pub shard: i32,
+    /// The end of its log.
+    pub end: Position,
+    /// Its newest restorable moment.
+    pub restorable_until: Option<Time>,
+    /// The size of its log objects.
+    pub log_bytes: u64,
+    /// The time and the size in bytes of each snapshot, the oldest first.
+    pub snapshots: Vec<(Time, u64)>,
+    /// Whether a requested snapshot is still missing.
+    pub wants_snapshot: bool,
+}
+
+/// The manifests of an archive at one moment.
+#[derive(Debug)]
+pub struct Inventory {
+    pub(crate) archive: Archive,
+    pub(crate) cluster: ClusterManifest,
+    pub(crate) shards: BTreeMap<i32, Manifest>,
+}
+
+impl Inventory {
+    /// Reads the manifests.
+    ///
+    /// # Errors
+    /// There is no archive, it cannot be read, or the key is wrong.
+    pub fn read(archive: &Archive) -> Result<Self> {
+        Self::check(archive, &mut Vec::new())
+    }
+
+    pub(crate) fn check(archive: &Archive, findings: &mut Vec<ArchiveError>) -> Result<Self> {
+        let before = archive.cluster_manifest()?;
+        let mut shards = BTreeMap::new();
+        for shard in before.periods.last().iter().flat_map(|period| &period.layout.shards) {
+            let name = Manifest::name(*shard);
+            match archive.check_manifest::<Manifest>(&name, findings)? {
+                Some(found) if found.cluster != before.cluster => {
+                    findings.push(ArchiveError::corrupt(&name, "belongs to another cluster"));
+                }
+                found => shards.extend(found.map(|manifest| (*shard, manifest))),
+            }
+        }
+        // ORDER: if a period is still open now, no rows have moved in the log that was listed.
+        let mut cluster: ClusterManifest = archive
+            .check_manifest(cluster_manifest::NAME, findings)?
+            .ok_or(ArchiveError::NoArchive)?;
+        // The manifests above may be older than a point that was created meanwhile.
+        cluster.points.retain(|point| before.points.contains(point));
+        Ok(Self { archive: archive.clone(), cluster, shards })
+    }
+
+    /// Returns the restore points, the oldest first.
+    #[must_use]
+    pub fn points(&self) -> &[RestorePoint] {
+        &self.cluster.points
+    }
+
+    /// Returns whether the archive is one of the key-value server.
+    #[must_use]
+    pub fn is_key_value(&self) -> bool {
+        self.cluster.periods.iter().all(|period| period.layout.is_key_value)
+    }
+
+    /// Describes each shard.
+    pub fn shards(&self) -> impl Iterator<Item = ShardSummary> {
+        self.shards.values().map(|it| ShardSummary {
+            shard: it.shard,
+            end: it.current.end(),
+            restorable_until: it.restorable_until(),
+            log_bytes: it
+                .timelines()
+                .flat_map(|it| &it.extents)
+                .fold(0, |sum, it| sum.saturating_add(it.log_bytes)),
+            snapshots: it
+                .timelines()
+                .flat_map(|it| &it.snapshots)
+                .map(|it| (it.taken, it.bytes))
+                .collect(),
+            wants_snapshot: it.wants_snapshot,
+        })
+    }
+
+    /// Returns the times to which all shards can be restored, the oldest first.
+    #[must_use]
+    pub fn restorable(&self) -> Vec<RangeInclusive<Time>> {
+        let of_period = |(period, times): (&Period, RangeInclusive<Time>)| {
+            period.layout.shards.iter().fold(vec![times], |common, shard| {
+                let windows = self.shards.get(shard).into_iter().flat_map(Manifest::windows);
+                let overlaps = |window: Window<'_>| {
+                    let (from, to) = window.times.into_inner();
+                    common.iter().map(move |it| from.max(*it.start())..=to.min(*it.end()))
+                };
+                merged(windows.flat_map(overlaps))
+            })
+        };
+        merged(self.cluster.timed_periods().flat_map(of_period))
+    }
+
+    /// Plans the restore of a target.
+    ///
+    /// # Errors
+    /// [`ArchiveError::NotRestorable`] if the archive lacks it, or the log cannot be read.
+    pub fn plan(&self, target: &Target) -> Result<Plan> {
+        let mut periods = self.cluster.timed_periods().rev();
+        let plan = match target {
+            Target::Name(name) => {
+                let RestorePoint { layout, cut, .. } = self.point(name)?;
+                self.plan_positions(layout, cut.began, &cut.positions)
+            }
+            Target::Time(time) => match periods.find(|(_, times)| times.contains(time)) {
+                Some((period, _)) => self.plan_time(period, *time)?,
+                None => None,
+            },
+            Target::Latest => periods.find_map(|(period, _)| self.plan_latest(period)),
+        };
+        plan.ok_or_else(|| self.lacks(target))
+    }
+
+    /// As [`Self::plan`], but takes the newest earlier state if the archive lacks the target.
+    ///
+    /// # Errors
+    /// The same, if there is none.
+    pub fn plan_nearest(&self, target: &Target) -> Result<Plan> {
+        let wanted = match (self.plan(target), target) {
+            (Err(ArchiveError::NotRestorable(_)), Target::Name(name)) => {
+                self.point(name)?.cut.began
+            }
+            (Err(ArchiveError::NotRestorable(_)), Target::Time(time)) => *time,
+            (Err(ArchiveError::NotRestorable(_)), Target::Latest) => Time(u64::MAX),
+            (result, _) => return result,
+        };
+        let ranges = self.restorable().into_iter().filter(|it| *it.start() <= wanted);
+        let times = ranges.map(|it| Target::Time(wanted.min(*it.end())));
+        let points = self
+            .points()
+            .iter()
+            .filter(|it| it.cut.ended <= wanted)
+            .map(|it| Target::Name(it.name.clone()));
+        let mut plans = Vec::new();
+        for candidate in times.chain(points) {
+            match self.plan(&candidate) {
+                Err(ArchiveError::NotRestorable(_)) => {}
+                plan => plans.push(plan?),
+            }
+        }
+        plans.into_iter().max_by_key(|plan| plan.time).ok_or_else(|| self.lacks(target))
+    }
+
+    fn point(&self, name: &str) -> Result<&RestorePoint> {
+        self.points().iter().find(|point| point.name == name).ok_or_else(|| {
+            ArchiveError::NotRestorable(format!(
+                "the archive has no restore point {name}; see `outrigger backup list`"
+            ))
+        })
+    }
+
+    fn lacks(&self, target: &Target) -> ArchiveError {
+        let ranges: Vec<_> =
+            self.restorable().iter().map(|it| format!("{} to {}", it.start(), it.end())).collect();
+        let mut shards = self.cluster.periods.iter().flat_map(|period| &period.layout.shards);
+        let empty =
+            shards.find(|it| self.shards.get(it).is_none_or(|it| it.windows().next().is_none()));
+        match (ranges.is_empty(), empty) {
+            (true, Some(shard)) => not_archived(*shard),
+            (true, None) => {
+                ArchiveError::NotRestorable("the archive has no moment of all contents".to_owned())
+            }
+            (false, _) => ArchiveError::NotRestorable(format!(
+                "the archive cannot restore {target}; it has {}",
+                ranges.join(", and ")
+            )),
+        }
+    }
+
+    fn plan_time(&self, period: &Period, time: Time) -> Result<Option<Plan>> {
+        let mut positions = BTreeMap::new();
+        for shard in &period.layout.shards {
+            let Some(manifest) = self.shards.get(shard) else { return Ok(None) };
+            let Some(window) = manifest.windows().find(|it| it.times.contains(&time)) else {
+                return Ok(None);
+            };
+            let lsn = self.archive.lsn_at(manifest, &window, time)?;
+            positions.insert(*shard, window.timeline.tip.position(lsn));
+        }
+        Ok(self.plan_period(period, time, positions))
+    }
+
+    fn plan_latest(&self, period: &Period) -> Option<Plan> {
+        let (mut time, mut positions) = (Time(u64::MAX), BTreeMap::new());
+        for shard in &period.layout.shards {
+            // A window that ends at a hole is not the latest state.
+            let window = self
+                .shards
+                .get(shard)?
+                .windows()
+                .next()
+                .filter(|it| it.end == it.timeline.tip.lsn)?;
+            time = time.min(window.timeline.complete.max(window.timeline.began));
+            positions.insert(*shard, window.timeline.end());
+        }
+        self.plan_period(period, time, positions)
+    }
+
+    fn plan_period(
+        &self,
+        period: &Period,
+        time: Time,
+        mut positions: BTreeMap<i32, Position>,
+    ) -> Option<Plan> {
+        positions
+            .iter_mut()
+            .for_each(|(shard, position)| *position = period.clamp(*shard, *position));
+        let time = if period.is_open { time } else { time.min(period.last.began) };
+        self.plan_positions(&period.layout, time, &positions)
+    }
+
+    fn plan_positions(
+        &self,
+        layout: &Layout,
+        time: Time,
+        positions: &BTreeMap<i32, Position>,
+    ) -> Option<Plan> {
+        let plan = |(shard, end): (&i32, &Position)| {
+            let manifest = self.shards.get(shard)?;
+            Some(ShardPlan::new(manifest, &manifest.windows().find(|it| it.contains(*end))?, *end))
+        };
+        let shards = positions.iter().map(plan).collect::<Option<_>>()?;
+        Some(Plan { time, layout: layout.clone(), epoch: self.cluster.epoch, shards })
+    }
+}
+
+/// Sorts ranges, and joins those that overlap.
+fn merged(ranges: impl Iterator<Item = RangeInclusive<Time>>) -> Vec<RangeInclusive<Time>> {
+    let mut ranges: Vec<_> = ranges.filter(|it| !it.is_empty()).collect();
+    ranges.sort_by_key(|it| *it.start());
+    ranges.dedup_by(|next, last| {
+        let overlaps = next.start() <= last.end();
+        if overlaps {
+            *last = *last.start()..=*next.end().max(last.end());
+        }
+        overlaps
+    });
+    ranges
+}

@@ -1,0 +1,60 @@
+//! Continuous archiving of replicas to a folder or an object store, and point-in-time restore.
+//!
+//! An archive consists of immutable objects and of manifests that name them. No lock protects it:
+//! the [`Rule`]s make old primaries, late requests and repeated ones harmless. All functions block,
+//! so an async program calls them in `spawn_blocking`.
+//!
+//! # Layout
+//! - [`Archive`]: sealed objects and manifests; `envelope` checksums and encrypts them
+//! - [`Objects`]: the store below it; `backend` implements it with the crate `object_store`
+//! - `manifest`, `timeline`: the contents for one shard; `retention`: what is removed
+//! - `cluster_manifest`: the distribution of rows over time, and the restore points
+//! - [`Uploader`], [`Maintenance`]: archive the log and the state of a [`Source`]
+//! - [`Archiver`]: their threads beside a replica
+//! - [`Inventory`]: the restorable moments, and the [`Plan`] for one of them
+//! - [`restore`]: carries a plan out; [`verify()`]: checks every object
+//! - [`Follower`]: repeats the archived log in a shard of a second site
+#![forbid(unsafe_code)]
+
+mod archive;
+mod archiver;
+#[cfg(feature = "folder")]
+mod backend;
+mod cluster_manifest;
+mod envelope;
+mod error;
+mod follower;
+mod inventory;
+mod log_reader;
+mod maintenance;
+mod manifest;
+mod objects;
+mod options;
+mod replica_source;
+pub mod restore;
+mod restore_point;
+mod retention;
+mod snapshot;
+mod source;
+mod target;
+mod timeline;
+mod uploader;
+mod verification;
+mod worker;
+
+pub use archive::{Archive, Rule};
+pub use archiver::{ArchiveStatus, Archiver};
+pub use cluster_manifest::{Cut, Layout, RestorePoint, RowMap};
+pub use error::ArchiveError;
+pub use follower::{FollowMode, FollowSource, FollowStatus, Follower};
+pub use inventory::{Inventory, Plan, ShardPlan, ShardSummary};
+pub use maintenance::Maintenance;
+pub use objects::{Condition, Objects, Version};
+pub use options::{ArchiveOptions, Location};
+pub use replica_source::confirmed_position;
+pub use source::{Source, View};
+pub use target::{Target, Time};
+pub use timeline::Position;
+pub use uploader::Uploader;
+pub use verification::{Verification, verify};
+pub use worker::Failure;

@@ -1,0 +1,103 @@
+//! The reader of archived log. An object holds the stored bytes of blocks, one behind the other.
+//!
+//! Every block is verified, and so is the running hash across objects.
+
+use bytes::{Buf, Bytes};
+use outrigger_wal::format::{Block, Record, RecordFlag};
+use outrigger_wal::{LogId, Lsn};
+
+use crate::archive::Archive;
+use crate::error::{ArchiveError, Result};
+use crate::manifest::Manifest;
+use crate::target::Time;
+use crate::timeline::{Extent, Timeline, Tip, Window};
+
+/// Passes the blocks of an object to `take`, and moves `tip` behind them.
+pub(crate) fn for_each_block(
+    (name, mut payload): (&str, Bytes),
+    log: u128,
+    tip: &mut Tip,
+    mut take: impl FnMut(Block) -> Result<()>,
+) -> Result<()> {
+    while !payload.is_empty() {
+        let at = Lsn(tip.lsn);
+        let block = Block::open(payload.clone(), at, LogId(log)).map_err(|cause| {
+            ArchiveError::corrupt(name, format!("has an invalid block at LSN {at}: {cause}"))
+        })?;
+        if !tip.advance(&block) {
+            return Err(ArchiveError::corrupt(
+                name,
+                format!("breaks the running hash at LSN {at}"),
+            ));
+        }
+        payload.advance(block.stored().len());
+        take(block)?;
+    }
+    Ok(())
+}
+
+/// Returns the records of a block that end behind `from` and by `to`, without voids.
+pub(crate) fn records(block: &Block, from: u64, to: u64) -> Result<Vec<Record>> {
+    let corrupt =
+        |cause: String| ArchiveError::corrupt(&format!("the block at LSN {}", block.lsn()), cause);
+    let records = block.records().map_err(|cause| corrupt(cause.to_string()))?;
+    let records = records.map(|record| record.map_err(|cause| corrupt(cause.to_string())));
+    let is_skipped = |it: &Record| it.flag == RecordFlag::Void || it.end.0 <= from || it.end.0 > to;
+    records.filter(|record| !record.as_ref().is_ok_and(is_skipped)).collect()
+}
+
+impl Archive {
+    /// Returns the log objects of an extent.
+    pub(crate) fn expand(&self, extent: &Extent) -> Result<Vec<Extent>> {
+        if extent.is_index { self.read_index(&extent.object) } else { Ok(vec![extent.clone()]) }
+    }
+
+    /// Passes the blocks that overlap this range of a timeline to `take`.
+    pub(crate) fn read_log(
+        &self,
+        (manifest, timeline): (&Manifest, &Timeline),
+        (from, to): (u64, u64),
+        mut take: impl FnMut(Block) -> Result<()>,
+    ) -> Result<()> {
+        let overlaps = |it: &Extent| it.to > from && it.from < to && from < to;
+        let mut extents = Vec::new();
+        for extent in timeline.extents.iter().filter(|it| overlaps(it)) {
+            extents.extend(self.expand(extent)?.into_iter().filter(overlaps));
+        }
+        let mut tip =
+            Tip { lsn: extents.first().map_or(from, |it| it.from.min(from)), ..Tip::default() };
+        let payloads = self.read_each(extents.iter().map(|it| it.object.clone()).collect());
+        for (extent, payload) in extents.iter().zip(payloads) {
+            if extent.from != tip.lsn {
+                break;
+            }
+            for_each_block((&extent.object.name, payload?), manifest.log, &mut tip, |block| {
+                if block.end().0 > from && block.lsn().0 < to { take(block) } else { Ok(()) }
+            })?;
+        }
+        if tip.lsn < to { Err(manifest.expired()) } else { Ok(()) }
+    }
+
+    /// Returns the start of the first block in a window that was sealed after `time`, or its end.
+    pub(crate) fn lsn_at(
+        &self,
+        manifest: &Manifest,
+        window: &Window<'_>,
+        time: Time,
+    ) -> Result<u64> {
+        let is_later = |it: &Extent| it.sealed > time && it.from < window.end;
+        let Some(extent) = window.timeline.extents.iter().find(|it| is_later(it)) else {
+            return Ok(window.end);
+        };
+        let mut lsn = window.end;
+        if let Some(extent) = self.expand(extent)?.into_iter().find(is_later) {
+            self.read_log((manifest, window.timeline), (extent.from, extent.to), |block| {
+                if Time(block.header().sealed_micros) > time {
+                    lsn = lsn.min(block.lsn().0);
+                }
+                Ok(())
+            })?;
+        }
+        Ok(lsn)
+    }
+}

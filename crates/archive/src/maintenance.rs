@@ -1,0 +1,175 @@
+//! The slow work on a shard's archive: snapshots, and the deletion of what has expired.
+//!
+//! It runs beside the uploader, on the replica that the manifest names, so it delays no log.
+
+use std::collections::BTreeSet;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::archive::{Archive, ObjectRef, Rule};
+use crate::error::Result;
+use crate::manifest::Manifest;
+use crate::options::ArchiveOptions;
+use crate::retention::expire;
+use crate::snapshot::{self, Chunk};
+use crate::source::Source;
+use crate::target::Time;
+use crate::timeline::{Position, Snapshot};
+
+/// A snapshot that is uploaded, and waits until the log before it is.
+#[derive(Debug)]
+struct PendingSnapshot {
+    seen: Manifest,
+    position: Position,
+    snapshot: Snapshot,
+}
+
+/// The maintenance of one replica. It has no clock and no thread of its own.
+#[derive(Debug)]
+pub struct Maintenance {
+    archive: Archive,
+    options: ArchiveOptions,
+    pending: Option<PendingSnapshot>,
+    has_garbage: bool,
+}
+
+impl Maintenance {
+    /// Creates the maintenance of an archive.
+    #[must_use]
+    pub const fn new(archive: Archive, options: ArchiveOptions) -> Self {
+        Self { archive, options, pending: None, has_garbage: false }
+    }
+
+    /// Returns whether a round would have work under this manifest.
+    pub(crate) fn is_due(&self, source: &dyn Source, manifest: &Manifest) -> bool {
+        let has_work =
+            || self.is_sweep_due(manifest, source.now()) || self.is_snapshot_due(source, manifest);
+        self.pending.is_some()
+            || (manifest.uploader == source.identity().instance.0
+                && (self.has_garbage || has_work()))
+    }
+
+    /// Does what is due. Returns whether it has uploaded or recorded a snapshot.
+    ///
+    /// # Errors
+    /// Any error leaves the archive consistent, and the next round tries again.
+    pub fn round(&mut self, source: &dyn Source) -> Result<bool> {
+        let mut manifest = self.archive.manifest(source.identity().shard.0)?;
+        if self.pending.is_some() || !self.is_due(source, &manifest) {
+            return self.record_snapshot();
+        }
+        let now = source.now();
+        // ORDER: deletion comes first, because a full store accepts no snapshot.
+        if self.is_sweep_due(&manifest, now) {
+            if !self.archive.enforces(Rule::FloorBeforeDeletion) {
+                self.raise_floor(&mut manifest, now);
+                self.delete_garbage(&manifest)?;
+            }
+            self.has_garbage = true;
+            manifest = self.archive.change(manifest.shard, |it| self.raise_floor(it, now))?;
+        }
+        // ORDER: a durable manifest has given the objects up.
+        let deleted = if self.has_garbage { self.delete_garbage(&manifest) } else { Ok(()) };
+        self.has_garbage = deleted.is_err();
+        let is_due = self.is_snapshot_due(source, &manifest);
+        if is_due {
+            let (at, chunks) = snapshot::upload(&self.archive, &manifest, source.store())?;
+            let index = self.archive.create_index(&manifest, &chunks)?;
+            let bytes = chunks.iter().map(|chunk| chunk.object.bytes).sum();
+            let snapshot = Snapshot { at: at.0, sealed: now, taken: source.now(), bytes, index };
+            self.pending = source.position(at).map(|position| PendingSnapshot {
+                seen: manifest,
+                position,
+                snapshot,
+            });
+            self.record_snapshot()?;
+        }
+        deleted.map(|()| is_due)
+    }
+
+    fn is_snapshot_due(&self, source: &dyn Source, manifest: &Manifest) -> bool {
+        let (timeline, applied) = (&manifest.current, source.store().applied().0);
+        let Some(last) = timeline.snapshots.last() else { return applied >= timeline.start };
+        // An index may begin before the snapshot, so only its share counts.
+        let shares = timeline.extents.iter().map(|it| {
+            let behind = it.to.saturating_sub(it.from.max(last.at));
+            u128::from(it.log_bytes) * u128::from(behind)
+                / u128::from(it.to.saturating_sub(it.from).max(1))
+        });
+        let is_long =
+            shares.sum::<u128>() >= self.options.snapshot_bytes.max(last.bytes / 2).into();
+        let is_old = source.now().since(last.taken) >= self.options.snapshot_interval();
+        (applied > last.at && (is_long || is_old))
+            || (applied >= last.at && manifest.wants_snapshot)
+    }
+
+    /// Adds the pending snapshot to its timeline, or gives it up. Returns whether it did either.
+    fn record_snapshot(&mut self) -> Result<bool> {
+        let Some(PendingSnapshot { seen, position, snapshot }) = &self.pending else {
+            return Ok(false);
+        };
+        let mut is_waiting = false;
+        self.archive.change(seen.shard, |manifest| {
+            let is_valid = manifest.accepts_uploads(seen, &self.archive);
+            let timeline = &mut manifest.current;
+            is_waiting = is_valid && timeline.tip.lsn < snapshot.at;
+            let fits = timeline.contains(*position) || !self.archive.enforces(Rule::SameHistory);
+            let is_newest = timeline.snapshots.last().is_none_or(|last| {
+                last.at < snapshot.at || (last.at == snapshot.at && manifest.wants_snapshot)
+            });
+            if is_valid && !is_waiting && fits && is_newest {
+                timeline.snapshots.push(Snapshot {
+                    sealed: timeline.sealed_before(snapshot.at),
+                    ..snapshot.clone()
+                });
+                manifest.wants_snapshot = false;
+            }
+        })?;
+        Ok(self.pending.take_if(|_| !is_waiting).is_some())
+    }
+
+    /// Returns whether something has expired, or abandoned uploads may have gathered.
+    fn is_sweep_due(&self, manifest: &Manifest, now: Time) -> bool {
+        let mut kept = manifest.clone();
+        expire(&mut kept, &self.options, now);
+        kept != *manifest || now.since(manifest.swept) >= self.options.keep
+    }
+
+    fn raise_floor(&self, manifest: &mut Manifest, now: Time) {
+        expire(manifest, &self.options, now);
+        manifest.raise_generation();
+        manifest.swept = now;
+    }
+
+    /// Deletes the objects of earlier generations that this manifest does not name.
+    fn delete_garbage(&self, manifest: &Manifest) -> Result<()> {
+        // Hashes need less memory than names. A collision only spares garbage.
+        let mut needed = BTreeSet::new();
+        let mut keep = |object: &ObjectRef| needed.extend([xxh3_64(object.name.as_bytes())]);
+        for timeline in manifest.timelines() {
+            for extent in &timeline.extents {
+                keep(&extent.object);
+                self.archive.expand(extent)?.iter().for_each(|it| keep(&it.object));
+            }
+            for snapshot in &timeline.snapshots {
+                keep(&snapshot.index);
+                self.archive
+                    .read_index::<Vec<Chunk>>(&snapshot.index)?
+                    .iter()
+                    .for_each(|it| keep(&it.object));
+            }
+        }
+        let mut garbage = Vec::new();
+        for kind in ["log", "state", "index"] {
+            self.archive.objects.list(
+                &format!("{}/{kind}", Manifest::folder(manifest.shard)),
+                &mut |name| {
+                    if manifest.is_older(&name) && !needed.contains(&xxh3_64(name.as_bytes())) {
+                        garbage.push(name);
+                    }
+                },
+            )?;
+        }
+        self.archive.objects.delete(garbage)
+    }
+}

@@ -1,0 +1,153 @@
+//! The manifest of a shard: its timelines, and the names of its objects.
+//!
+//! An object belongs to the archive only once the manifest names it. So a missing object is
+//! corruption, and never the end of the log.
+//!
+//! Each name ends with the manifest's *generation* at the upload. A deletion first raises the
+//! generation, and touches only older objects. A name that is deleted never enters a manifest again.
+
+use serde::{Deserialize, Serialize};
+
+use crate::archive::{Archive, ObjectRef, Rule};
+use crate::error::{ArchiveError, Result};
+use crate::target::Time;
+use crate::timeline::{Position, Timeline, Window};
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) cluster: u128,
+    pub(crate) shard: i32,
+    pub(crate) log: u128,
+    pub(crate) segment_bytes: u64,
+    /// An early position. Groups with equal peers have equal ids, but do not share this.
+    pub(crate) origin: Position,
+    pub(crate) generation: u64,
+    /// When the last deletion began.
+    pub(crate) swept: Time,
+    /// The replica that uploaded last, and takes the snapshots; 0 if there is none.
+    pub(crate) uploader: u128,
+    /// Whether the next snapshot is due, and must not reuse chunks.
+    pub(crate) wants_snapshot: bool,
+    /// The positions that restore points need, with their names.
+    pub(crate) pins: Vec<(String, Position)>,
+    pub(crate) earlier: Vec<Timeline>,
+    pub(crate) current: Timeline,
+}
+
+impl Manifest {
+    pub(crate) fn name(shard: i32) -> String {
+        format!("{}/manifest", Self::folder(shard))
+    }
+
+    pub(crate) fn folder(shard: i32) -> String {
+        format!("shards/{shard}")
+    }
+
+    /// Returns the name of the object whose log starts at this position.
+    pub(crate) fn log_name(&self, Position { epoch, lsn, .. }: Position) -> String {
+        format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::folder(self.shard), self.generation)
+    }
+
+    /// Names an object by its contents.
+    pub(crate) fn hashed(&self, kind: &str, payload: &[u8]) -> ObjectRef {
+        let object = ObjectRef::new(String::new(), payload);
+        let name =
+            format!("{}/{kind}/{:032x}.{}", Self::folder(self.shard), object.hash, self.generation);
+        ObjectRef { name, ..object }
+    }
+
+    /// Returns whether an object was uploaded in an earlier generation.
+    pub(crate) fn is_older(&self, name: &str) -> bool {
+        let generation = name.rsplit_once('.').and_then(|(_, it)| it.parse::<u64>().ok());
+        generation.is_some_and(|generation| generation < self.generation)
+    }
+
+    pub(crate) const fn raise_generation(&mut self) {
+        self.generation = self.generation.saturating_add(1);
+    }
+
+    /// Returns whether objects that were uploaded under `seen` may enter this manifest.
+    pub(crate) fn accepts_uploads(&self, seen: &Self, archive: &Archive) -> bool {
+        self.current.number == seen.current.number
+            && (self.generation == seen.generation || !archive.enforces(Rule::SameGeneration))
+    }
+
+    pub(crate) fn timelines(&self) -> impl DoubleEndedIterator<Item = &Timeline> {
+        self.earlier.iter().chain([&self.current])
+    }
+
+    pub(crate) fn timelines_mut(&mut self) -> impl Iterator<Item = &mut Timeline> {
+        self.earlier.iter_mut().chain([&mut self.current])
+    }
+
+    pub(crate) fn timeline(&self, number: u64) -> Result<&Timeline> {
+        self.timelines().find(|it| it.number == number).ok_or_else(|| self.expired())
+    }
+
+    pub(crate) fn expired(&self) -> ArchiveError {
+        ArchiveError::NotRestorable(format!(
+            "the archive no longer has the needed log of content {}; restore a later moment",
+            self.shard
+        ))
+    }
+
+    /// Returns all windows, the newest first.
+    pub(crate) fn windows(&self) -> impl Iterator<Item = Window<'_>> {
+        self.timelines().flat_map(Timeline::windows).rev()
+    }
+
+    /// Returns the newest restorable moment.
+    pub(crate) fn restorable_until(&self) -> Option<Time> {
+        self.windows().find(|it| !it.times.is_empty()).map(|it| *it.times.end())
+    }
+}
+
+impl Archive {
+    /// Reads the manifest of a shard that must have one.
+    pub(crate) fn manifest(&self, shard: i32) -> Result<Manifest> {
+        self.read_manifest(&Manifest::name(shard))?.ok_or_else(|| not_archived(shard))
+    }
+
+    /// Changes the manifest of a shard that must have one.
+    pub(crate) fn change(
+        &self,
+        shard: i32,
+        mut change: impl FnMut(&mut Manifest),
+    ) -> Result<Manifest> {
+        self.update(&Manifest::name(shard), |manifest| {
+            let mut manifest = manifest.ok_or_else(|| not_archived(shard))?;
+            change(&mut manifest);
+            Ok(manifest)
+        })
+    }
+
+    /// Uploads a list of extents or chunks.
+    pub(crate) fn create_index(
+        &self,
+        manifest: &Manifest,
+        list: &impl Serialize,
+    ) -> Result<ObjectRef> {
+        let payload = crate::archive::encode(list)?;
+        let object = manifest.hashed("index", &payload);
+        self.create(&object.name, payload)?;
+        Ok(object)
+    }
+
+    /// Asks for a snapshot of a shard that shares no object with earlier ones.
+    ///
+    /// # Errors
+    /// The manifest cannot be replaced.
+    pub fn request_snapshot(&self, shard: i32) -> Result<()> {
+        let request = |manifest: &mut Manifest| {
+            manifest.wants_snapshot = true;
+            manifest.raise_generation();
+        };
+        self.change(shard, request).map(drop)
+    }
+}
+
+pub(crate) fn not_archived(shard: i32) -> ArchiveError {
+    ArchiveError::NotRestorable(format!(
+        "the archive has no snapshot of content {shard}; see `outrigger state -e`"
+    ))
+}

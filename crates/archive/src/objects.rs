@@ -1,0 +1,50 @@
+//! The interface to an object store.
+
+use bytes::Bytes;
+
+use crate::error::Result;
+
+/// The version of an object, as its store names it.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Version {
+    /// The `ETag` of S3 and Azure.
+    pub tag: Option<String>,
+    /// The generation of Google Cloud Storage.
+    pub generation: Option<String>,
+}
+
+/// The condition of a write.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Condition {
+    /// None.
+    Always,
+    /// No object has the name.
+    Absent,
+    /// The object still has this version.
+    Unchanged(Version),
+}
+
+/// An object store. Reads see the latest write, but listings may lag.
+///
+/// A request that fails may take effect at any later time, also twice.
+pub trait Objects: Send + Sync {
+    /// Writes an object atomically and durably. Returns `false` if the condition did not hold.
+    fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool>;
+
+    /// Reads a small object with its version.
+    fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>>;
+
+    /// Reads several objects, at the same time if the store can.
+    fn read_many(&self, names: &[&str]) -> Vec<Result<Option<Bytes>>> {
+        names.iter().map(|name| Ok(self.read(name)?.map(|(bytes, _)| bytes))).collect()
+    }
+
+    /// Passes the names of all objects below a folder to `found`.
+    fn list(&self, folder: &str, found: &mut dyn FnMut(String)) -> Result<()>;
+
+    /// Deletes objects. Missing ones are no error.
+    fn delete(&self, names: Vec<String>) -> Result<()>;
+
+    /// Lets all requests fail at once from now on, also those in progress.
+    fn interrupt(&self) {}
+}

@@ -1,0 +1,102 @@
+//! The location of an archive, and the options for writing it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{ArchiveError, Result};
+
+/// The place of an archive, and its key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Location {
+    /// `file:///folder`, `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+    pub url: String,
+    /// A file with keys of 64 hexadecimal digits, one in each line. The first one encrypts. `None`:
+    /// no encryption.
+    pub key_file: Option<PathBuf>,
+}
+
+impl Location {
+    /// Returns the location of an archive that is not encrypted.
+    #[must_use]
+    pub fn new(url: impl Into<String>) -> Self {
+        Self { url: url.into(), key_file: None }
+    }
+
+    /// Checks the form of the URL and of the key file's path.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Config`].
+    pub fn check(&self) -> Result<()> {
+        let url = &self.url;
+        let has_scheme = |scheme| url.strip_prefix(scheme).is_some_and(|rest| !rest.is_empty());
+        if !["file:///", "s3://", "gs://", "az://"].into_iter().any(has_scheme) {
+            return Err(ArchiveError::Config(format!(
+                "{url:?} is no URL of an archive; use file:///FOLDER, s3://BUCKET/PREFIX, gs:// or az://"
+            )));
+        }
+        match self.key_file.as_ref().filter(|path| path.is_relative()) {
+            Some(path) => Err(ArchiveError::Config(format!(
+                "the key file {} needs an absolute path",
+                path.display()
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The options for writing an archive.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ArchiveOptions {
+    /// The pause between two uploads of log. Default 5 s.
+    pub interval: Duration,
+    /// How far back any moment can be restored. Default 14 days.
+    pub keep: Duration,
+    /// The number of snapshots that stay, with the log behind them, however old. Default 2.
+    pub keep_snapshots: usize,
+    /// Log that is uploaded without waiting for the interval, in bytes. Default 16 MiB.
+    pub object_bytes: u64,
+    /// Log between two snapshots, in bytes, unless half of the state is more. Default 256 MiB.
+    pub snapshot_bytes: u64,
+    /// The number of log objects that move from a manifest into one index. Default 256.
+    pub index_entries: usize,
+}
+
+impl Default for ArchiveOptions {
+    fn default() -> Self {
+        Self {
+            interval: Duration::from_secs(5),
+            keep: Duration::from_secs(14 * 86_400),
+            keep_snapshots: 2,
+            object_bytes: 16 << 20,
+            snapshot_bytes: 256 << 20,
+            index_entries: 256,
+        }
+    }
+}
+
+impl ArchiveOptions {
+    /// Checks the ranges.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Config`].
+    pub fn check(&self) -> Result<()> {
+        let cause = if !(100..=3_600_000).contains(&self.interval.as_millis()) {
+            "the interval of the archive must be between 100ms and 1h"
+        } else if self.keep < Duration::from_secs(1) || self.keep_snapshots == 0 {
+            "an archive must keep at least 1s and one snapshot"
+        } else if self.object_bytes == 0 || self.index_entries == 0 {
+            "objects and indexes of an archive cannot be empty"
+        } else {
+            return Ok(());
+        };
+        Err(ArchiveError::Config(cause.to_owned()))
+    }
+
+    /// Returns the longest time between two snapshots of a shard that is written.
+    pub(crate) fn snapshot_interval(&self) -> Duration {
+        (self.keep / 2).min(Duration::from_secs(86_400))
+    }
+}

@@ -1,0 +1,100 @@
+//! A running replica as the source of an archive.
+//!
+//! The log is read from its files, without the lock of the replica. Each block is verified.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_replica::control::Identity;
+use outrigger_replica::runtime::{ReadLevel, Replica, RetainReason};
+use outrigger_replica::store::StateStore;
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::{DiskExt, FileId};
+use outrigger_wal::format::{Block, BlockError};
+
+use crate::error::{ArchiveError, Result};
+use crate::source::{Source, View};
+use crate::target::Time;
+use crate::timeline::Position;
+use crate::worker::block_on;
+
+const READ_BYTES: u64 = 1 << 20;
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns a position behind all commits so far, if the mirrors confirm this replica as primary.
+pub async fn confirmed_position(replica: &Replica) -> Option<Position> {
+    replica.readable(ReadLevel::Linearizable, CONFIRM_TIMEOUT).await.ok()?;
+    let commit = replica.status().commit;
+    Some(Position::new(replica.epoch_at(commit)?, commit))
+}
+
+pub(crate) struct ReplicaSource {
+    pub(crate) replica: Replica,
+    pub(crate) store: Arc<dyn StateStore>,
+}
+
+impl Source for ReplicaSource {
+    fn identity(&self) -> Identity {
+        self.replica.identity()
+    }
+
+    fn now(&self) -> Time {
+        Time::now()
+    }
+
+    fn view(&self) -> View {
+        let status = self.replica.status();
+        let preferred = status
+            .config
+            .map(|it| it.in_sync_set().find(|id| *id != it.primary).unwrap_or(it.primary));
+        let is_preferred = preferred == Some(self.replica.instance());
+        View { start: self.replica.log_start(), commit: status.commit, is_preferred }
+    }
+
+    fn position(&self, lsn: Lsn) -> Option<Position> {
+        Some(Position::new(self.replica.epoch_at(lsn)?, lsn))
+    }
+
+    fn confirm(&self) -> Option<Position> {
+        block_on(confirmed_position(&self.replica)).ok()?
+    }
+
+    fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>> {
+        let Identity { log, segment_bytes, .. } = self.identity();
+        let unreadable = |cause: &dyn std::fmt::Display| {
+            ArchiveError::Local(format!(
+                "the local log at LSN {from} cannot be read: {cause}; check the disk"
+            ))
+        };
+        let read = |len: u64| {
+            let (file, len) =
+                (FileId::Segment(from.0 / segment_bytes), len.try_into().unwrap_or(0));
+            self.replica
+                .log_files()
+                .blocking()
+                .read(file, from.0 % segment_bytes, len)
+                .map_err(|it| unreadable(&it))
+        };
+        let bytes = read(to.since(from).min(READ_BYTES))?;
+        let first = match Block::open(bytes.clone(), from, log) {
+            Err(BlockError::TooShort { need }) => Block::open(read(need)?, from, log),
+            first => first,
+        };
+        // A later block that is invalid or incomplete is the first one of the next call.
+        let next = |last: &Block| {
+            let offset =
+                usize::try_from(last.end().since(from)).ok().filter(|at| *at < bytes.len())?;
+            Block::open(bytes.slice(offset..), last.end(), log).ok()
+        };
+        let blocks = std::iter::successors(Some(first.map_err(|it| unreadable(&it))?), next);
+        Ok(blocks.take_while(|block| block.end() <= to).collect())
+    }
+
+    fn retain(&self, from: Lsn) {
+        self.replica.retain_log(RetainReason::Archive, Some(from));
+    }
+
+    fn store(&self) -> &dyn StateStore {
+        &*self.store
+    }
+}

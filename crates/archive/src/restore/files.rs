@@ -1,0 +1,69 @@
+//! The download of a snapshot that consists of files.
+//!
+//! Chunks that an earlier attempt has written are checked, and not fetched again. No name from the
+//! archive leads out of the folder.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::num::NonZeroU64;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use outrigger_replica::store::files::is_safe_name;
+use outrigger_wal::disk::plain::make_dir;
+use rustix::fs::{Advice, fadvise};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::archive::{Archive, ObjectRef};
+use crate::error::{ArchiveError, Result};
+use crate::snapshot::Chunk;
+
+/// Writes the files into `dir`, durably.
+pub(super) fn download(
+    archive: &Archive,
+    chunks: &[Chunk],
+    dir: &Path,
+    progress: &mut dyn FnMut(u64),
+) -> Result<()> {
+    let (mut missing, mut paths, mut done) = (Vec::new(), BTreeSet::new(), 0);
+    for Chunk { place, object } in chunks {
+        let place = place.as_ref().filter(|(name, _)| is_safe_name(name));
+        let (name, offset) =
+            place.ok_or_else(|| ArchiveError::corrupt(&object.name, "has an invalid file name"))?;
+        let path = dir.join(name);
+        let folder = path.parent().unwrap_or(dir);
+        if paths.insert(folder.to_owned()) {
+            make_dir(folder).map_err(ArchiveError::local)?;
+        }
+        paths.insert(path.clone());
+        if existing_hash(&path, *offset, object) == Some(object.hash) {
+            done += object.bytes;
+            progress(done);
+        } else {
+            missing.push((path, *offset, object));
+        }
+    }
+    let payloads =
+        archive.read_each(missing.iter().map(|(.., object)| (*object).clone()).collect());
+    for ((path, offset, _), payload) in missing.iter().zip(payloads) {
+        let (payload, failed) = (payload?, ArchiveError::file(path));
+        let file =
+            File::options().write(true).create(true).truncate(false).open(path).map_err(&failed)?;
+        file.write_all_at(&payload, *offset).map_err(&failed)?;
+        // This hint starts the write-back, so the disk works while the next chunks are read.
+        fadvise(&file, *offset, NonZeroU64::new(payload.len() as u64), Advice::DontNeed).ok();
+        done += payload.len() as u64;
+        progress(done);
+    }
+    paths.iter().try_for_each(|path| {
+        File::open(path).and_then(|it| it.sync_all()).map_err(ArchiveError::file(path))
+    })
+}
+
+fn existing_hash(path: &Path, offset: u64, object: &ObjectRef) -> Option<u128> {
+    let file = File::open(path).ok()?;
+    file.metadata().ok()?.len().checked_sub(offset.checked_add(object.bytes)?)?;
+    let mut bytes = vec![0; usize::try_from(object.bytes).ok()?];
+    file.read_exact_at(&mut bytes, offset).ok()?;
+    Some(xxh3_128(&bytes))
+}

@@ -1,0 +1,174 @@
+//! The restore of one shard: its snapshot, then its log.
+//!
+//! A restore only reads the archive. Every byte is verified before a store gets it. A restore that
+//! was killed continues when it is repeated with the same plan.
+//!
+//! # Layout
+//! - `files`: snapshots that consist of files
+//! - `new_replica`: a replica with new ids around the restored store
+
+mod files;
+mod new_replica;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::plain::{make_dir, move_to, remove_all, replace};
+
+pub use self::new_replica::{STAGING_DIR, create_replica, is_staged, stage};
+use crate::archive::Archive;
+use crate::error::{ArchiveError, Result};
+use crate::inventory::ShardPlan;
+use crate::log_reader::records;
+use crate::manifest::Manifest;
+use crate::snapshot::{self, Chunk};
+
+/// Limits of the records that a store gets at once.
+const RUN_RECORDS: usize = 4096;
+const RUN_BYTES: u64 = 1 << 20;
+/// Log space that a restore replays again after it was killed.
+const CHECKPOINT_BYTES: u64 = 1 << 30;
+
+/// Opens a store in a folder, and creates the folder if it is missing.
+pub type OpenStore<'a> = &'a dyn Fn(&Path) -> std::result::Result<Arc<dyn StateStore>, StoreError>;
+
+/// Restores a shard into `dir/store`. `progress` gets how much of [`ShardPlan::bytes`] is done.
+///
+/// The folder must be missing, empty, or left by this function. It removes the work of another plan.
+///
+/// # Errors
+/// An object is corrupt or cannot be read, or the local disk fails.
+pub fn into_folder(
+    archive: &Archive,
+    plan: &ShardPlan,
+    dir: &Path,
+    open: OpenStore<'_>,
+    progress: &mut dyn FnMut(u64),
+) -> Result<Arc<dyn StateStore>> {
+    prepare(dir, &crate::archive::encode(plan)?)?;
+    let (folder, download) = (dir.join("store"), dir.join("download"));
+    if !folder.exists() {
+        let chunks: Vec<Chunk> = archive.read_index(&plan.snapshot.index)?;
+        if chunks.iter().all(|chunk| chunk.place.is_some()) {
+            files::download(archive, &chunks, &download, progress)?;
+        } else {
+            remove_all(&download)
+                .and_then(|()| make_dir(&download))
+                .map_err(ArchiveError::local)?;
+            load_pairs(archive, plan, &*open(&download)?, progress)?;
+        }
+        // ORDER: the snapshot is complete and durable before it has the store's name.
+        move_to(&download, &folder).map_err(ArchiveError::local)?;
+    }
+    let store = open(&folder)?;
+    // A store in memory has forgotten the pairs.
+    if store.applied() == Lsn::ZERO {
+        load_pairs(archive, plan, &*store, progress)?;
+    }
+    replay(archive, plan, &*store, progress)?;
+    Ok(store)
+}
+
+/// Restores a shard whose snapshots consist of pairs into an empty store.
+///
+/// # Errors
+/// As [`into_folder`].
+pub fn into_store(archive: &Archive, plan: &ShardPlan, store: &dyn StateStore) -> Result<()> {
+    load_pairs(archive, plan, store, &mut |_| {})?;
+    replay(archive, plan, store, &mut |_| {})
+}
+
+/// Empties the folder, unless it holds the work of this plan.
+fn prepare(dir: &Path, plan: &[u8]) -> Result<()> {
+    let path = dir.join("plan");
+    match std::fs::read(&path) {
+        Ok(found) if found == plan => return Ok(()),
+        Err(_) if dir.join("store").exists() => {
+            return Err(ArchiveError::Local(format!(
+                "{} holds a store; choose an empty folder",
+                dir.display()
+            )));
+        }
+        _ => make_dir(dir).map_err(ArchiveError::local)?,
+    }
+    // ORDER: no plan claims files that are partly removed, or are those of another one.
+    write_durably(&path, &[])?;
+    for name in [new_replica::COMPLETE, "store", "download"] {
+        remove_all(&dir.join(name)).map_err(ArchiveError::local)?;
+    }
+    write_durably(&path, plan)
+}
+
+fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
+    let new = path.with_extension("new");
+    std::fs::write(&new, bytes).map_err(ArchiveError::file(&new))?;
+    replace(&new, path).map_err(ArchiveError::local)
+}
+
+fn load_pairs(
+    archive: &Archive,
+    plan: &ShardPlan,
+    store: &dyn StateStore,
+    progress: &mut dyn FnMut(u64),
+) -> Result<()> {
+    let chunks: Vec<Chunk> = archive.read_index(&plan.snapshot.index)?;
+    if chunks.iter().any(|chunk| chunk.place.is_some()) {
+        return Err(another_program());
+    }
+    let (mut failure, mut done) = (None, 0);
+    let mut pairs =
+        archive.read_each(chunks.into_iter().map(|it| it.object).collect()).flat_map(|payload| {
+            done += payload.as_ref().map_or(0, |it| it.len() as u64);
+            progress(done);
+            match payload.and_then(snapshot::pairs) {
+                Ok(pairs) => pairs.into_iter().map(Ok).collect(),
+                Err(error) => {
+                    vec![Err(StoreError::Other { cause: failure.insert(error).to_string() })]
+                }
+            }
+        });
+    let restored = store.restore(Lsn(plan.snapshot.at), &mut pairs);
+    drop(pairs);
+    failure.map_or(restored.map_err(Into::into), Err)
+}
+
+fn another_program() -> ArchiveError {
+    ArchiveError::local(
+        "this store cannot open the snapshot; restore with the program that wrote the archive",
+    )
+}
+
+/// Applies the log from the store's position to the end of the plan.
+pub(crate) fn replay(
+    archive: &Archive,
+    plan: &ShardPlan,
+    store: &dyn StateStore,
+    progress: &mut dyn FnMut(u64),
+) -> Result<()> {
+    let (from, to) = (store.applied().0, plan.end.lsn);
+    if from < plan.snapshot.at {
+        return Err(another_program());
+    }
+    let manifest =
+        archive.check_manifest::<Manifest>(&Manifest::name(plan.shard), &mut Vec::new())?;
+    let manifest = manifest.filter(|it| it.log == plan.log).ok_or(ArchiveError::NoArchive)?;
+    let mut run = Vec::new();
+    archive.read_log((&manifest, manifest.timeline(plan.timeline)?), (from, to), |block| {
+        run.append(&mut records(&block, from, to)?);
+        let end = block.end().min(Lsn(to));
+        if run.len() >= RUN_RECORDS || end.since(store.applied()) >= RUN_BYTES || end.0 == to {
+            if !run.is_empty() {
+                store.apply(&run)?;
+                run.clear();
+            }
+            store.advance(end);
+            if end.since(store.checkpointed()) >= CHECKPOINT_BYTES {
+                store.checkpoint()?;
+            }
+            progress(plan.bytes().saturating_sub(to - end.0));
+        }
+        Ok(())
+    })
+}

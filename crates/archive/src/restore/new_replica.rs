@@ -1,0 +1,174 @@
+//! A new replica around a restored store.
+//!
+//! The store is staged first, and gets its ids later. Its LSNs must keep growing, so the new log
+//! starts behind the archived one, as if everything before was recycled. Replicas of the same plan
+//! get the same first block, and need no base backup. Replicas of different plans share no epoch.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use outrigger_replica::control::{ControlFile, Identity};
+use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
+use outrigger_wal::disk::plain::{PlainDisk, PlainOptions, make_dir, move_to, remove_all};
+use outrigger_wal::disk::{DiskError, DiskExt, DiskOp, FileId};
+use outrigger_wal::format::{
+    Block, EpochEntry, MAX_SEGMENT_BYTES, Record, RecordFlag, Seal, SegmentHead,
+};
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
+
+use super::{OpenStore, into_folder, write_durably};
+use crate::archive::Archive;
+use crate::error::{ArchiveError, Result};
+use crate::inventory::ShardPlan;
+use crate::timeline::Position;
+
+/// The folder of an unfinished restore in a data directory.
+pub const STAGING_DIR: &str = "restore";
+/// The file in it that has the end of the restored log, once the store is durable.
+pub(super) const COMPLETE: &str = "complete";
+
+/// Returns the start of the new log. It is a boundary for segments of any size.
+const fn log_start(end: Position) -> Lsn {
+    Lsn((end.lsn / MAX_SEGMENT_BYTES + 2).saturating_mul(MAX_SEGMENT_BYTES))
+}
+
+/// Returns whether a data directory holds a restored store that waits for [`create_replica`].
+#[must_use]
+pub fn is_staged(data_dir: &Path) -> bool {
+    data_dir.join(STAGING_DIR).join(COMPLETE).exists()
+}
+
+/// Restores a shard into a data directory that is missing or empty. The store gets `last_records`
+/// behind the archived ones.
+///
+/// # Errors
+/// As [`into_folder`], or the directory holds other files.
+///
+/// # Durability
+/// The store is durable when this returns.
+pub fn stage(
+    archive: &Archive,
+    plan: &ShardPlan,
+    data_dir: &Path,
+    open: OpenStore<'_>,
+    last_records: &[Bytes],
+    progress: &mut dyn FnMut(u64),
+) -> Result<()> {
+    make_dir(data_dir).map_err(ArchiveError::local)?;
+    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
+    let mut entries = std::fs::read_dir(data_dir).map_err(ArchiveError::file(data_dir))?.flatten();
+    if entries
+        .any(|it| [STAGING_DIR, LOCK_NAME, "lost+found"].iter().all(|ours| it.file_name() != *ours))
+    {
+        let dir = data_dir.display();
+        return Err(ArchiveError::Local(format!(
+            "{dir} is not empty, and a restore overwrites nothing; choose another directory"
+        )));
+    }
+    let dir = data_dir.join(STAGING_DIR);
+    // A store that has other last records is the work of another plan.
+    let (path, wanted) = (dir.join("last-records"), last_records.concat());
+    if std::fs::read(&path).ok().as_ref() != Some(&wanted) {
+        remove_all(&path)
+            .and_then(|()| remove_all(&dir))
+            .and_then(|()| make_dir(&dir))
+            .map_err(ArchiveError::local)?;
+        write_durably(&path, &wanted)?;
+    }
+    let store = into_folder(archive, plan, &dir, open, progress)?;
+    let mut end = Lsn(plan.end.lsn);
+    for body in last_records {
+        let lsn = end;
+        end = lsn.saturating_add(body.len() as u64 + PAGE_BYTES);
+        store.apply(&[Record { lsn, end, flag: RecordFlag::Record, body: body.clone() }])?;
+    }
+    store.advance(log_start(plan.end));
+    store.checkpoint()?;
+    drop(store);
+    write_durably(
+        &dir.join(COMPLETE),
+        &postcard::to_stdvec(&plan.end).map_err(ArchiveError::local)?,
+    )
+}
+
+/// Turns a staged data directory into a replica with these ids, in the place of `Replica::init`.
+/// Its store is in the folder `store`. The call can be repeated after a crash.
+///
+/// # Errors
+/// Nothing is staged, or the disk fails.
+pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
+    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
+    let dir = data_dir.join(STAGING_DIR);
+    if !data_dir.join(FileId::Control(0).name()).exists() {
+        let path = dir.join(COMPLETE);
+        let end = std::fs::read(&path).map_err(ArchiveError::file(&path))?;
+        let end = postcard::from_bytes(&end).map_err(ArchiveError::local)?;
+        if !data_dir.join("store").exists() {
+            move_to(&dir.join("store"), &data_dir.join("store")).map_err(ArchiveError::local)?;
+        }
+        let (mut disk, control) =
+            create_log(data_dir, identity, end).map_err(ArchiveError::local)?;
+        // ORDER: the control file is written last. The replica exists once it is there.
+        control.create(&mut disk.blocking()).map_err(ArchiveError::local)?;
+        disk.close();
+    }
+    remove_all(&dir).map_err(ArchiveError::local)
+}
+
+fn create_log(
+    data_dir: &Path,
+    identity: Identity,
+    end: Position,
+) -> std::result::Result<(PlainDisk, ControlFile), DiskError> {
+    let Identity { log, shard, segment_bytes, .. } = identity;
+    let (start, hash) = (log_start(end), RunningHash((end.nonce ^ u128::from(end.lsn) << 1) | 1));
+    // Epoch 0 stands for the archived history, so the first primary has epoch 1, as everywhere.
+    let epoch = Epoch { number: 0, nonce: hash.0 };
+    let epochs =
+        vec![EpochEntry { epoch, start: Lsn(PAGE_BYTES), instance: InstanceId::default() }];
+    let head = SegmentHead {
+        log,
+        shard,
+        segment_bytes,
+        start,
+        predecessor_end: start,
+        predecessor_hash: hash,
+        epochs: epochs.clone(),
+    };
+    let seal = Seal {
+        log,
+        lsn: start,
+        epoch: 0,
+        hash_before: hash,
+        durable: start,
+        commit: start,
+        sealed_micros: 0,
+    };
+    let block = Block::segment_head(&head, &seal);
+    let mut options = PlainOptions::new(data_dir.join("wal"));
+    remove_all(&options.log_dir)?;
+    (options.instance_dir, options.threads, options.create) = (Some(data_dir.to_owned()), 1, true);
+    let (mut disk, file) = (PlainDisk::open(options)?, FileId::Prepared(0));
+    disk.blocking().run(DiskOp::Create(file))?;
+    disk.blocking().run(DiskOp::Zero { file, at: 0, len: segment_bytes })?;
+    disk.blocking().run(DiskOp::Write {
+        file,
+        at: 0,
+        parts: vec![block.stored().clone()],
+        dsync: false,
+    })?;
+    disk.blocking().publish(file, FileId::Segment(start.0 / segment_bytes))?;
+    let mark = DurableMark { epoch: 0, lsn: block.end() };
+    Ok((
+        disk,
+        ControlFile {
+            identity,
+            durable: mark,
+            commit: mark,
+            retain_from: start,
+            epochs,
+            ..ControlFile::default()
+        },
+    ))
+}

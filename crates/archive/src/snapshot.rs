@@ -1,0 +1,96 @@
+//! Snapshots: the files or the pairs of a store, in chunks that are named by their contents.
+//!
+//! A chunk that the previous snapshot has is not sent again. Chunks of pairs end at keys that their
+//! hash selects, so a change in one place leaves the other chunks as they are.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes};
+use outrigger_replica::store::{KeyRange, Pair, StateStore};
+use outrigger_wal::Lsn;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::archive::{Archive, ObjectRef};
+use crate::error::{ArchiveError, Result};
+use crate::manifest::Manifest;
+
+const CHUNK_BYTES: usize = 4 << 20;
+const MEAN_PAIR_CHUNK_BYTES: u64 = 1 << 20;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    /// The file and the offset in it; `None` for pairs.
+    pub(crate) place: Option<(String, u64)>,
+    pub(crate) object: ObjectRef,
+}
+
+/// Uploads the state of a store, and returns its LSN and its chunks.
+pub(crate) fn upload(
+    archive: &Archive,
+    manifest: &Manifest,
+    store: &dyn StateStore,
+) -> Result<(Lsn, Vec<Chunk>)> {
+    let previous = manifest.windows().next().filter(|_| !manifest.wants_snapshot);
+    let known: Vec<Chunk> = match previous.map(|it| archive.read_index(&it.snapshot.index)) {
+        None | Some(Err(ArchiveError::Corrupt { .. })) => Vec::new(),
+        Some(chunks) => chunks?,
+    };
+    let mut known: BTreeMap<_, _> =
+        known.into_iter().map(|it| (it.object.hash, it.object)).collect();
+    // An earlier attempt may have uploaded most of the state.
+    let mut present = std::collections::BTreeSet::new();
+    archive.objects.list(&format!("{}/state", Manifest::folder(manifest.shard)), &mut |name| {
+        present.extend([name])
+    })?;
+    known.retain(|_, object| present.contains(&object.name));
+    let mut chunks = Vec::new();
+    let mut add = |place, payload: Vec<u8>| {
+        let new = manifest.hashed("state", &payload);
+        let object = known.get(&new.hash).cloned().unwrap_or(new);
+        if present.insert(object.name.clone()) {
+            archive.create(&object.name, payload)?;
+        }
+        chunks.push(Chunk { place, object });
+        Ok::<_, ArchiveError>(())
+    };
+    if let Some(mut files) = store.files()? {
+        while let Some(chunk) = files.next_chunk(CHUNK_BYTES)? {
+            add(Some((chunk.position.name, chunk.position.offset)), chunk.bytes.into())?;
+        }
+        return Ok((files.at(), chunks));
+    }
+    let pairs = store.snapshot(&KeyRange::all())?;
+    let (at, mut payload) = (pairs.at(), Vec::new());
+    for pair in pairs {
+        let (key, value) = pair?;
+        for field in [&key, &value] {
+            payload.put_u32_le(field.len().try_into().map_err(ArchiveError::local)?);
+            payload.put_slice(field);
+        }
+        let is_boundary = xxh3_64(&key) % MEAN_PAIR_CHUNK_BYTES < (key.len() + value.len()) as u64;
+        if is_boundary || payload.len() >= CHUNK_BYTES {
+            add(None, std::mem::take(&mut payload))?;
+        }
+    }
+    add(None, payload)?;
+    Ok((at, chunks))
+}
+
+/// Decodes a chunk of pairs.
+pub(crate) fn pairs(mut payload: Bytes) -> Result<Vec<Pair>> {
+    let field = |payload: &mut Bytes| {
+        let len = payload
+            .try_get_u32_le()
+            .ok()
+            .map(|len| len as usize)
+            .filter(|len| *len <= payload.len());
+        len.map(|len| payload.split_to(len))
+            .ok_or_else(|| ArchiveError::corrupt("a chunk of a snapshot", "cannot be decoded"))
+    };
+    let mut pairs = Vec::new();
+    while !payload.is_empty() {
+        pairs.push((field(&mut payload)?, field(&mut payload)?));
+    }
+    Ok(pairs)
+}

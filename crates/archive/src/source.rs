@@ -1,0 +1,48 @@
+//! The interface to the replica that is archived.
+
+use outrigger_replica::control::Identity;
+use outrigger_replica::store::StateStore;
+use outrigger_wal::Lsn;
+use outrigger_wal::format::Block;
+
+use crate::error::Result;
+use crate::target::Time;
+use crate::timeline::Position;
+
+/// The log and the role of a replica at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct View {
+    /// The oldest LSN that is not recycled.
+    pub start: Lsn,
+    /// The commit LSN, as far as the replica knows it and holds the log.
+    pub commit: Lsn,
+    /// Whether it should upload: it is the first mirror in sync, or a primary without one.
+    pub is_preferred: bool,
+}
+
+/// A replica, with the clock of its host.
+pub trait Source {
+    /// Returns its ids.
+    fn identity(&self) -> Identity;
+
+    /// Reads the wall clock.
+    fn now(&self) -> Time;
+
+    /// Returns its present state.
+    fn view(&self) -> View;
+
+    /// Returns the position at a committed LSN, as far as the epoch table goes back.
+    fn position(&self, lsn: Lsn) -> Option<Position>;
+
+    /// Returns a position behind all commits so far. Only a primary that is not deposed has one.
+    fn confirm(&self) -> Option<Position>;
+
+    /// Returns the committed block at `from`, and some of those behind it that end by `to`.
+    fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>>;
+
+    /// Retains the log from this LSN on, within the budget of a slot.
+    fn retain(&self, from: Lsn);
+
+    /// Returns its store.
+    fn store(&self) -> &dyn StateStore;
+}

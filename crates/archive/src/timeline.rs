@@ -1,0 +1,164 @@
+//! A timeline: archived log of one shard that continues without a fork, and its snapshots.
+//!
+//! A failover continues the timeline. A new one begins after an accepted loss of data, and after
+//! log was recycled before it was archived. Retention and corruption leave holes in a timeline.
+
+use std::ops::RangeInclusive;
+
+use outrigger_wal::format::Block;
+use outrigger_wal::{Epoch, Lsn};
+use serde::{Deserialize, Serialize};
+
+use crate::archive::ObjectRef;
+use crate::target::Time;
+
+/// An LSN with the epoch of the byte before it. Logs that share a position are equal up to it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
+pub struct Position {
+    /// The number of the epoch.
+    pub epoch: u64,
+    /// The LSN.
+    pub lsn: u64,
+    /// The nonce of the epoch.
+    pub nonce: u128,
+}
+
+impl Position {
+    /// Returns the position at `lsn`, behind a byte of this epoch.
+    #[must_use]
+    pub const fn new(epoch: Epoch, lsn: Lsn) -> Self {
+        Self { epoch: epoch.number, lsn: lsn.0, nonce: epoch.nonce }
+    }
+}
+
+/// A range of log: an object with its blocks, or an index that lists such extents.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Extent {
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+    /// The latest time in any block of the timeline up to `to`. Clocks may step back.
+    pub(crate) sealed: Time,
+    /// The stored bytes of its blocks.
+    pub(crate) log_bytes: u64,
+    pub(crate) object: ObjectRef,
+    pub(crate) is_index: bool,
+}
+
+/// The state at one LSN.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    pub(crate) at: u64,
+    /// No block before `at` is later than this.
+    pub(crate) sealed: Time,
+    pub(crate) taken: Time,
+    pub(crate) bytes: u64,
+    /// The list of its chunks.
+    pub(crate) index: ObjectRef,
+}
+
+/// The end of a timeline's log.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct Tip {
+    pub(crate) lsn: u64,
+    /// The running hash; `None` before the first block.
+    pub(crate) hash: Option<u128>,
+    pub(crate) sealed: Time,
+    /// The start of the timeline, then that of each later epoch.
+    pub(crate) epochs: Vec<Position>,
+}
+
+impl Tip {
+    /// Moves behind a block. Returns `false` if the block does not continue the log.
+    pub(crate) fn advance(&mut self, block: &Block) -> bool {
+        if block.lsn().0 != self.lsn || self.hash.is_some_and(|it| it != block.hash_before().0) {
+            return false;
+        }
+        if self.epochs.last().is_some_and(|last| last.epoch != block.epoch()) {
+            let by_head =
+                block.segment_head_entry().and_then(|head| Some(head.starting_epoch()?.epoch));
+            let begun = by_head.or_else(|| Some(block.epoch_begin_entry()?.epoch));
+            let Some(epoch) = begun else { return false };
+            self.epochs.push(Position::new(epoch, block.lsn()));
+        }
+        (self.lsn, self.hash) = (block.end().0, Some(block.hash_after().0));
+        self.sealed = self.sealed.max(Time(block.header().sealed_micros));
+        true
+    }
+
+    pub(crate) fn position(&self, lsn: u64) -> Position {
+        let epoch = self.epochs.iter().rfind(|start| start.lsn < lsn).or(self.epochs.first());
+        Position { lsn, ..epoch.copied().unwrap_or_default() }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Timeline {
+    pub(crate) number: u64,
+    pub(crate) start: u64,
+    pub(crate) began: Time,
+    pub(crate) tip: Tip,
+    /// The timeline has every commit that was acknowledged before this time.
+    pub(crate) complete: Time,
+    /// Both in the order of their LSNs.
+    pub(crate) extents: Vec<Extent>,
+    pub(crate) snapshots: Vec<Snapshot>,
+}
+
+/// The states that one snapshot and the log behind it can restore.
+#[derive(Clone, Debug)]
+pub(crate) struct Window<'a> {
+    pub(crate) timeline: &'a Timeline,
+    pub(crate) snapshot: &'a Snapshot,
+    pub(crate) end: u64,
+    pub(crate) times: RangeInclusive<Time>,
+}
+
+impl Window<'_> {
+    pub(crate) fn contains(&self, position: Position) -> bool {
+        (self.snapshot.at..=self.end).contains(&position.lsn) && self.timeline.contains(position)
+    }
+}
+
+impl Timeline {
+    /// Returns a timeline without log. Everything before `start` was sealed by `began`.
+    pub(crate) fn new(number: u64, start: Position, began: Time) -> Self {
+        Self {
+            number,
+            start: start.lsn,
+            began,
+            tip: Tip { lsn: start.lsn, hash: None, sealed: began, epochs: vec![start] },
+            complete: Time::default(),
+            extents: Vec::new(),
+            snapshots: Vec::new(),
+        }
+    }
+
+    pub(crate) fn end(&self) -> Position {
+        self.tip.position(self.tip.lsn)
+    }
+
+    pub(crate) fn contains(&self, position: Position) -> bool {
+        (self.start..=self.tip.lsn).contains(&position.lsn)
+            && self.tip.position(position.lsn) == position
+    }
+
+    /// Returns a time by which everything before `lsn` was sealed.
+    pub(crate) fn sealed_before(&self, lsn: u64) -> Time {
+        let extent = self.extents.iter().find(|extent| extent.to >= lsn);
+        if lsn <= self.start { self.began } else { extent.map_or(self.tip.sealed, |it| it.sealed) }
+    }
+
+    pub(crate) fn windows(&self) -> impl DoubleEndedIterator<Item = Window<'_>> {
+        self.snapshots.iter().map(|snapshot| {
+            let (mut end, mut until) = (snapshot.at, Time::default());
+            for extent in self.extents.iter().filter(|extent| extent.to >= snapshot.at) {
+                if extent.from > end {
+                    break;
+                }
+                (end, until) = (extent.to, extent.sealed);
+            }
+            let until = if end == self.tip.lsn { self.complete } else { until };
+            Window { timeline: self, snapshot, end, times: snapshot.sealed..=until }
+        })
+    }
+}

@@ -1,0 +1,171 @@
+//! The archiver and the follower of an instance, as its coordinator orders them.
+//!
+//! An instance serves even if neither can start. It ignores a deposed coordinator.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use outrigger_archive::{
+    Archive, ArchiveError, Archiver, Failure, Follower, Position, confirmed_position,
+};
+use outrigger_replica::runtime::{ClientHandle, Replica, RetainReason};
+use outrigger_replica::store::StateStore;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
+
+/// The first bytes of an [`Order`].
+pub(crate) const QUESTION: &[u8] = b"?archive";
+const FILE_NAME: &str = "archive.json";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Order {
+    pub(super) coordinator_epoch: u64,
+    /// `None`: they stay, and the primary uploads its log at once.
+    pub(super) settings: Option<ArchiveSettings>,
+    /// Whether the archive knows the present layout. No instance begins to write to it before.
+    pub(super) is_claimed: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Reply {
+    /// Behind all commits before the order arrived. Only from a primary.
+    pub(super) position: Option<Position>,
+    pub(super) report: ShardReport,
+}
+
+#[derive(Default)]
+struct State {
+    coordinator_epoch: u64,
+    settings: ArchiveSettings,
+    is_unsaved: bool,
+    follower: Option<Follower>,
+    archiver: Option<Archiver>,
+    /// Why they did not start.
+    follow_failure: Option<Failure>,
+    archive_failure: Option<Failure>,
+}
+
+pub(crate) struct InstanceArchive {
+    path: PathBuf,
+    replica: Replica,
+    store: Arc<dyn StateStore>,
+    /// `None` once the instance stops.
+    state: Mutex<Option<State>>,
+}
+
+impl InstanceArchive {
+    /// Returns the settings of the last run in a data directory.
+    pub(crate) fn saved_settings(dir: &Path) -> ArchiveSettings {
+        super::load(&dir.join(FILE_NAME)).unwrap_or_default()
+    }
+
+    pub(crate) fn start(
+        dir: &Path,
+        replica: &Replica,
+        store: Arc<dyn StateStore>,
+        settings: ArchiveSettings,
+    ) -> Arc<Self> {
+        let service = Self {
+            path: dir.join(FILE_NAME),
+            replica: replica.clone(),
+            store,
+            state: Mutex::default(),
+        };
+        let mut state = State { settings, ..State::default() };
+        service.start_missing(&mut state);
+        Arc::new(Self { state: Mutex::new(Some(state)), ..service })
+    }
+
+    /// Uploads the rest of the log, and ends the threads.
+    pub(crate) fn stop(&self) {
+        let state = self.state.lock().take();
+        drop(state);
+    }
+
+    /// Answers an order in the background.
+    pub(crate) fn request(self: Arc<Self>, caller: &ClientHandle, op: u64, body: &Bytes) {
+        let Some(order) = super::decode::<Order>(QUESTION, body) else { return caller.hang_up() };
+        let caller = caller.clone();
+        self.replica.clone().spawn(async move {
+            // ORDER: an upload that the order asks for includes this position.
+            let position = confirmed_position(&self.replica).await;
+            match tokio::task::spawn_blocking(move || self.obey(order)).await {
+                Ok(Some(report)) => {
+                    caller.respond(op, super::encode(b"", &Reply { position, report }))
+                }
+                _ => caller.hang_up(),
+            }
+        });
+    }
+
+    fn obey(&self, order: Order) -> Option<ShardReport> {
+        let mut state = self.state.lock();
+        let state = state.as_mut().filter(|it| it.coordinator_epoch <= order.coordinator_epoch)?;
+        state.coordinator_epoch = order.coordinator_epoch;
+        let mut report = ShardReport::default();
+        let Some(wanted) = order.settings else {
+            state
+                .archiver
+                .iter()
+                .filter(|_| self.replica.status().serving_epoch.is_some())
+                .for_each(Archiver::flush);
+            return Some(report);
+        };
+        let is_usable = order.is_claimed || wanted.location.is_none();
+        let location = if is_usable { &wanted.location } else { &state.settings.location }.clone();
+        self.set_settings(state, ArchiveSettings { location, ..wanted.clone() });
+        self.start_missing(state);
+        if state.settings.location == wanted.location {
+            report.archive.failure.clone_from(&state.archive_failure);
+            report.archive = state.archiver.as_ref().map_or(report.archive, Archiver::status);
+        }
+        report.follow.failure.clone_from(&state.follow_failure);
+        report.follow = state.follower.as_ref().map_or(report.follow, Follower::status);
+        Some(report)
+    }
+
+    /// Stops what has other settings, and saves the new ones.
+    fn set_settings(&self, state: &mut State, new: ArchiveSettings) {
+        if state.settings.follow != new.follow {
+            (state.follower, state.follow_failure) = (None, None);
+        }
+        if (&state.settings.location, &state.settings.options) != (&new.location, &new.options) {
+            (state.archiver, state.archive_failure) = (None, None);
+            if new.location.is_none() {
+                self.replica.retain_log(RetainReason::Archive, None);
+            }
+        }
+        if state.settings != new || state.is_unsaved {
+            let saved = super::save(&self.path, &new);
+            state.is_unsaved = saved
+                .inspect_err(
+                    |error| tracing::warn!(%error, "the settings of the archive are not saved yet"),
+                )
+                .is_err();
+            state.settings = new;
+        }
+    }
+
+    fn start_missing(&self, state: &mut State) {
+        let (replica, store) = (&self.replica, || Arc::clone(&self.store));
+        let ArchiveSettings { location, options, follow } = state.settings.clone();
+        if let (Some(location), None) = (location, &state.archiver) {
+            let archiver = Archive::open(&location)
+                .and_then(|it| Archiver::start_with(replica, store(), it, options, false));
+            state.archiver = started(archiver, &mut state.archive_failure);
+        }
+        if let (Some(FollowSettings { location, source, mode }), None) = (follow, &state.follower) {
+            let follower = Archive::open(&location)
+                .and_then(|it| Follower::start(replica, store(), it, source, mode));
+            state.follower = started(follower, &mut state.follow_failure);
+        }
+    }
+}
+
+fn started<T>(result: Result<T, ArchiveError>, failure: &mut Option<Failure>) -> Option<T> {
+    Failure::record(failure, "opening the archive", result.as_ref().err());
+    result.ok()
+}

@@ -1,0 +1,68 @@
+//! The archive of a cluster, its restore, and a second site.
+//!
+//! The catalog holds the settings. The coordinator passes them to every instance, and gets its
+//! status in return, so they change without a restart. An instance keeps them in a file, and
+//! archives also while no coordinator runs. Requests and files are JSON.
+//!
+//! # Layout
+//! - `settings`: the settings, and the status that administrators see
+//! - `instance`: the archiver and the follower of an instance
+//! - `coordinator`: the coordinator's tasks; `survey`: one round of questions to the instances
+//! - [`restore`]: the restore of a host's instances, before their cluster exists
+
+mod coordinator;
+mod instance;
+pub mod restore;
+mod settings;
+mod survey;
+
+use std::path::Path;
+
+use bytes::Bytes;
+use outrigger_wal::disk::plain;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub(crate) use self::coordinator::ClusterArchive;
+pub(crate) use self::instance::{InstanceArchive, QUESTION};
+pub use self::settings::{ArchiveReport, ArchiveSettings, FollowSettings, ShardReport};
+use crate::error::Error;
+
+/// Encodes a message behind the word that identifies it.
+pub(crate) fn encode(word: &[u8], value: &impl Serialize) -> Bytes {
+    [word, &serde_json::to_vec(value).unwrap_or_default()].concat().into()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(word: &[u8], bytes: &[u8]) -> Option<T> {
+    serde_json::from_slice(bytes.strip_prefix(word)?).ok()
+}
+
+pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    decode(b"", &std::fs::read(path).ok()?)
+}
+
+/// Replaces a file atomically and durably.
+pub(crate) fn save(path: &Path, value: &impl Serialize) -> Result<(), Error> {
+    let new = path.with_extension("new");
+    std::fs::write(&new, encode(b"", value))
+        .and_then(|()| plain::replace(&new, path).map_err(std::io::Error::other))
+        .map_err(|cause| Error::file("cannot be written", path, cause))
+}
+
+/// Calls the archive from an async task. The process can end while the call hangs.
+///
+/// # Errors
+/// Those of `work`, or no thread starts.
+pub async fn detached<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, outrigger_archive::ArchiveError> + Send + 'static,
+) -> Result<T, outrigger_archive::ArchiveError> {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    // Without the thread, the channel closes.
+    drop(
+        std::thread::Builder::new()
+            .name("archive".to_owned())
+            .spawn(move || drop(sender.send(work()))),
+    );
+    let cause = "a thread has ended, or cannot be started; check the process limit (ulimit -u)";
+    result.await.map_err(|_| outrigger_archive::ArchiveError::Local(cause.to_owned()))?
+}

@@ -1,0 +1,127 @@
+//! `outrigger backup list`, `verify` and `snapshot`.
+
+use std::time::{Duration, Instant};
+
+use indicatif::{HumanBytes, ProgressBar};
+use outrigger_archive::{ArchiveError, Inventory, RestorePoint, ShardSummary, Target};
+use outrigger_node::error::{Error, Verdict};
+use outrigger_wal::Lsn;
+
+use super::Source;
+use crate::cli::page::{Cell, Label, Page, Row};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const MOMENTS: &[Label] = &[("From", "from"), ("To", "to")];
+const POINTS: &[Label] =
+    &[("Name", "name"), ("Time", "time"), ("Restorable", "restorable"), ("LSNs", "lsns")];
+const FINDINGS: &[Label] = &[("Object", "object"), ("Finding", "finding")];
+const SHARDS: &[Label] = &[
+    ("Content", "content"),
+    ("Restorable until", "restorable_until"),
+    ("End of log", "end"),
+    ("Log bytes", "log_bytes"),
+    ("Snapshots", "snapshots"),
+    ("State bytes", "state_bytes"),
+];
+
+pub(super) fn list(source: &Source) -> Result<(), Error> {
+    let mut page = Page::default();
+    describe(&mut page, &Inventory::read(&source.open()?)?);
+    page.print(source.client.json)
+}
+
+fn describe(page: &mut Page, inventory: &Inventory) {
+    let moments: Vec<_> = inventory
+        .restorable()
+        .iter()
+        .map(|it| Row::new([it.start(), it.end()].map(|it| it.to_string().into())))
+        .collect();
+    let point = |RestorePoint { name, cut, .. }: &RestorePoint| {
+        let is_sound = inventory.plan(&Target::Name(name.clone())).is_ok();
+        let lsns: Vec<_> = cut.positions.values().map(|it| Lsn(it.lsn).to_string()).collect();
+        Row::new([
+            name.as_str().into(),
+            cut.began.to_string().into(),
+            is_sound.into(),
+            lsns.join(" ").into(),
+        ])
+        .bad_if(!is_sound)
+    };
+    let shard = |it: ShardSummary| {
+        Row::new([
+            Cell::Signed(it.shard.into()),
+            it.restorable_until.map_or(Cell::Missing("none"), |time| time.to_string().into()),
+            Cell::Lsn(Lsn(it.end.lsn)),
+            it.log_bytes.into(),
+            (it.snapshots.len() as u64).into(),
+            it.snapshots.last().map_or(0, |(_, bytes)| *bytes).into(),
+        ])
+    };
+    if moments.is_empty() {
+        page.line("No moment can be restored for all contents");
+    }
+    page.rows("restorable", "Restorable moments", MOMENTS, moments);
+    page.rows("points", "Restore points", POINTS, inventory.points().iter().map(point).collect());
+    page.rows("contents", "Contents", SHARDS, inventory.shards().map(shard).collect());
+}
+
+pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
+    let archive = source.open()?;
+    if is_deep && !Inventory::read(&archive)?.is_key_value() {
+        return Err(super::not_key_value());
+    }
+    let (bar, mut objects, mut bytes) = (ProgressBar::new_spinner(), 0_u64, 0_u64);
+    let mut found = outrigger_archive::verify(&archive, &mut |more| {
+        (objects, bytes) = (objects + 1, bytes.saturating_add(more));
+        bar.set_message(format!("{} are verified", HumanBytes(bytes)));
+    })?;
+    bar.set_message("restoring the snapshots");
+    let restores = if is_deep {
+        found.replay_all(super::scratch_dir()?.path(), &outrigger_kv::open_store)?
+    } else {
+        0
+    };
+    bar.finish_and_clear();
+    let row = |finding: &ArchiveError| match finding {
+        ArchiveError::Corrupt { object, cause } => {
+            Row::new([object, cause].map(|it| it.as_str().into())).bad_if(true)
+        }
+        other => Row::new([Cell::Missing("-"), other.to_string().into()]).bad_if(true),
+    };
+    let mut page = Page::default();
+    let counts = [
+        (("Objects", "objects"), objects),
+        (("Bytes", "bytes"), bytes),
+        (("Restores", "restores"), restores),
+        (("Findings", "findings"), found.findings.len() as u64),
+    ];
+    page.facts("verified", "Verified", counts.map(|(label, count)| (label, count.into())).into());
+    if source.client.json || !found.findings.is_empty() {
+        page.rows(
+            "findings",
+            "Corrupt or missing",
+            FINDINGS,
+            found.findings.iter().map(row).collect(),
+        );
+    }
+    describe(&mut page, &found.sound);
+    if !found.findings.is_empty() {
+        page.line("If the cluster runs, `outrigger backup snapshot` makes later moments restorable again.");
+        page.line("`outrigger restore --nearest` uses only the sound objects.");
+    }
+    page.print(source.client.json)?;
+    Ok(Verdict::good_if(found.findings.is_empty() && !found.sound.restorable().is_empty()))
+}
+
+pub(super) fn snapshot(source: &Source) -> Result<(), Error> {
+    let (archive, began) = (source.open()?, Instant::now());
+    Inventory::read(&archive)?.shards().try_for_each(|it| archive.request_snapshot(it.shard))?;
+    while Inventory::read(&archive)?.shards().any(|it| it.wants_snapshot) {
+        if began.elapsed() >= source.client.timeouts.stall() {
+            let text = "the snapshots are requested, and not complete yet; `outrigger backup list` counts them";
+            return Err(Error::Partial(text.to_owned()));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    source.client.print_done("every content has a new snapshot")
+}

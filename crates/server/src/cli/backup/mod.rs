@@ -1,0 +1,162 @@
+//! `outrigger backup`: the archive of a cluster.
+//!
+//! # Layout
+//! - `settings`: `configure` and `promote`, which ask the coordinator
+//! - `contents`: `list`, `verify` and `snapshot`; `rows`: `get` and `export`. With `--from`, they
+//!   need no cluster.
+
+mod contents;
+mod rows;
+mod settings;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use outrigger_archive::{Archive, Location, Target};
+use outrigger_cluster::admin::{Answer, Request};
+use outrigger_node::error::{Error, Verdict};
+use outrigger_node::{admin_rpc, process};
+
+use super::admin_client::{AdminClient, answer_error};
+use crate::launcher::archive::report;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Backup {
+    /// Start, change or stop the archiving of a running cluster
+    Configure(settings::Configure),
+    /// Show the restorable moments and the restore points
+    List(Source),
+    /// Name the present state of all contents; it stays restorable until it is deleted
+    Create {
+        /// Name of the restore point
+        name: String,
+        #[command(flatten)]
+        client: AdminClient,
+    },
+    /// Delete a restore point
+    Delete {
+        /// Name of the restore point
+        name: String,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Read every object; exit code 1 if one is corrupt or missing
+    Verify {
+        /// Also restore every snapshot below TMPDIR, replay the log, and compare with the next one
+        #[arg(long)]
+        deep: bool,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Upload the whole state again, so that later moments need no older object
+    Snapshot(Source),
+    /// Print the value that a row had; exit code 1 if there was none
+    Get {
+        /// Key of the row
+        key: String,
+        #[command(flatten)]
+        state: rows::PastState,
+    },
+    /// Print the rows that a content had: key, tab, value
+    Export {
+        /// Number of the content [default: all, one after the other]
+        #[arg(long = "content", value_name = "N")]
+        shard: Option<i32>,
+        #[command(flatten)]
+        state: rows::PastState,
+    },
+    /// Make a second site independent, so that it accepts writes
+    Promote(settings::Promote),
+}
+
+/// The archive that a command opens itself.
+#[derive(Debug, Args)]
+pub(super) struct Source {
+    /// The archive [default: the one that the coordinator names]
+    #[arg(long, value_name = "URL")]
+    from: Option<String>,
+    /// The key of an encrypted archive
+    #[arg(long, value_name = "FILE", value_parser = absolute)]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    client: AdminClient,
+}
+
+/// Parses a path for other processes, which have another working directory.
+pub(super) fn absolute(text: &str) -> std::io::Result<PathBuf> {
+    std::path::absolute(text)
+}
+
+impl Source {
+    fn location(&self) -> Result<Location, Error> {
+        let missing = |cause| Error::Option {
+            option: "--from",
+            cause: format!("give the URL of the archive, because {cause}"),
+        };
+        let named = match &self.from {
+            Some(url) => Location::new(url),
+            None => process::runtime()?
+                .block_on(report(&self.client.address.coordinator, self.client.timeouts.response()))
+                .map_err(|_| {
+                    missing(format!(
+                        "no coordinator answers at {}",
+                        self.client.address.coordinator
+                    ))
+                })?
+                .and_then(|report| report.settings.location)
+                .ok_or_else(|| missing("the cluster writes none".to_owned()))?,
+        };
+        Ok(Location { url: named.url, key_file: self.key_file.clone().or(named.key_file) })
+    }
+
+    fn open(&self) -> Result<Archive, Error> {
+        Ok(Archive::open(&self.location()?)?)
+    }
+}
+
+/// Creates a folder for restored stores.
+fn scratch_dir() -> Result<tempfile::TempDir, Error> {
+    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    let dir = tempfile::Builder::new().prefix("outrigger-backup-").permissions(mode).tempdir();
+    dir.map_err(|cause| Error::file("cannot be written", &std::env::temp_dir(), cause))
+}
+
+fn not_key_value() -> Error {
+    Error::Denied {
+        text: "an embedder's program has written this archive, and only that can read its state"
+            .to_owned(),
+    }
+}
+
+impl Backup {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        match self {
+            Self::Configure(configure) => process::runtime()?.block_on(configure.run())?,
+            Self::Promote(promote) => process::runtime()?.block_on(promote.run())?,
+            Self::Create { name, client } => {
+                Target::check_name(&name)?;
+                let request = Request::CreateRestorePoint(name);
+                match process::runtime()?.block_on(admin_rpc::ask(
+                    &client.address.coordinator,
+                    &request,
+                    client.timeouts.stall(),
+                ))? {
+                    Answer::Done { text } => client.print_done(&text)?,
+                    answer => return Err(answer_error(answer)),
+                }
+            }
+            Self::Delete { name, source } => match source.open()?.delete_point(&name)? {
+                true => {
+                    source.client.print_done(&format!("the restore point {name} is deleted"))?
+                }
+                false => return Err(Error::Partial(format!("there is no restore point {name}"))),
+            },
+            Self::List(source) => contents::list(&source)?,
+            Self::Verify { deep, source } => return contents::verify(&source, deep),
+            Self::Snapshot(source) => contents::snapshot(&source)?,
+            Self::Get { key, state } => state.print_row(&key)?,
+            Self::Export { shard, state } => state.export(shard)?,
+        }
+        Ok(Verdict::Good)
+    }
+}

@@ -1,0 +1,133 @@
+//! `outrigger backup get` and `export`: rows of the past, without a cluster.
+//!
+//! Both restore one content at a time into a temporary folder.
+
+use clap::Args;
+use outrigger_archive::{Archive, Plan, Target, restore};
+use outrigger_cluster::catalog::PartitionMap;
+use outrigger_kv::buckets::Buckets;
+use outrigger_node::archive::restore::RestoreRequest;
+use outrigger_node::error::Error;
+use outrigger_replica::store::{KeyRange, kv};
+use serde_json::json;
+
+use super::Source;
+use crate::launcher::plan_restore;
+use crate::output::{Lines, print_bytes, print_error, print_json};
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct PastState {
+    /// A restore point, a time with its zone (2026-03-01T09:30:00Z), or `latest`
+    #[arg(long, value_name = "NAME|TIME|latest", default_value_t)]
+    to: Target,
+    /// Verify the archive first; if it lacks the target or is corrupt, take the newest sound state
+    /// before it
+    #[arg(long)]
+    nearest: bool,
+    #[command(flatten)]
+    source: Source,
+}
+
+struct Reader {
+    archive: Archive,
+    plan: Plan,
+    buckets: Buckets,
+}
+
+impl PastState {
+    fn open(&self) -> Result<Reader, Error> {
+        let request = RestoreRequest {
+            from: self.source.location()?,
+            to: self.to.clone(),
+            accepts_nearest: self.nearest,
+            follows: false,
+        };
+        let plan = plan_restore(&request)?;
+        if self.nearest {
+            print_error(format_args!(
+                "the nearest sound state has every commit before {}",
+                plan.time
+            ));
+        }
+        let map = plan
+            .layout
+            .map
+            .clone()
+            .filter(|_| plan.layout.is_key_value)
+            .ok_or_else(super::not_key_value)?;
+        let map = PartitionMap {
+            version: map.version,
+            shards: [].into(),
+            moves: None,
+            value: map.value.into(),
+        };
+        let buckets = Buckets::from_partition_map(&map).map_err(|_| super::not_key_value())?;
+        Ok(Reader { archive: Archive::open(&request.from)?, plan, buckets })
+    }
+
+    pub(super) fn print_row(&self, key: &str) -> Result<(), Error> {
+        let (reader, from, mut found) = (self.open()?, kv::row_key(key.as_bytes()), None);
+        let range = KeyRange { to: Some([&*from, &[0]].concat().into()), from };
+        reader.read(reader.owner(key.as_bytes()), &range, |_, value| {
+            found = Some(value.to_vec());
+            Ok(())
+        })?;
+        match found.ok_or_else(|| Error::Partial(format!("no row {key:?} at {}", self.to)))? {
+            value if self.source.client.json => {
+                print_json(&json!({ "key": key, "value": String::from_utf8_lossy(&value) }))
+            }
+            value => print_bytes(&[&*value, b"\n"].concat()),
+        }
+    }
+
+    pub(super) fn export(&self, shard: Option<i32>) -> Result<(), Error> {
+        let (reader, mut lines) = (self.open()?, Lines::new());
+        for shard in shard.map_or_else(|| reader.plan.layout.shards.clone(), |one| [one].into()) {
+            reader.read(shard, &kv::row_range(), |key, value| {
+                let [key, value] = [key, value].map(String::from_utf8_lossy);
+                if self.source.client.json {
+                    lines.json(&json!({ "key": key, "value": value }))
+                } else {
+                    lines.text(format_args!("{key}\t{value}"))
+                }
+            })?;
+        }
+        lines.finish()
+    }
+}
+
+impl Reader {
+    fn owner(&self, key: &[u8]) -> i32 {
+        self.buckets.shard_of(key).0
+    }
+
+    fn read(
+        &self,
+        shard: i32,
+        range: &KeyRange,
+        mut take: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let plan = self.plan.shards.iter().find(|it| it.shard == shard);
+        let plan = plan.ok_or_else(|| Error::Option {
+            option: "--content",
+            cause: format!("that state has no content {shard}"),
+        })?;
+        let dir = super::scratch_dir()?;
+        let store = restore::into_folder(
+            &self.archive,
+            plan,
+            dir.path(),
+            &outrigger_kv::open_store,
+            &mut |_| {},
+        )?;
+        let failed = |error| Error::Store { dir: dir.path().to_owned(), error };
+        for pair in store.snapshot(range).map_err(failed)? {
+            let (key, value) = pair.map_err(failed)?;
+            // During an expansion, a second content may hold a copy.
+            if let Some(key) = key.get(1..).filter(|key| self.owner(key) == shard) {
+                take(key, &value)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! The archive in `outrigger state`: its lag, its newest restorable moment, and its last error.
+
+use std::time::Duration;
+
+use humantime::format_duration;
+use outrigger_archive::{Failure, Time};
+use outrigger_node::archive::ArchiveReport;
+
+use crate::cli::page::{Cell, Fact, Page};
+
+/// An archive is late if it is this much older than three of its intervals.
+const GRACE: Duration = Duration::from_secs(60);
+
+/// A problem of the archive, or of a second site.
+pub(in crate::cli) struct Problem {
+    pub(super) what: &'static str,
+    pub(super) url: String,
+    pub(super) since: Time,
+    pub(super) why: String,
+    pub(super) next: &'static str,
+}
+
+/// Adds the facts of the archives that the cluster writes and follows.
+pub(super) fn add(page: &mut Page, report: &ArchiveReport) {
+    let facts = |url: &str,
+                 (label, moment): (_, Option<Time>),
+                 lag: u64,
+                 failure: Option<&Failure>|
+     -> Vec<Fact> {
+        let describe = |it: &Failure| {
+            format!(
+                "{} {}: {}",
+                if it.is_over { "over; it began at" } else { "since" },
+                it.since,
+                it.cause
+            )
+        };
+        vec![
+            (("URL", "url"), url.into()),
+            (label, moment.map_or(Cell::Missing("not known yet"), |it| it.to_string().into())),
+            (
+                ("Age of that moment", "age_seconds"),
+                moment.map_or(Cell::Missing("-"), |_| Cell::Seconds(report.age(moment).as_secs())),
+            ),
+            (("Lag in bytes", "lag_bytes"), lag.into()),
+            (
+                ("Last error", "last_error"),
+                failure.map_or(Cell::Missing("none"), |it| describe(it).into()),
+            ),
+        ]
+    };
+    if let Some(location) = &report.settings.location {
+        let moment = (("Newest restorable moment", "restorable_until"), report.restorable_until());
+        let mut facts = facts(
+            &location.url,
+            moment,
+            report.shards.iter().map(|it| it.archive.lag_bytes).sum(),
+            report.archive_failure(),
+        );
+        let options = &report.settings.options;
+        facts.extend([
+            (("Encrypted", "encrypted"), location.key_file.is_some().into()),
+            (("Interval", "interval"), format_duration(options.interval).to_string().into()),
+            (("Keeps", "keep_seconds"), Cell::Seconds(options.keep.as_secs())),
+        ]);
+        page.rule().facts("archive", "Archive", facts);
+    }
+    if let Some(follow) = &report.settings.follow {
+        let moment = (("Has every commit before", "complete_until"), report.followed_until());
+        let lag = report.shards.iter().map(|it| it.follow.lag_bytes).sum();
+        page.rule().facts(
+            "follow",
+            "Second site (read-only)",
+            facts(&follow.location.url, moment, lag, report.follow_failure()),
+        );
+    }
+}
+
+/// Returns the errors that last, and else the moments that are too old.
+pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
+    let cause = |failure: Option<&Failure>, moment: Option<Time>, silence: &str| {
+        let is_late = report.age(moment)
+            > GRACE.saturating_add(report.settings.options.interval.saturating_mul(3));
+        let lasting = failure.filter(|it| !it.is_over).map(|it| (it.since, it.cause.clone()));
+        lasting.or_else(|| is_late.then(|| (moment.unwrap_or(report.since), silence.to_owned())))
+    };
+    let archive = report.settings.location.as_ref().and_then(|location| {
+        let silence = "an upload is slow or hangs, a first snapshot is not complete, or a content is down";
+        let (since, why) = cause(report.archive_failure(), report.restorable_until(), silence)?;
+        let next = "remove the cause, and the archive catches up; or `outrigger backup configure --archive NEW_URL`";
+        Some(Problem { what: "archiving fails or lags", url: location.url.clone(), since, why, next })
+    });
+    let follow = report.settings.follow.as_ref().and_then(|follow| {
+        let silence = "the source is down or does not archive, or this site is too slow";
+        let (since, why) = cause(report.follow_failure(), report.followed_until(), silence)?;
+        let next =
+            "check the source with `outrigger state -e`; if it is lost: `outrigger backup promote`";
+        Some(Problem {
+            what: "this site falls behind its source",
+            url: follow.location.url.clone(),
+            since,
+            why,
+            next,
+        })
+    });
+    archive.into_iter().chain(follow).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_archive::Location;
+    use outrigger_node::archive::ShardReport;
+
+    use super::*;
+
+    #[test]
+    fn an_archive_that_stops_without_an_error_is_a_problem() {
+        let mut report = ArchiveReport {
+            shards: vec![ShardReport::default(); 2],
+            layout_until: Some(Time(u64::MAX)),
+            ..ArchiveReport::default()
+        };
+        report.settings.location = Some(Location::new("file:///backups"));
+        report.now = Time(1_000_000_000);
+        report.shards[0].archive.restorable_until = Some(report.now);
+        for (other, count) in
+            [(Some(Time(990_000_000)), 0), (Some(Time(900_000_000)), 1), (None, 1)]
+        {
+            report.shards[1].archive.restorable_until = other;
+            assert_eq!(problems(&report).len(), count, "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The checks around the start of an archive: it is free before, and restorable afterwards.
+
+use std::time::Duration;
+
+use outrigger_archive::{Archive, ArchiveError, Location};
+use outrigger_cluster::admin::{Answer, Request};
+use outrigger_node::admin_rpc;
+use outrigger_node::archive::{ArchiveReport, detached};
+use outrigger_node::error::Error;
+use outrigger_wal::ClusterId;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::wait_progress::WaitProgress;
+
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Refuses an archive that is known to be another cluster's. Only the hosts need credentials, and
+/// the coordinator checks again.
+pub(crate) async fn check_free(
+    location: Option<Location>,
+    cluster: ClusterId,
+) -> Result<(), Error> {
+    let Some(location) = location else { return Ok(()) };
+    let url = location.url.clone();
+    match timeout(CHECK_TIMEOUT, detached(move || Archive::open(&location)?.check_owner(cluster)))
+        .await
+    {
+        Ok(Err(error @ (ArchiveError::Foreign | ArchiveError::WrongKey(_)))) => {
+            Err(Error::Denied { text: format!("cannot archive to {url}: {error}") })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Asks the coordinator for the status of the archive.
+pub(crate) async fn report(
+    address: &str,
+    max_wait: Duration,
+) -> Result<Option<ArchiveReport>, Error> {
+    match admin_rpc::ask(address, &Request::Diagnostics, max_wait).await? {
+        Answer::Diagnostics(diagnostics) => Ok(ArchiveReport::of(&diagnostics)),
+        _ => Err(Error::Denied {
+            text: "the coordinator does not tell the status of its archive".to_owned(),
+        }),
+    }
+}
+
+/// Waits until the archive is restorable, and describes it. A large state may need longer.
+pub(crate) async fn wait_restorable(
+    address: &str,
+    max_wait: Duration,
+    show_progress: bool,
+) -> Result<String, Error> {
+    let _progress = WaitProgress::new("waiting for the first snapshots", show_progress);
+    let deadline = Instant::now() + max_wait;
+    loop {
+        let report = report(address, max_wait).await?.unwrap_or_default();
+        let Some(Location { url, .. }) = &report.settings.location else {
+            return Ok("the cluster is not archived".to_owned());
+        };
+        if let Some(failure) = report.archive_failure().filter(|it| !it.is_over) {
+            return Err(Error::Partial(format!(
+                "the cluster runs, but cannot archive to {url}: {}. It keeps trying; `outrigger \
+                 backup configure` changes the settings",
+                failure.cause
+            )));
+        }
+        if let Some(time) = report.restorable_until() {
+            return Ok(format!("the archive at {url} is restorable up to {time}"));
+        }
+        if Instant::now() >= deadline {
+            return Ok(format!(
+                "the archive at {url} is NOT restorable yet; `outrigger state` shows when it is"
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

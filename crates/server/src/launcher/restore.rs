@@ -1,0 +1,246 @@
+//! The creation of a cluster from an archive.
+//!
+//! All hosts restore and verify their instances at the same time. The cluster is created only
+//! afterwards, with new ids. A repeated command continues with the plan that the agents remember.
+
+use std::time::Duration;
+
+use outrigger_archive::{Archive, ArchiveError, FollowMode, FollowSource, Inventory, Plan, verify};
+use outrigger_cluster::admin::Request;
+use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
+use outrigger_cluster::placement::{Layout, Role};
+use outrigger_cluster::settings::{RESTORED_EPOCH, RESTORED_SHARDS};
+use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::archive::restore::{self, HostJob, RestoreRequest};
+use outrigger_node::archive::{FollowSettings, detached};
+use outrigger_node::config::ClusterConfig;
+use outrigger_node::error::Error;
+use outrigger_wal::{ClusterId, ShardId};
+use tokio::time::{Instant, sleep};
+
+use super::archive::POLL_INTERVAL;
+use super::bootstrap::ClusterCreation;
+use crate::output::is_interactive;
+use crate::wait_progress::WaitProgress;
+
+/// The time between two lines of progress, without a terminal.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// A second site adds a record to each batch. With these segments, that fits behind any write.
+const FOLLOWER_SEGMENT_BYTES: u64 = 8 << 20;
+
+/// Finds the state that a request names. For the nearest one, it verifies the whole archive.
+///
+/// # Errors
+/// The archive lacks the state, or cannot be read.
+pub fn plan_restore(request: &RestoreRequest) -> Result<Plan, ArchiveError> {
+    let archive = Archive::open(&request.from)?;
+    if request.accepts_nearest {
+        verify(&archive, &mut |_| {})?.sound.plan_nearest(&request.to)
+    } else {
+        Inventory::read(&archive)?.plan(&request.to)
+    }
+}
+
+/// A restore that fits its cluster file.
+#[derive(Debug)]
+pub struct ClusterRestore<'a> {
+    config: ClusterConfig,
+    layout: &'a Layout,
+    request: RestoreRequest,
+    /// The state that it restores.
+    pub plan: Plan,
+    map: PartitionMap,
+    /// Whether an earlier attempt has restored all instances.
+    is_staged: bool,
+}
+
+impl<'a> ClusterRestore<'a> {
+    /// Plans a restore, or finds the one that was interrupted. With `max_wait` of `None`, no agent
+    /// is asked. Nothing changes.
+    ///
+    /// # Errors
+    /// The archive lacks the state, the hosts cannot take it, or they run another cluster.
+    pub async fn prepare(
+        config: &ClusterConfig,
+        layout: &'a Layout,
+        request: RestoreRequest,
+        max_wait: Option<Duration>,
+    ) -> Result<Self, Error> {
+        let (mut remembered, mut is_staged) = (None, false);
+        for (host, max_wait) in config.hosts.iter().filter_map(|host| Some((host, max_wait?))) {
+            let status =
+                ask_agent(&host.agent, &AgentRequest::Watch { known_generation: 0 }, max_wait)
+                    .await?;
+            let has_instances =
+                !matches!(status, AgentResponse::Status { instances, .. } if instances.is_empty());
+            let job = restore::ask_agent(&host.agent, None, max_wait)
+                .await?
+                .job
+                .filter(|job| job.request == request);
+            if has_instances && job.is_none() {
+                let text = format!(
+                    "host {} belongs to a cluster, and a restore creates a new one; use agents with empty directories",
+                    host.name()
+                );
+                return Err(Error::Denied { text });
+            }
+            (remembered, is_staged) =
+                (remembered.or(job.map(|job| job.plan)), is_staged || has_instances);
+        }
+        let plan = match (remembered, request.clone()) {
+            (Some(plan), _) => plan,
+            (None, request) => detached(move || plan_restore(&request)).await?,
+        };
+        let map =
+            check_fit(config, layout, &request, &plan).map_err(|text| Error::Denied { text })?;
+        let mut config = config.clone();
+        for shard in plan.shards.iter().filter(|_| request.follows) {
+            config.segment_bytes = config
+                .segment_bytes
+                .max(shard.segment_bytes.saturating_mul(2).min(FOLLOWER_SEGMENT_BYTES));
+        }
+        Ok(Self { config, layout, request, plan, map, is_staged })
+    }
+
+    /// Restores and starts the cluster, and returns the address of its coordinator.
+    ///
+    /// # Errors
+    /// The step that failed. Repeating the restore continues there.
+    pub async fn run(&self, show_progress: bool, timeout: Duration) -> Result<String, Error> {
+        let creation =
+            ClusterCreation::begin(&self.config, self.layout, show_progress, timeout).await?;
+        if !self.is_staged {
+            self.stage(&creation, show_progress, timeout).await?;
+        }
+        let settings =
+            [(RESTORED_SHARDS, self.plan.shards.len() as u64), (RESTORED_EPOCH, self.plan.epoch)];
+        let follow = self.request.follows.then(|| FollowSettings {
+            location: self.request.from.clone(),
+            source: FollowSource::new(&self.plan),
+            mode: FollowMode::Follow,
+        });
+        let address = creation
+            .start(settings.map(|(name, value)| (name.to_owned(), value)).into(), follow)
+            .await?;
+        // ORDER: the coordinator routes no client before this.
+        creation.execute(&address, &Request::RestorePartitionMap(self.map.clone())).await?;
+        creation.wait_for_archive(&address).await?;
+        Ok(address)
+    }
+
+    fn job(&self, cluster: ClusterId, host: &str) -> HostJob {
+        let placed = self
+            .layout
+            .instances
+            .iter()
+            .filter(|it| it.location.host == host && self.map.shards.contains(&it.shard));
+        HostJob {
+            request: self.request.clone(),
+            plan: self.plan.clone(),
+            cluster: cluster.0,
+            program: self.config.program.clone(),
+            instances: placed.map(|it| (it.shard.0, it.location.data_dir.clone().into())).collect(),
+        }
+    }
+
+    /// Has all hosts restore their instances, and waits for them.
+    async fn stage(
+        &self,
+        creation: &ClusterCreation<'_>,
+        show_progress: bool,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let jobs: Vec<_> = self
+            .config
+            .hosts
+            .iter()
+            .map(|host| (host, self.job(creation.cluster, host.name())))
+            .collect();
+        for (host, job) in &jobs {
+            restore::ask_agent(&host.agent, Some(job), timeout).await?;
+        }
+        let (bar, mut reported) = (WaitProgress::new("restoring", show_progress), Instant::now());
+        loop {
+            let (mut done, mut total, mut is_complete) = (0, 0, true);
+            for (host, job) in &jobs {
+                let found = restore::ask_agent(&host.agent, None, timeout).await?;
+                if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
+                    let host = host.name();
+                    return Err(Error::Partial(format!(
+                        "the agent of {host} has restarted, or has another job; repeat the command"
+                    )));
+                }
+                for ((shard, _), progress) in job.instances.iter().zip(found.instances) {
+                    let bytes = self
+                        .plan
+                        .shards
+                        .iter()
+                        .find(|it| it.shard == *shard)
+                        .map_or(0, |it| it.bytes());
+                    let outcome = progress.outcome.transpose().map_err(|cause| Error::Denied {
+                        text: format!(
+                            "content {shard} on {} is not restored: {cause}. Repeat the command to \
+                             continue; with a corrupt archive, add --nearest",
+                            host.name()
+                        ),
+                    })?;
+                    is_complete &= outcome.is_some();
+                    (done, total) =
+                        (done + outcome.map_or(progress.done_bytes, |()| bytes), total + bytes);
+                }
+            }
+            let [done, total] = [done, total]
+                .map(|bytes| usize::try_from(bytes.div_ceil(1 << 20)).unwrap_or(usize::MAX));
+            if is_complete {
+                drop(bar);
+                return creation.report(&format!("{total} MiB are restored and verified"));
+            }
+            bar.set(done, total, "MiB are restored");
+            if !is_interactive() && reported.elapsed() >= REPORT_INTERVAL {
+                reported = Instant::now();
+                creation.report(&format!("{done} of {total} MiB are restored"))?;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the partition map of the new cluster, or why that cannot take the state.
+fn check_fit(
+    config: &ClusterConfig,
+    layout: &Layout,
+    request: &RestoreRequest,
+    plan: &Plan,
+) -> Result<PartitionMap, String> {
+    let map = plan
+        .layout
+        .map
+        .as_ref()
+        .ok_or("the archive is that of an embedded node; restore it with its own program")?;
+    let (archived, planned) = (plan.shards.len(), layout.segments(Role::Primary).len());
+    let counts = format!("the archive has {archived} contents, and the cluster file has {planned}");
+    let refusal = if config.archive().is_some_and(|own| own.url == request.from.url) {
+        "the new cluster must not write to the archive of its source; change or remove `archive` in the cluster file".to_owned()
+    } else if plan.layout.is_key_value != config.program.is_empty() {
+        "another program has written the archive; give the cluster file the `program` of the source"
+            .to_owned()
+    } else if !plan.layout.shards.iter().zip(0..).all(|(shard, expected)| *shard == expected) {
+        "the contents of the archive are not numbered from 0; use `outrigger backup export`"
+            .to_owned()
+    } else if planned < archived {
+        format!("{counts}; contents cannot be merged, so raise segments_per_host")
+    } else if planned > archived && (request.follows || !plan.layout.is_key_value) {
+        format!("{counts}; a second site, or a cluster with a `program`, needs the same number")
+    } else if request.follows && map.moves.is_some() {
+        "the source is being expanded; create the second site afterwards".to_owned()
+    } else {
+        return Ok(PartitionMap {
+            version: map.version,
+            shards: plan.layout.shards.iter().copied().map(ShardId).collect(),
+            moves: map.moves.map(|(moved, planned)| MoveProgress { moved, planned }),
+            value: map.value.clone().into(),
+        });
+    };
+    Err(refusal)
+}
