@@ -36,6 +36,8 @@ enum Bench {
     Failover(Failover),
     /// Write through a group of nodes, next to bare records through a replica
     Group(Group),
+    /// Archive and restore, next to plain programs
+    Archive(bench::ArchiveBench),
     /// Run a node that `group` kills
     #[command(hide = true)]
     GroupNode(GroupNode),
@@ -321,6 +323,7 @@ impl Bench {
                 let calm = Duration::from_secs_f64(calm_seconds);
                 bench::group(&bench::GroupOptions { dir, rounds, state_mib, calm, json })
             }
+            Self::Archive(options) => bench::archive(&options),
             Self::GroupNode(GroupNode { dir, at, peers, die_with }) => {
                 die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
                 bench::group_node(&dir, at, &peers)

@@ -53,7 +53,7 @@ Version: $version
 Architecture: $architecture
 Maintainer: $maintainer
 Installed-Size: $(du -sk . | cut -f 1)
-Depends: ${libraries#*=}, adduser, procps
+Depends: ${libraries#*=}, adduser, ca-certificates, procps
 Section: database
 Priority: optional
 Description: key-value server on a replicated log, with automatic failover

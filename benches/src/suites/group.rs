@@ -100,7 +100,7 @@ pub(crate) fn group(options: &GroupOptions) -> Result<Verdict, Error> {
             Ok::<_, Error>(())
         };
         let nodes = open_group(&scratch.path().join("group")).await?;
-        let pair = open_pair(&scratch.path().join("pair"))?;
+        let pair = open_pair(&scratch.path().join("pair"), &Default::default())?;
         add("one writer, p50", compare(&nodes[0], &pair[0], 1, options.rounds).await?)?;
         add("64 writers", compare(&nodes[0], &pair[0], 64, options.rounds).await?)?;
         add("256 writers", compare(&nodes[0], &pair[0], 256, options.rounds).await?)?;
@@ -144,13 +144,14 @@ async fn wait_for(
     }
 }
 
-fn open_pair(dir: &Path) -> Result<[Replica; 2], Error> {
+pub(super) fn open_pair(dir: &Path, stores: &[Arc<MemoryStore>; 2]) -> Result<[Replica; 2], Error> {
     let failed = |error| Error::Replica { dir: dir.to_owned(), error };
     let cluster = LocalCluster::new().map_err(failed)?;
-    let open = |name| cluster.open(&dir.join(name), Arc::new(MemoryStore::default()));
-    let primary = open("primary").map_err(failed)?;
+    let open =
+        |name, at: usize| cluster.open(&dir.join(name), Arc::<MemoryStore>::clone(&stores[at]));
+    let primary = open("primary", 0).map_err(failed)?;
     let is_serving = primary.wait_serving(MAX_WAIT);
-    let mirror = open("mirror").map_err(failed)?;
+    let mirror = open("mirror", 1).map_err(failed)?;
     if is_serving && cluster.wait_in_sync(&primary, 2) {
         return Ok([primary, mirror]);
     }
@@ -202,7 +203,7 @@ async fn load_node(
     load(writers, time, write).await
 }
 
-async fn load_replica(
+pub(super) async fn load_replica(
     replica: &Replica,
     writers: u64,
     time: Duration,

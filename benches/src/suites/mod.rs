@@ -12,11 +12,13 @@
 //! - `cluster`: creates these clusters; `load`: writes to them
 //! - `raw`, `round_trip`: what disks and loopback achieve; `baselines`: both together
 //! - `comparison`: alternating rounds, and the median of their ratios
+//! - `archive`: archiving and restoring, next to plain programs
 //! - `concurrency`: work on many threads at once
 //! - `latency`, `cpu_time`: measurements
 //! - `row`, `report`: results as text and JSON
 
 mod append;
+mod archive;
 mod baselines;
 mod calm;
 mod chaos;
@@ -44,6 +46,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub(crate) use append::append;
+pub(crate) use archive::{ArchiveBench, archive};
 pub(crate) use calm::{CalmOptions, calm};
 pub(crate) use chaos::{ChaosOptions, chaos};
 pub(crate) use commands::{CommandsOptions, commands};

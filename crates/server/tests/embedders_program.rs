@@ -56,4 +56,13 @@ fn an_embedders_program_fails_over_and_is_rebuilt() {
     cluster.ask("recover -a -F").ok();
     cluster.wait_in_sync();
     assert_eq!(total(&cluster), 5);
+    // So does a restore.
+    let url = format!("file://{}", cluster.path("archive").display());
+    cluster.ask(&format!("backup configure --archive {url}")).ok();
+    assert_eq!(cluster.replicas(0).iter().find_map(|replica| add(replica, 2)), Some(7));
+    cluster.ask("stop -a").ok();
+    let mut new = Hosts::new((3, 3), &format!("program = [{program:?}]"));
+    (1..=3).for_each(|host| new.start_agent(host));
+    new.ask(&format!("restore --from {url} --to latest cluster.toml -a")).ok();
+    assert_eq!(total(&new), 7);
 }

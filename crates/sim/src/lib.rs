@@ -9,12 +9,15 @@
 //! - [`disk`]: a disk with a page cache, crashes and faults
 //! - [`shard_sim`]: the replicas of one shard and their environment
 //! - [`cluster_sim`]: a whole cluster with coordinator, standby, voting agents and several shards
+//! - [`archive_sim`]: the archive of a shard in an unreliable object store
 //! - [`model`]: the failover protocol under a model checker
 //! - `checker`: the safety properties of every run
 //! - [`suite`]: runs over many seeds
 //! - `state_machine`: the simulation of an embedder's state machine
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "cluster")]
+pub mod archive_sim;
 #[cfg(feature = "cluster")]
 mod checker;
 pub mod clock;

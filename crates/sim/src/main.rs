@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+mod archive_suite;
 mod cluster_suite;
 mod model_command;
 
@@ -46,6 +47,9 @@ struct Arguments {
     /// Simulate a whole cluster: coordinator, standby, voting agents and several shards.
     #[arg(long)]
     cluster: bool,
+    /// Simulate the archive of a shard. Its rules have names such as WriteIfAbsent.
+    #[arg(long, conflicts_with_all = ["kills_only", "cluster", "group"])]
+    archive: bool,
     /// With --cluster: seed a defect by name, such as ObeyLower. Some seed must then fail.
     #[arg(long)]
     bug: Option<String>,
@@ -89,6 +93,9 @@ fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     let mut out = io::stdout();
+    if arguments.archive {
+        return archive_suite::run(&mut out, arguments);
+    }
     if arguments.cluster {
         return cluster_suite::run(&mut out, arguments);
     }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod accepted_losses;
+mod archive_sim_runs;
 mod cluster_sim_runs;
 mod compressed_blocks;
 mod control_file;

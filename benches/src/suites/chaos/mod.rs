@@ -5,10 +5,12 @@
 //! process acknowledged it and however late. No process is left behind.
 //!
 //! # Layout
+//! - `archive`: the archive that is written meanwhile, and its restore
 //! - `faults`: what is injected
 //! - `probe`: clients that stay connected to a single replica
 //! - `verify`: the checks at the end
 
+mod archive;
 mod faults;
 mod probe;
 pub(super) mod verify;
@@ -67,6 +69,8 @@ struct Report {
     requests_failed: u64,
     #[serde(flatten)]
     found: verify::VerifyReport,
+    /// Shards whose restore from the archive has the rows of their primary.
+    restored: usize,
     seconds: u64,
     ok: bool,
 }
@@ -110,7 +114,7 @@ pub(crate) fn chaos(options: &ChaosOptions) -> Result<Verdict, Error> {
     } else {
         print_line(format_args!(
             "seed {}: {} cycles, {} rows acknowledged, {} lost, {} acknowledged by an outdated \
-             epoch, {} of {} pairs of replicas equal, {} of {} logs sound",
+             epoch, {} of {} pairs of replicas equal, {} of {} logs sound, {} shards restored",
             report.seed,
             report.cycles,
             report.found.acked,
@@ -120,6 +124,7 @@ pub(crate) fn chaos(options: &ChaosOptions) -> Result<Verdict, Error> {
             report.found.compared,
             report.found.sound,
             report.found.logs,
+            report.restored,
         ))?;
     }
     Ok(Verdict::good_if(report.ok))
@@ -131,6 +136,7 @@ async fn run(
     interrupts: &InterruptFlag,
 ) -> Result<Report, Error> {
     let shards: Vec<ShardId> = (0..4).map(ShardId).collect();
+    let location = archive::start(cluster).await?;
     let mut writers = Vec::new();
     let mut replicas = BTreeMap::new();
     for shard in &shards {
@@ -164,6 +170,7 @@ async fn run(
         longest_recovery_ms: 0,
         requests_failed: 0,
         found: verify::VerifyReport::default(),
+        restored: 0,
         seconds: 0,
         ok: false,
     };
@@ -214,8 +221,10 @@ async fn run(
             load.last_error()
         ));
     }
+    archive::wait_complete(cluster, MAX_WAIT).await?;
     report.found = verify::verify(cluster, &shards, &acked, VALUE_BYTES).await?;
-    report.ok = report.found.is_good();
+    report.restored = archive::restore_all(cluster, location).await?;
+    report.ok = report.found.is_good() && report.restored == shards.len();
     Ok(report)
 }
 

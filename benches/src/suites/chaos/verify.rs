@@ -196,7 +196,7 @@ async fn stop_instances(cluster: &Cluster) -> Result<(), Error> {
 }
 
 /// Returns the LSN of a closed store, the number of its rows, and their hash.
-fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
+pub(super) fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
     let folder = dir.join("store");
     let failed = |error| Error::Store { dir: folder.clone(), error };
     let store = LsmStore::open(&folder, LsmOptions::default()).map_err(failed)?;

@@ -448,3 +448,56 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
     let report = log.unwrap().verify().unwrap();
     assert!(report.bytes * 10 < report.plain_bytes, "{report:?}");
 }
+
+#[tokio::test]
+async fn a_new_group_restores_itself_from_the_archive_of_a_lost_one() {
+    use outrigger_archive::{Location, Target};
+    let group = Group::new(3);
+    let url = format!("file://{}/archive", group.dir.path().display());
+    let open = async |name: &str, change: &dyn Fn(NodeConfig) -> NodeConfig| {
+        let open = |at: usize| {
+            let config = NodeConfig::new(
+                group.dir.path().join(format!("{name}{at}")),
+                &group.peers[at],
+                &group.peers,
+            );
+            Node::<Counters>::open(change(
+                config.with_write_timeout_millis(60_000).with_takeover_millis(10_000),
+            ))
+        };
+        let nodes = <[_; 3]>::from(tokio::try_join!(open(0), open(1), open(2)).unwrap());
+        let mut status = nodes[0].status();
+        let is_ready = status.wait_for(|it| it.in_sync == 2 && it.role == NodeRole::Primary);
+        tokio::time::timeout(Duration::from_secs(60), is_ready).await.unwrap().unwrap();
+        nodes
+    };
+    let close = async |nodes: [Node<Counters>; 3]| {
+        for node in nodes {
+            node.shutdown().await.unwrap();
+        }
+    };
+    let old = open("old", &|config| config.with_archive(&url)).await;
+    old[0].create_restore_point("empty").await.unwrap();
+    assert_eq!(old[0].write_once(7, 1, add("a")).await, Ok(1));
+    old[0].create_restore_point("one").await.unwrap();
+    assert_eq!(old[0].write(add("a")).await, Ok(2));
+    close(old).await;
+
+    // Equal peers give equal ids, but this group has another history.
+    let stranger = open("stranger", &|config| config.with_archive(&url)).await;
+    while stranger[0].archive_status().unwrap().failure.is_none() {
+        stranger[0].write(add("a")).await.unwrap();
+    }
+    close(stranger).await;
+
+    for (to, count) in [(Target::Name("one".to_owned()), 1), (Target::Latest, 2)] {
+        let restore = super::Restore::new(Location::new(&url), to.clone());
+        let [first, second, third] =
+            open(&to.to_string(), &|config| config.with_restore(restore.clone())).await;
+        first.shutdown().await.unwrap();
+        wait_for_role(&second, NodeRole::Primary).await;
+        assert_eq!(second.write_once(7, 1, add("a")).await, Ok(1), "a named write stays done");
+        assert_eq!(second.write(add("a")).await, Ok(count + 1));
+        tokio::try_join!(second.shutdown(), third.shutdown()).unwrap();
+    }
+}

@@ -21,6 +21,9 @@ pub(super) struct Demo {
     /// Target to kill under load [default: a host; without mirrors a primary]
     #[arg(long, value_enum)]
     kill: Option<Kill>,
+    /// Delete rows by mistake, lose all hosts with their disks, and restore from an archive
+    #[arg(long, conflicts_with = "kill")]
+    disaster: bool,
     /// CSV file with rows to load; without it a built-in data set is loaded over and over
     #[arg(long, value_name = "FILE", requires = "key")]
     input: Option<PathBuf>,
@@ -44,8 +47,20 @@ pub(super) struct Demo {
 
 impl Demo {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let Self { hosts, segments_per_host, mirroring, kill, dir, keep, json, .. } = self;
+        let Self { hosts, segments_per_host, mirroring, kill, disaster, dir, keep, json, .. } =
+            self;
         let (input, tls) = (self.input.zip(self.key), !self.no_tls);
-        run(DemoOptions { hosts, segments_per_host, mirroring, kill, input, dir, keep, tls, json })
+        run(DemoOptions {
+            hosts,
+            segments_per_host,
+            mirroring,
+            kill,
+            disaster,
+            input,
+            dir,
+            keep,
+            tls,
+            json,
+        })
     }
 }

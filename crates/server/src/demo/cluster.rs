@@ -16,6 +16,7 @@ use outrigger_kv::protocol::{Answer as KvAnswer, Request, Status};
 use outrigger_net::message::Role as PeerRole;
 use outrigger_node::admin_rpc;
 use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_node::config::ClusterConfig;
 use outrigger_node::error::Error;
 use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
@@ -25,8 +26,8 @@ use tokio::time::{sleep, timeout};
 
 use super::Mirrors;
 use crate::launcher::{
-    AGENT_PORT, COORDINATOR_PORT, ChildProcess, LoopbackNetwork, MIRROR_PORTS, MemorySampler,
-    PRIMARY_PORTS, create_cluster, plan_cluster, write_cluster_file,
+    AGENT_PORT, COORDINATOR_PORT, ChildProcess, ClusterRestore, LoopbackNetwork, MIRROR_PORTS,
+    MemorySampler, PRIMARY_PORTS, create_cluster, plan_cluster, write_cluster_file,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -87,6 +88,15 @@ impl Cluster {
         create_cluster(&self.config, &self.layout, false).await?;
         self.wait_healthy(REQUEST_TIMEOUT * 6).await?;
         Ok(())
+    }
+
+    /// Starts the agents, and creates the cluster from an archive.
+    pub(super) async fn restore(&mut self, request: RestoreRequest) -> Result<(), Error> {
+        self.start_agents().await?;
+        let restore =
+            ClusterRestore::prepare(&self.config, &self.layout, request, Some(REQUEST_TIMEOUT))
+                .await?;
+        restore.run(false, REQUEST_TIMEOUT * 12).await.map(drop)
     }
 
     async fn start_agents(&mut self) -> Result<(), Error> {

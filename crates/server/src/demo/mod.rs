@@ -9,12 +9,14 @@
 //!
 //! # Layout
 //! - `mirrored`: the demo with mirrors; `unmirrored`: without
+//! - `disaster`: the loss of all hosts, and the restore from an archive
 //! - `cluster`: the processes; `victim`: what is killed
 //! - `writers`: the load; `stalls`: how long it was interrupted
 //! - `verification`: ack log, logs and stores compared; `report`: the result
 //! - `work_dir`: the folder; [`child_process`], [`memory`]: processes, and the memory that they use
 
 mod cluster;
+mod disaster;
 mod mirrored;
 mod report;
 mod stalls;
@@ -84,6 +86,8 @@ pub(crate) struct DemoOptions {
     pub(crate) mirroring: Mirrors,
     /// `None`: a host, or a primary if there are no mirrors.
     pub(crate) kill: Option<Kill>,
+    /// Lose all hosts instead, and restore from an archive.
+    pub(crate) disaster: bool,
     pub(crate) input: Option<(PathBuf, String)>,
     pub(crate) dir: Option<PathBuf>,
     pub(crate) keep: bool,
@@ -126,14 +130,20 @@ pub(crate) fn run(options: DemoOptions) -> Result<Verdict, Error> {
         certificate_dir,
     };
     let verdict = runtime.block_on(async {
+        let story = async {
+            match options.disaster {
+                true => demo.disaster(&mut cluster, certificates.as_deref()).await,
+                false => demo.run(&mut cluster).await.map(|summary| summary.is_good()),
+            }
+        };
         let finished = tokio::select! {
             biased;
             _ = signals.next() => None,
-            summary = demo.run(&mut cluster) => Some(summary),
+            is_good = story => Some(is_good),
         };
         let verdict = match finished {
             None => Err(Error::Interrupted { left: work_dir.interruption_note() }),
-            Some(summary) => summary.map(|summary| Verdict::good_if(summary.is_good())),
+            Some(is_good) => is_good.map(Verdict::good_if),
         };
         if verdict.is_ok() && options.keep {
             signals.next().await;

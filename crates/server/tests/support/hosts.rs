@@ -22,7 +22,9 @@ pub(crate) struct Hosts {
     network: LoopbackNetwork,
     agents: BTreeMap<u8, Process>,
     /// Acknowledged rows: key and value.
-    rows: BTreeMap<String, String>,
+    pub(crate) rows: BTreeMap<String, String>,
+    /// Further texts that [`Self::localize`] replaces.
+    pub(crate) replacements: Vec<(&'static str, String)>,
 }
 
 impl Hosts {
@@ -31,7 +33,13 @@ impl Hosts {
     pub(crate) fn new((hosts, listed): (u8, u8), keys: &str) -> Self {
         let network = LoopbackNetwork::reserve(hosts, &PORTS).expect("free addresses");
         let home = tempfile::tempdir().expect("a folder");
-        let hosts = Self { home, network, agents: BTreeMap::new(), rows: BTreeMap::new() };
+        let hosts = Self {
+            home,
+            network,
+            agents: BTreeMap::new(),
+            rows: BTreeMap::new(),
+            replacements: Vec::new(),
+        };
         for host in 1..=15 {
             let etc = hosts.path(&format!("data/sdw{host}/etc"));
             std::fs::create_dir_all(&etc).expect("a folder");
@@ -96,7 +104,7 @@ impl Hosts {
             let address = self.network.address(host - 1);
             text = text.replace(&format!("sdw{host}:"), &format!("{address}:"));
         }
-        text
+        self.replacements.iter().fold(text, |text, (from, to)| text.replace(from, to))
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -212,7 +220,12 @@ impl Hosts {
 
     /// Checks that exactly the acknowledged rows exist, with their values.
     pub(crate) fn assert_all_rows(&self) {
-        let scanned = self.ask("kv scan --limit 1000000 --timeout 30").ok();
+        self.assert_rows_of("kv scan --limit 1000000 --timeout 30");
+    }
+
+    /// Checks that a command prints exactly the acknowledged rows.
+    pub(crate) fn assert_rows_of(&self, command: &str) {
+        let scanned = self.ask(command).ok();
         let found: BTreeMap<_, _> =
             scanned.lines().filter_map(|line| line.split_once('\t')).collect();
         for (key, value) in &self.rows {

@@ -1,4 +1,4 @@
-//! The runbook of `docs/operations.md`, in the form in which its tests run it.
+//! The runbooks `docs/operations.md` and `docs/backup.md`, as their tests run them.
 //!
 //! A situation is a `###` heading before the reference; a command is a line of a `sh` block
 //! below it. `# exit N` after a command is the exit code that the page promises (default: 0). A
@@ -27,6 +27,12 @@ pub(crate) struct Situation {
 pub(crate) fn page() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operations.md");
     std::fs::read_to_string(path).expect("the page")
+}
+
+/// Returns the text of the page about backups.
+pub(crate) fn backup_page() -> String {
+    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/backup.md"))
+        .expect("the page")
 }
 
 /// Returns the situations of the runbook with their commands.
@@ -60,7 +66,10 @@ fn commands(text: &str) -> Vec<Command> {
 
 /// Returns the situation with this heading.
 pub(crate) fn situation(title: &'static str) -> Situation {
-    let found = situations(&page()).into_iter().find(|(at, _)| at == title);
+    let found = [page(), backup_page()]
+        .iter()
+        .flat_map(|page| situations(page))
+        .find(|(at, _)| at == title);
     let (_, commands) = found.unwrap_or_else(|| panic!("the runbook has no {title:?}"));
     Situation { title, commands: commands.into_iter() }
 }

@@ -1,0 +1,109 @@
+//! The upload of a backlog, and restores from log and from a snapshot. All input is read from disk.
+
+use std::fs::{self, File};
+use std::io::{BufWriter, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use outrigger_archive::{ArchiveOptions, Archiver, Inventory, Target, restore};
+use outrigger_cluster::local::LocalCluster;
+use outrigger_kv::open_store;
+use outrigger_replica::runtime::{Replica, RetainReason};
+use outrigger_replica::store::KeyRange;
+use outrigger_replica::store::kv::{Op, Write};
+use outrigger_wal::Lsn;
+
+use super::baselines::{self, KEY_BYTES, ROW_BYTES, evict};
+use super::{AddRow, ArchiveBench, MAX_WAIT, Outcome, compared, open, wait_for};
+use crate::suites::InterruptFlag;
+
+pub(super) fn run(
+    dir: &Path,
+    bench: &ArchiveBench,
+    interrupts: &InterruptFlag,
+    add: AddRow<'_>,
+) -> Outcome<()> {
+    let (store, cluster) = (open_store(&dir.join("store"))?, LocalCluster::new()?);
+    let replica = cluster.open(&dir.join("replica"), Arc::clone(&store))?;
+    replica.wait_serving(MAX_WAIT).then_some(()).ok_or("the replica does not serve")?;
+    replica.retain_log(RetainReason::Repair, Some(Lsn::ZERO));
+    let start = |archive: &Path| -> Outcome<Archiver> {
+        let mut options = ArchiveOptions::default();
+        options.snapshot_bytes = u64::MAX;
+        Ok(Archiver::start(&replica, Arc::clone(&store), open(archive)?, options)?)
+    };
+    let begin = |archive: &Path| wait_for(&start(archive)?, |it| it.restorable_until.is_some());
+    let archives: Vec<_> =
+        (0..bench.rounds).map(|round| dir.join(format!("archive{round}"))).collect();
+    archives.iter().try_for_each(|archive| begin(archive))?;
+    let (rows, output, snapshot) = (dir.join("rows"), dir.join("output"), dir.join("snapshot"));
+    write_rows(&replica, &rows, bench.rows_mib, interrupts)?;
+    begin(&snapshot)?;
+    let expected = store.hash(&KeyRange::all())?.hash;
+
+    // Returns MiB of rows per second.
+    let rate = |work: &dyn Fn() -> Outcome<()>| -> Outcome<f64> {
+        interrupts.check()?;
+        outrigger_wal::disk::plain::remove_all(&output)?;
+        evict(dir)?;
+        let began = Instant::now();
+        work().map(|()| bench.rows_mib as f64 / began.elapsed().as_secs_f64())
+    };
+    let restore = |archive: &Path| -> Outcome<f64> {
+        let rate = rate(&|| {
+            let archive = open(archive)?;
+            let plan = Inventory::read(&archive)?.plan(&Target::Latest)?;
+            Ok(restore::into_folder(&archive, &plan.shards[0], &output, &open_store, &mut |_| {})?
+                .checkpoint()
+                .map(drop)?)
+        })?;
+        let is_equal = open_store(&output.join("store"))?.hash(&KeyRange::all())?.hash == expected;
+        Ok(is_equal.then_some(rate).ok_or("the restored rows differ")?)
+    };
+    let (mut backlog, mut from_log, mut from_snapshot) = (Vec::new(), Vec::new(), Vec::new());
+    for archive in &archives {
+        let copied = rate(&|| {
+            baselines::copy_log(&dir.join("replica/wal"), replica.status().commit, &output)
+        })?;
+        backlog.push((rate(&|| wait_for(&start(archive)?, |it| it.lag_bytes == 0))?, copied));
+        let inserted = rate(&|| baselines::insert_rows(&rows, &output))?;
+        from_log.push((restore(archive)?, inserted));
+        fs::remove_dir_all(archive)?;
+        from_snapshot.push((restore(&snapshot)?, inserted));
+    }
+    add("backlog", compared(&backlog, "read, write, sync", "MiB/s", 0.7))?;
+    add("restore from log", compared(&from_log, "read, check, insert", "MiB/s", 0.6))?;
+    add("restore from a snapshot", compared(&from_snapshot, "read, check, insert", "MiB/s", 0.6))?;
+    Ok(replica.close()?)
+}
+
+/// Commits rows with ascending keys and random values, and writes them to a file with checksums.
+fn write_rows(replica: &Replica, path: &Path, mib: u64, interrupts: &InterruptFlag) -> Outcome<()> {
+    let (mut file, mut number) = (BufWriter::with_capacity(1 << 20, File::create(path)?), 0_u64);
+    for _ in 0..mib {
+        interrupts.check()?;
+        let mut pending = Vec::new();
+        for _ in 0..(1 << 20) / ROW_BYTES {
+            let mut row = Vec::with_capacity(ROW_BYTES);
+            row.extend(u128::from(number).to_be_bytes());
+            while row.len() < ROW_BYTES {
+                number += 1;
+                row.extend(xxhash_rust::xxh3::xxh3_128(&number.to_le_bytes()).to_le_bytes());
+            }
+            file.write_all(&row)
+                .and_then(|()| file.write_all(&crc32fast::hash(&row).to_le_bytes()))?;
+            let mut value = Bytes::from(row);
+            pending.push(replica.append(
+                Write::unnamed(Op::Put { key: value.split_to(KEY_BYTES), value }).encode()?,
+            )?);
+        }
+        pending.pop().filter(|last| last.wait().is_committed()).ok_or("a commit has failed")?;
+    }
+    file.into_inner()?.sync_all()?;
+    Ok(replica
+        .wait_until(MAX_WAIT, |it| it.applied >= it.commit)
+        .then_some(())
+        .ok_or("the rows are not applied")?)
+}

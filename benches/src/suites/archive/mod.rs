@@ -1,0 +1,153 @@
+//! `outrigger-bench archive`: the cost of archiving for commits, and the speed of backlog and restore.
+//!
+//! Replicas and archives share this process and one disk.
+//!
+//! # Layout
+//! - `bulk`: backlog and restore; `baselines`: plain programs for the same work
+
+mod baselines;
+mod bulk;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::{Args, value_parser};
+use outrigger_archive::{Archive, ArchiveOptions, ArchiveStatus, Archiver, Location, Time};
+use outrigger_node::error::{Error, Verdict};
+use outrigger_node::process;
+use outrigger_replica::runtime::RetainReason;
+use outrigger_replica::store::memory::MemoryStore;
+
+use super::comparison::median;
+use super::group::{load_replica, open_pair};
+use super::row::{Aim, ResultTable, Row};
+use super::{InterruptFlag, ScratchDir};
+
+/// One side of a round. It includes at least one upload of the default interval.
+const ROUND: Duration = Duration::from_millis(5500);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_WAIT: Duration = Duration::from_secs(600);
+
+type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+type AddRow<'a> = &'a mut dyn FnMut(&'static str, Row) -> Outcome<()>;
+
+#[derive(Debug, Args)]
+pub(crate) struct ArchiveBench {
+    /// Create the temporary directory here; it needs five times the size of the rows
+    #[arg(long)]
+    dir: PathBuf,
+    /// Rounds of backlog and restore; commits get twice as many
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Size of the rows that are archived and restored
+    #[arg(long, value_name = "MIB", default_value_t = 4_096, value_parser = value_parser!(u64).range(1..=32_768))]
+    rows_mib: u64,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn archive(options: &ArchiveBench) -> Result<Verdict, Error> {
+    let (interrupts, scratch) = (InterruptFlag::new()?, ScratchDir::new(&options.dir)?);
+    let mut table = ResultTable::new("archive", "plain programs".to_owned(), options.rounds);
+    let mut add = |case, row: Row| {
+        if !options.json {
+            row.print(case)?;
+        }
+        table.add(case, row);
+        Ok(())
+    };
+    let measured = scratch.path().canonicalize().map_err(Into::into).and_then(|dir| {
+        commits(&dir.join("commits"), 2 * options.rounds, &interrupts, &mut add)?;
+        bulk::run(&dir, options, &interrupts, &mut add)
+    });
+    table.finish(
+        options.json,
+        interrupts.check().and(measured.map_err(|it| Error::Partial(it.to_string()))),
+    )
+}
+
+fn open(dir: &Path) -> Outcome<Archive> {
+    Ok(Archive::open(&Location::new(format!("file://{}", dir.display())))?)
+}
+
+fn wait_for(archiver: &Archiver, is_reached: impl Fn(&ArchiveStatus) -> bool) -> Outcome<()> {
+    let began = Instant::now();
+    loop {
+        match archiver.status() {
+            status if is_reached(&status) => return Ok(()),
+            status if status.failure.is_some() || began.elapsed() > MAX_WAIT => {
+                return Err(format!("the archive lags: {status:?}").into());
+            }
+            _ => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+/// Returns the row of rates that were measured in turns: ours, and that of the baseline.
+fn compared(rounds: &[(f64, f64)], baseline: &str, unit: &'static str, aim: f64) -> Row {
+    let (ours, raw) = rounds.iter().copied().unzip();
+    let ratios = rounds.iter().map(|(ours, raw)| ours / raw).collect();
+    let row = Row {
+        ours: median(ours),
+        raw: Some(median(raw)),
+        raw_method: Some(baseline.to_owned()),
+        ratios,
+        ..Row::default()
+    };
+    row.with_aim(unit, Aim::RatioAtLeast(aim))
+}
+
+fn commits(dir: &Path, rounds: u32, interrupts: &InterruptFlag, add: AddRow<'_>) -> Outcome<()> {
+    let (runtime, stores) = (process::runtime()?, <[Arc<MemoryStore>; 2]>::default());
+    let pair = open_pair(dir, &stores)?;
+    // Returns commits per second, and the greatest age of the newest restorable moment.
+    let measure = |interval: Option<Duration>| -> Outcome<(f64, f64)> {
+        interrupts.check()?;
+        let (target, mut archivers, mut age) =
+            (tempfile::tempdir_in(dir)?, Vec::new(), Duration::ZERO);
+        for (replica, store) in pair.iter().zip(&stores).filter(|_| interval.is_some()) {
+            let mut options = ArchiveOptions::default();
+            options.interval = interval.unwrap_or_default();
+            archivers.push(Archiver::start(
+                replica,
+                Arc::<MemoryStore>::clone(store),
+                open(target.path())?,
+                options,
+            )?);
+        }
+        archivers
+            .iter()
+            .try_for_each(|it| wait_for(it, |status| status.restorable_until.is_some()))?;
+        let watch = async {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL * 10).await;
+                let newest = archivers.iter().filter_map(|it| it.status().restorable_until).max();
+                age = age.max(newest.map_or(age, |newest| Time::now().since(newest)));
+            }
+        };
+        let stats = runtime.block_on(async {
+            tokio::select! {
+                stats = load_replica(&pair[0], 64, ROUND) => stats,
+                never = watch => never,
+            }
+        })?;
+        drop(archivers);
+        pair.iter().for_each(|it| _ = it.retain_log(RetainReason::Archive, None));
+        Ok((stats.rate_per_s, age.as_secs_f64()))
+    };
+    measure(None)?;
+    let (mut rates, mut oldest) = (Vec::new(), 0.0_f64);
+    for _ in 0..rounds {
+        let (rate, age) = measure(Some(ArchiveOptions::default().interval))?;
+        rates.push((rate, measure(None)?.0));
+        oldest = oldest.max(age);
+    }
+    let age = |ours, aim| Row { ours, ..Row::default() }.with_aim("s", Aim::AtMost(aim));
+    add("commits, 64 in flight", compared(&rates, "no archive", "per s", 0.95))?;
+    add("greatest age, interval 5 s", age(oldest, 10.0))?;
+    add("greatest age, interval 1 s", age(measure(Some(Duration::from_secs(1)))?.1, 2.0))?;
+    pair.iter().try_for_each(|replica| replica.close())?;
+    Ok(std::fs::remove_dir_all(dir)?)
+}

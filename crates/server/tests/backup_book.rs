@@ -1,0 +1,247 @@
+//! Real processes: every command of `docs/backup.md`.
+
+use outrigger_archive::Time;
+use tempfile::TempDir;
+
+use crate::support::hosts::Hosts;
+use crate::support::runbook::{backup_page, situation, situations};
+use crate::support::wait_until;
+
+pub(crate) const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
+pub(crate) const ARCHIVED: &str = "archive = 'file:///backups/prod'\narchive_interval = '200ms'";
+
+/// Returns hosts with running agents and no cluster. They share `/backups` with other sites.
+pub(crate) fn site(shared: &TempDir, (agents, listed): (u8, u8), keys: &str) -> Hosts {
+    let mut hosts = Hosts::new((agents, listed), "");
+    let shared = format!("{}/", shared.path().display());
+    hosts.replacements = vec![("/backups/", shared.clone()), ("/etc/outrigger/", shared)];
+    for name in ["cluster.toml", "new.toml", "site2.toml"] {
+        hosts.write_cluster_file(name, listed, &format!("{PATIENT}\n{keys}"));
+    }
+    (1..=agents).for_each(|host| hosts.start_agent(host));
+    hosts
+}
+
+/// Returns a cluster of two contents with rows, and the folder of its archive.
+pub(crate) fn source(agents: u8, keys: &str) -> (TempDir, Hosts) {
+    let shared = tempfile::tempdir().unwrap();
+    let mut cluster = site(&shared, (agents, 2), keys);
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.write(200);
+    (shared, cluster)
+}
+
+/// Waits until a time in the state has passed the present one, and returns that.
+fn wait_for_time(cluster: &Hosts, pointer: &str) -> String {
+    let now = Time::now().to_string();
+    wait_until(|| {
+        cluster.state().unwrap_or_default().pointer(pointer).and_then(|it| it.as_str())
+            >= Some(&now)
+    });
+    now
+}
+
+pub(crate) fn wait_archived(cluster: &Hosts) -> String {
+    wait_for_time(cluster, "/archive/restorable_until")
+}
+
+pub(crate) fn wait_followed(cluster: &Hosts) {
+    wait_for_time(cluster, "/follow/complete_until");
+}
+
+/// Kills an instance, and writes until its partner has taken over.
+pub(crate) fn fail_over(cluster: &mut Hosts, dbid: u16) {
+    cluster.kill(dbid);
+    cluster.write(20);
+}
+
+#[test]
+fn a_mistake_is_undone_after_all_hosts_are_lost() {
+    let (shared, mut old) = source(2, "");
+    old.expect_refusal("backup create early", "has no archive");
+    let mut book = situation("Start the archive");
+    book.run(&mut old, "configure");
+    assert!(book.run(&mut old, "state").contains("Newest restorable moment"));
+    book.run(&mut old, "list");
+    let mut settings = situation("Change or stop it");
+    settings.run(&mut old, "--interval");
+    old.write(50);
+    let mut points = situation("Name a restore point");
+    points.run(&mut old, "create");
+    old.expect_refusal("backup create before-upgrade", "exists already");
+    old.assert_rows_of("backup export --to before-upgrade");
+    fail_over(&mut old, 2);
+    let moment = ("2026-03-01T09:30:00Z", Time::now().to_string());
+    old.ask("kv delete key000007").ok();
+    wait_archived(&old);
+    old.replacements.extend([moment.clone(), ("customer-17", "key000007".to_owned())]);
+    let mut book = situation("Read one row or one content");
+    assert!(book.run(&mut old, "get").contains("7 xxx"));
+    book.run(&mut old, "export");
+    old.ask("backup get key000007").error(1);
+    assert_eq!(old.ask("backup export --to before-upgrade").ok().lines().count(), 250);
+    points.run(&mut old, "delete");
+    old.expect_refusal(
+        "restore --from file:///backups/prod --to latest cluster.toml -a",
+        "belongs to a cluster",
+    );
+    settings.run(&mut old, "--off");
+
+    let mut new =
+        site(&shared, (2, 2), "archive = 'file:///backups/next'\narchive_interval = '200ms'");
+    new.rows.clone_from(&old.rows);
+    new.replacements.push(moment);
+    let old_id = old.state().unwrap()["cluster"].clone();
+    drop(old);
+    let archive =
+        |hosts: &Hosts| hosts.shell("find /backups/prod -type f | sort | xargs cksum").ok();
+    let before = archive(&new);
+    new.expect_refusal(
+        "restore --from file:///backups/prod --to 2999-01-01T00:00:00Z new.toml -a",
+        "it has 20",
+    );
+    new.write_cluster_file("clone.toml", 2, "archive = 'file:///backups/prod/'");
+    new.expect_refusal(
+        "restore --from file:///backups/prod --to latest clone.toml -a",
+        "another cluster",
+    );
+    new.write_cluster_file("one.toml", 1, "mirroring = 'none'");
+    new.expect_refusal(
+        "restore --from file:///backups/prod --to latest one.toml -a",
+        "cannot be merged",
+    );
+    let mut book = situation("Restore a cluster");
+    for command in ["list", "--dry-run", "restore", "state", "count"] {
+        book.run(&mut new, command);
+    }
+    new.assert_all_rows();
+    assert_ne!(new.state().unwrap()["cluster"], old_id);
+
+    // The new cluster is an ordinary one: it fails over, gets new replicas, and has its own archive.
+    fail_over(&mut new, 3);
+    new.ask("recover -F -a").ok();
+    new.ask("recover -r -a").ok();
+    new.assert_all_rows();
+    wait_archived(&new);
+    new.assert_rows_of("backup export");
+    assert_eq!(archive(&new), before);
+}
+
+#[test]
+fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
+    let (shared, mut old) = source(2, ARCHIVED);
+    wait_archived(&old);
+    let mut book = situation("Verify the archive");
+    book.run(&mut old, "verify");
+    book.run(&mut old, "--deep");
+    let mut new = site(&shared, (2, 2), "");
+    // A moment is provable only up to the last sound block of each content.
+    let sound = old.rows.len();
+    old.write(20);
+    wait_archived(&old);
+    let logs = || old.shell("ls /backups/prod/shards/1/log/*[0-9]").ok();
+    let known = logs().lines().count();
+    old.write(20);
+    let moment = wait_archived(&old);
+    old.shell(&format!(
+        "ls /backups/prod/shards/1/log/* | tail -n +{} | xargs truncate -s -1",
+        known + 1
+    ))
+    .ok();
+    new.expect_refusal(
+        "restore --from file:///backups/prod --to latest new.toml -a",
+        "fails its checksum",
+    );
+    assert!(new.state().is_none(), "nothing serves");
+    let mut book = situation("The archive is corrupt");
+    assert!(book.run(&mut new, "verify").contains("shards/1/log/"));
+    book.run(&mut new, "--nearest");
+    let count: usize = new.ask("kv count").ok().trim().parse().unwrap();
+    assert!((sound..=sound + 20).contains(&count), "{count}");
+    old.expect_refusal(&format!("backup export --content 1 --to {moment}"), "corrupt");
+    book.run(&mut old, "snapshot");
+    old.assert_rows_of("backup export");
+}
+
+#[test]
+fn an_encrypted_archive_needs_its_key() {
+    let (_shared, mut cluster) = source(2, "");
+    let mut book = situation("Encrypt it");
+    for command in ["urandom", "configure", "list"] {
+        book.run(&mut cluster, command);
+    }
+    cluster.shell("printf '%064d\n' 7 > other.key; cat other.key /etc/outrigger/archive.key > /backups/both").ok();
+    cluster.expect_refusal("backup verify --key-file other.key", "wrong key");
+    cluster.expect_refusal("backup list --from file:///backups/secret", "wrong key");
+    cluster.shell("mv /backups/both /etc/outrigger/archive.key").ok();
+    cluster.write(50);
+    cluster.ask("stop -a").ok();
+    cluster.assert_rows_of(
+        "backup export --from file:///backups/secret --key-file /etc/outrigger/archive.key",
+    );
+    assert_eq!(cluster.shell("grep -r xxxxxxxx /backups/secret").code, Some(1));
+}
+
+#[test]
+fn an_archive_that_fails_is_shown_and_catches_up() {
+    let (_shared, mut cluster) = source(2, "");
+    cluster.shell("mkdir /backups/disk; touch /backups/file; ln -s disk /backups/prod").ok();
+    cluster.ask("backup configure --archive file:///backups/prod --interval 200ms").ok();
+    cluster.shell("ln -s file /backups/link; mv -T /backups/link /backups/prod").ok();
+    cluster.write(50);
+    cluster.wait_for_state("-e", "archiving fails");
+    assert!(situation("The archive stops").run(&mut cluster, "state -e").contains("not available"));
+    cluster.ask("restart --content 0 -a").ok();
+    cluster.shell("ln -s disk /backups/link; mv -T /backups/link /backups/prod").ok();
+    cluster.wait_in_sync();
+    wait_archived(&cluster);
+    cluster.assert_rows_of("backup export");
+    assert_eq!(
+        cluster.ask("backup list --json").json()[0]["restorable"].as_array().unwrap().len(),
+        1,
+        "no gap"
+    );
+}
+
+#[test]
+fn a_second_site_follows_through_failovers_and_is_promoted() {
+    let (shared, mut first) = source(2, ARCHIVED);
+    let mut second = site(&shared, (2, 2), "follow = 'file:///backups/prod'");
+    let mut book = situation("Follow an archive");
+    for command in ["init", "state", "count", "put"] {
+        book.run(&mut second, command);
+    }
+    fail_over(&mut first, 2);
+    first.write(3000);
+    second.kill(3);
+    first.write(50);
+    wait_followed(&second);
+    second.rows.clone_from(&first.rows);
+    second.assert_all_rows();
+    second.ask("recover -a -F").ok();
+    second.ask("recover -r -a").ok();
+    (0..8).for_each(|key| second.expect_refusal(&format!("kv put {key} x"), "read-only"));
+    first.write(50);
+    let last = wait_archived(&first);
+    second.rows.clone_from(&first.rows);
+    drop(first);
+    let promoted = situation("Promote the second site").run(&mut second, "promote");
+    assert!(promoted.split_whitespace().last() >= Some(&last), "{promoted} {last}");
+    second.write(50);
+    fail_over(&mut second, 2);
+    second.assert_all_rows();
+}
+
+#[test]
+fn every_situation_is_tested() {
+    let page = backup_page();
+    for (title, commands) in situations(&page) {
+        assert!(
+            commands.is_empty()
+                || include_str!("backup_book.rs").contains(&format!("situation({title:?})")),
+            "{title}"
+        );
+    }
+    let outside = [page.split("\n### ").next(), page.split("\n## Reference").last()];
+    assert!(outside.iter().flatten().all(|text| !text.contains("```sh")), "a command has no test");
+}

@@ -1,0 +1,213 @@
+//! Real processes: archives and restores under faults.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use outrigger_archive::{Archive, ArchiveError, Inventory, Location, Target, verify};
+
+use crate::backup_book::{ARCHIVED, PATIENT, fail_over, site, source, wait_archived};
+use crate::support::hosts::Hosts;
+use crate::support::wait_until;
+
+const RESTORE: &str = "restore --from file:///backups/prod --to latest new.toml -a";
+
+fn open(dir: &Path) -> Archive {
+    Archive::open(&Location::new(format!("file://{}", dir.display()))).unwrap()
+}
+
+#[test]
+fn every_changed_object_is_found() {
+    let (shared, mut cluster) = source(2, ARCHIVED);
+    let root = shared.path().join("prod");
+    let older = std::fs::read(root.join("shards/0/manifest")).unwrap();
+    cluster.ask("backup snapshot").ok();
+    cluster.write(20);
+    cluster.ask("stop -a").ok();
+    let (archive, mut named) = (open(&root), 0);
+    assert!(verify(&archive, &mut |_| named += 1).unwrap().findings.is_empty());
+    let is_found = |name: &str| {
+        let findings = verify(&archive, &mut |_| {}).unwrap().findings;
+        findings
+            .iter()
+            .any(|it| matches!(it, ArchiveError::Corrupt { object, .. } if object == name))
+    };
+    let names = cluster.shell("find /backups/prod -type f -printf '%P\\n'").ok();
+    let mut checked = 0;
+    for (name, other) in names.lines().zip(names.lines().cycle().skip(1)) {
+        let (path, other) = (root.join(name), std::fs::read(root.join(other)).unwrap());
+        let sound = std::fs::read(&path).unwrap();
+        let mut flipped = sound.clone();
+        flipped[sound.len() / 2] ^= 4;
+        std::fs::remove_file(&path).unwrap();
+        // An upload that lost a race is no part of the archive.
+        if is_found(name) {
+            checked += 1;
+            for wrong in [&flipped, &sound[..sound.len() / 2], &other] {
+                std::fs::write(&path, wrong).unwrap();
+                assert!(is_found(name), "{name}");
+            }
+        }
+        std::fs::write(&path, sound).unwrap();
+    }
+    assert!(checked >= named + 10, "{checked}: log and chunks, six manifests, and four indexes");
+    std::fs::write(root.join("shards/0/manifest"), older).unwrap();
+    assert!(is_found("shards/0/manifest"));
+    cluster.shell("rm /backups/prod/cluster /backups/prod/shards/1/manifest").ok();
+    cluster.assert_rows_of("backup export --from file:///backups/prod");
+}
+
+#[test]
+fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
+    let (shared, mut old) = source(2, ARCHIVED);
+    wait_archived(&old);
+    let mut new = site(&shared, (3, 3), "");
+    new.rows.clone_from(&old.rows);
+    // The restore of content 0 hangs at a pipe in the place of its log.
+    let object = new.shell("ls /backups/prod/shards/0/log/* | head -n 1").ok().trim().to_owned();
+    new.shell(&format!("mv {object} saved && mkfifo {object}")).ok();
+    let command = new.shell(&format!("outrigger {RESTORE} > out 2>&1 & echo $!")).ok();
+    wait_until(|| {
+        ["sdw1/primary", "sdw2/mirror"]
+            .iter()
+            .all(|it| new.path(&format!("data/{it}/gpseg0/restore/store")).exists())
+    });
+    new.shell(&format!("kill -9 {command}")).ok();
+    (1..=3).for_each(|host| new.kill_host(host));
+    new.shell(&format!("mv saved {object}")).ok();
+    old.write(50);
+    wait_archived(&old);
+    (1..=3).for_each(|host| new.start_agent(host));
+    new.ask(RESTORE).ok();
+    new.assert_all_rows();
+    wait_expanded(&new);
+    assert_ne!(new.ask("kv count --direct --content 2").ok().trim(), "0");
+    new.write(20);
+    new.ask(RESTORE).ok();
+    new.assert_all_rows();
+}
+
+fn wait_expanded(cluster: &Hosts) {
+    wait_until(|| {
+        let history = cluster.ask("catalog gp_configuration_history").out;
+        history.contains("expansion ended")
+    });
+}
+
+#[test]
+fn a_state_between_two_moves_of_rows_is_restored_whole() {
+    let (shared, mut old) = source(4, ARCHIVED);
+    let mut second = site(&shared, (2, 2), "follow = 'file:///backups/prod'");
+    second.ask("init site2.toml -a").ok();
+    second.rows.clone_from(&old.rows);
+    // The restart also gives the moves a higher epoch than a new coordinator has.
+    old.ask("config --set expand_rate_bytes=3000").ok();
+    old.ask("restart --cluster cluster.toml -a").ok();
+    old.write_cluster_file("four.toml", 4, PATIENT);
+    let expand = old.shell("outrigger expand four.toml -a > out 2>&1 & echo $!").ok();
+    let is_moving = || {
+        let plan =
+            Inventory::read(&open(&shared.path().join("prod"))).unwrap().plan(&Target::Latest);
+        plan.unwrap().layout.map.unwrap().moves.is_some_and(|(moved, _)| moved > 0)
+    };
+    wait_until(is_moving);
+    old.shell(&format!("kill -9 {expand}"));
+    (1..=4).for_each(|host| old.kill_host(host));
+    let was_moving = is_moving();
+    old.assert_rows_of("backup export --from file:///backups/prod");
+
+    second.wait_for_state("-e", "the source was expanded");
+    second.expect_refusal("backup promote -a", "--force");
+    second.ask("backup promote --force -a").ok();
+    second.assert_all_rows();
+    drop(second);
+
+    let mut new = site(&shared, (4, 4), "");
+    new.rows.clone_from(&old.rows);
+    new.ask(RESTORE).ok();
+    new.write(50);
+    if was_moving {
+        wait_expanded(&new);
+    }
+    new.assert_all_rows();
+}
+
+#[test]
+fn retention_deletes_old_objects_and_keeps_restore_points() {
+    let (_shared, mut cluster) = source(2, &format!("{ARCHIVED}\narchive_keep = '2s'"));
+    cluster.ask("backup create kept").ok();
+    let rows = cluster.rows.clone();
+    for _ in 0..2 {
+        cluster.write(20);
+        wait_archived(&cluster);
+    }
+    let later = cluster.shell("ls /backups/prod/shards/0/log/* | grep -v '#' | tail -n 1").ok();
+    wait_until(|| {
+        cluster.write(5);
+        !Path::new(later.trim()).exists()
+    });
+    cluster.ask("stop -a").ok();
+    cluster.ask("backup verify --deep --from file:///backups/prod").ok();
+    cluster.assert_rows_of("backup export --from file:///backups/prod");
+    cluster.rows = rows;
+    cluster.assert_rows_of("backup export --from file:///backups/prod --to kept");
+}
+
+/// An S3 server that keeps its objects in a folder. It is killed when this is dropped.
+struct S3Server(Child);
+
+impl S3Server {
+    fn start(dir: &Path) -> Self {
+        let python = std::env::var("OUTRIGGER_MOTO_PYTHON").expect("set by .ci/run");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/s3_server.py");
+        let mut server =
+            Self(Command::new(python).arg(script).arg(dir).stdout(Stdio::piped()).spawn().unwrap());
+        BufReader::new(server.0.stdout.take().unwrap())
+            .lines()
+            .next()
+            .expect("it listens")
+            .unwrap();
+        server
+    }
+}
+
+impl Drop for S3Server {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).ok();
+    }
+}
+
+#[test]
+#[ignore = "needs moto and the environment that the part `s3` of .ci/run provides"]
+fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
+    let dir = tempfile::tempdir().unwrap();
+    let set_mode = |mode| std::fs::write(dir.path().join("mode"), mode).unwrap();
+    let server = S3Server::start(dir.path());
+    let (shared, mut old) = source(2, "");
+    set_mode("unconditional");
+    assert!(
+        old.ask("backup configure --archive s3://bucket/careless").error(1).contains("If-Match")
+    );
+    set_mode("");
+    old.ask("backup configure --archive s3://bucket/prod --interval 500ms --keep 6s").ok();
+    set_mode("slow");
+    (0..20).for_each(|_| old.write(500));
+    wait_archived(&old);
+    old.write(5000);
+    drop(server);
+    fail_over(&mut old, 2);
+    old.wait_for_state("-e", "archiving fails");
+    old.write(5000);
+    let _server = S3Server::start(dir.path());
+    set_mode("");
+    wait_archived(&old);
+    old.ask("backup create last").ok();
+    let mut new = site(&shared, (2, 2), "");
+    new.rows.clone_from(&old.rows);
+    old.write(50);
+    wait_archived(&old);
+    drop(old);
+    new.ask("backup verify --deep --from s3://bucket/prod").ok();
+    new.ask("restore --from s3://bucket/prod --to last new.toml -a").ok();
+    new.assert_all_rows();
+}

@@ -1,0 +1,120 @@
+//! The properties of an archive, checked at random moments between any two requests.
+//!
+//! - Every object that a manifest names exists and is sound.
+//! - A restore yields the state that the shard had at its position.
+//! - A restore to a time has all earlier commits, and no later one.
+//! - A restorable moment stays so within the retention, and a restore point until it is deleted.
+//! - Once the faults are over, the archive gets every commit.
+
+use std::error::Error;
+use std::ops::RangeInclusive;
+
+use outrigger_archive::{
+    Archive, ArchiveError, Inventory, Position, RestorePoint, Source, Target, Time, restore, verify,
+};
+use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::{KeyRange, StateStore};
+
+use super::KEEP;
+use super::replicas::Shard;
+use super::scheduler::Scheduler;
+
+type Checked<T> = Result<T, Box<dyn Error>>;
+
+pub(super) struct Checker {
+    archive: Archive,
+    /// As the last check found them.
+    restorable: Vec<RangeInclusive<Time>>,
+}
+
+impl Checker {
+    pub(super) const fn new(archive: Archive) -> Self {
+        Self { archive, restorable: Vec::new() }
+    }
+
+    pub(super) fn check(
+        &mut self,
+        sim: &Scheduler,
+        shard: &Shard,
+        points: &[RestorePoint],
+    ) -> Result<(), String> {
+        self.check_all(sim, shard, points).map_err(|error| format!("at {}: {error}", sim.now().0))
+    }
+
+    fn check_all(
+        &mut self,
+        sim: &Scheduler,
+        shard: &Shard,
+        points: &[RestorePoint],
+    ) -> Checked<()> {
+        // The first manifest and its copy may not be written yet.
+        let is_manifest = |it: &ArchiveError| matches!(it, ArchiveError::Corrupt { object, .. } if ["shards/0/manifest", "shards/0/manifest-copy"].contains(&&**object));
+        if let Some(finding) =
+            verify(&self.archive, &mut |_| {})?.findings.into_iter().find(|it| !is_manifest(it))
+        {
+            return Err(finding.into());
+        }
+        let inventory = Inventory::read(&self.archive)?;
+        let before = std::mem::replace(&mut self.restorable, inventory.restorable());
+        let horizon = Time(sim.now().0.saturating_sub(KEEP.as_micros().try_into()?));
+        for (from, to) in before.iter().map(|it| (horizon.max(*it.start()), *it.end())) {
+            if from <= to
+                && !self.restorable.iter().any(|it| it.contains(&from) && it.contains(&to))
+            {
+                return Err(format!(
+                    "{from:?} to {to:?} was restorable, and now only {:?} is",
+                    self.restorable
+                )
+                .into());
+            }
+        }
+        for range in &self.restorable {
+            sim.count("restores of a time");
+            let time = Time(range.start().0 + sim.below(range.end().0 - range.start().0 + 1));
+            self.restore(&inventory, shard, &Target::Time(time))?;
+        }
+        if !self.restorable.is_empty() {
+            sim.count("restores of the latest state");
+            self.restore(&inventory, shard, &Target::Latest)?;
+        }
+        for point in points.iter().filter(|_| sim.chance(300)) {
+            sim.count("restores of a point");
+            if point.cut.positions.get(&0)
+                != Some(&self.restore(&inventory, shard, &Target::Name(point.name.clone()))?)
+            {
+                return Err(format!("the restore point {} has moved", point.name).into());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_complete(&self, shard: &Shard) -> Result<(), String> {
+        let inventory = Inventory::read(&self.archive).map_err(|error| error.to_string())?;
+        match (self.restore(&inventory, shard, &Target::Latest), shard.primary().confirm()) {
+            (Ok(end), Some(commit)) if end == commit => Ok(()),
+            (end, commit) => Err(format!(
+                "without faults, the archive stays at {end:?}, and the commits end at {commit:?}"
+            )),
+        }
+    }
+
+    fn restore(&self, inventory: &Inventory, shard: &Shard, target: &Target) -> Checked<Position> {
+        let (plan, store) = (inventory.plan(target)?, MemoryStore::default());
+        let end = plan.shards[0].end;
+        restore::into_store(&self.archive, &plan.shards[0], &store)?;
+        let (committed, hash) =
+            shard.history.get(&end).ok_or("the restored position was never committed")?;
+        // With lost commits, the history is a tree, and the next entry may be on another branch.
+        let next = shard.history.range(end..).nth(1).filter(|_| !shard.accepts_losses);
+        let problem = if *hash != Some(store.hash(&KeyRange::all())?.hash) {
+            "has a state that the shard never had there"
+        } else if matches!(target, Target::Time(time) if committed > time) {
+            "has a later commit"
+        } else if next.is_some_and(|(_, (committed, _))| *committed < plan.time) {
+            "lacks a commit before the time that it reports"
+        } else {
+            return Ok(end);
+        };
+        Err(format!("the restore of {target:?} at {end:?} {problem}").into())
+    }
+}

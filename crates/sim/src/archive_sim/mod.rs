@@ -1,0 +1,163 @@
+//! The archive of one shard in an unreliable object store.
+//!
+//! The shipped uploader, maintenance, verification and restore run here. The replicas are a model
+//! with real blocks and stores; [`crate::shard_sim`] proves their protocol. Each task has a thread,
+//! but only one runs at a time, in the order of simulated time. So one seed is one run.
+//!
+//! # Layout
+//! - `scheduler`: time, random numbers, and the turns of the tasks
+//! - `object_store`: the store and its faults
+//! - `replicas`: commits, failovers, old primaries and lost data
+//! - `checks`: restores, compared with the history
+
+mod checks;
+mod object_store;
+mod replicas;
+mod scheduler;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_archive::{
+    Archive, ArchiveOptions, Cut, Layout, Maintenance, RestorePoint, Rule, Source, Uploader,
+};
+use parking_lot::Mutex;
+
+use self::checks::Checker;
+use self::object_store::{Bucket, Client};
+use self::replicas::{CLUSTER, REPLICAS, Shard};
+use self::scheduler::{SECOND, Scheduler};
+
+/// The rules that can be disabled.
+pub const RULES: [Rule; 5] = [
+    Rule::WriteIfAbsent,
+    Rule::CompareAndSwap,
+    Rule::FloorBeforeDeletion,
+    Rule::SameGeneration,
+    Rule::SameHistory,
+];
+/// The events that each suite must exercise.
+pub const EVENTS: [&str; 16] = [
+    "accepted losses",
+    "commits of an old primary",
+    "deleted objects",
+    "doubled requests",
+    "failovers",
+    "late requests",
+    "listings that lag",
+    "log recycled before its upload",
+    "names that were taken",
+    "outages",
+    "restores of a point",
+    "restores of a time",
+    "restores of the latest state",
+    "swaps that lost",
+    "timeouts whose write took effect",
+    "writes to a full bucket",
+];
+/// Faults and commits end at this time. The archive must be complete by the end of the run.
+const FAULTS_END: u64 = 300 * SECOND;
+const RUN_END: u64 = 420 * SECOND;
+const KEEP: Duration = Duration::from_secs(60);
+
+/// The result of a run.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Outcome {
+    /// The property that was violated.
+    pub violation: Option<String>,
+    /// How often each of [`EVENTS`] has happened.
+    pub counts: BTreeMap<&'static str, u64>,
+    /// A line for each event and each write.
+    pub trace: String,
+}
+
+/// Runs one seed, without one rule if it is given.
+#[must_use]
+pub fn run(seed: u64, disabled: Option<Rule>) -> Outcome {
+    let sim = Arc::new(Scheduler::new(seed, 3 + 2 * REPLICAS));
+    let bucket = Arc::new(Mutex::new(Bucket::new(&sim)));
+    let open = |is_faulty| {
+        let client = Client { sim: Arc::clone(&sim), bucket: Arc::clone(&bucket), is_faulty };
+        Archive::new(Arc::new(client), None).without(disabled)
+    };
+    let (archive, shard) = (open(true), Mutex::new(Shard::new(&sim)));
+    let mut options = ArchiveOptions::default();
+    (options.keep, options.object_bytes, options.snapshot_bytes, options.index_entries) =
+        (KEEP, 1000, 4000, 4);
+    let mut checker = Checker::new(open(false));
+    let mut result = open(false).claim(CLUSTER, 0).map_err(|error| error.to_string());
+    let points = Mutex::new(Vec::new());
+    let mut tasks: Vec<Box<dyn FnMut() -> u64 + Send>> = vec![
+        Box::new(|| {
+            bucket.lock().step(&sim);
+            shard.lock().step(&sim);
+            sim.below(2 * SECOND)
+        }),
+        Box::new(|| {
+            result =
+                result.clone().and_then(|()| checker.check(&sim, &shard.lock(), &points.lock()));
+            sim.below(12 * SECOND)
+        }),
+        Box::new(|| administer(&sim, &archive, &shard, &points)),
+    ];
+    for slot in 0..REPLICAS {
+        let (sim, shard) = (&sim, &shard);
+        let start = || {
+            (
+                Uploader::new(archive.clone(), options.clone()),
+                Maintenance::new(archive.clone(), options.clone()),
+            )
+        };
+        let (mut uploader, mut maintenance) = start();
+        // Errors need no handling: the checks see whatever they have left.
+        tasks.push(Box::new(move || {
+            if sim.chance(20) {
+                uploader = start().0;
+            }
+            let replica = shard.lock().replica(slot);
+            if matches!(uploader.round(&*replica, sim.chance(150)), Ok(true)) {
+                0
+            } else {
+                5 * SECOND
+            }
+        }));
+        tasks.push(Box::new(move || {
+            if sim.chance(20) {
+                maintenance = start().1;
+            }
+            let replica = shard.lock().replica(slot);
+            drop(maintenance.round(&*replica));
+            sim.below(12 * SECOND)
+        }));
+    }
+    sim.run(tasks, RUN_END);
+    let result = result.and_then(|()| checker.check_complete(&shard.lock()));
+    let (counts, trace) = sim.take_records();
+    Outcome { violation: result.err(), counts, trace }
+}
+
+/// Creates or deletes a restore point, or asks for a snapshot. Returns the pause until the next one.
+fn administer(
+    sim: &Scheduler,
+    archive: &Archive,
+    shard: &Mutex<Shard>,
+    points: &Mutex<Vec<RestorePoint>>,
+) -> u64 {
+    let position = shard.lock().primary().confirm();
+    if sim.chance(100) {
+        drop(archive.request_snapshot(0));
+    } else if sim.chance(200) {
+        let point = points.lock().pop();
+        drop(point.map(|point| archive.delete_point(&point.name)));
+    } else if let Some(position) = position {
+        let cut = Cut { began: sim.now(), ended: sim.now(), positions: [(0, position)].into() };
+        let point =
+            RestorePoint { name: format!("p{}", sim.now().0), layout: Layout::default(), cut };
+        sim.wait(sim.below(90 * SECOND));
+        if archive.try_create_point(CLUSTER, &point).is_ok() {
+            points.lock().push(point);
+        }
+    }
+    sim.below(20 * SECOND)
+}

@@ -1,0 +1,181 @@
+//! A simulated object store: requests stall, fail, arrive late or twice, and listings lag.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use outrigger_archive::{ArchiveError, Condition, Objects, Version};
+use parking_lot::Mutex;
+
+use super::FAULTS_END;
+use super::scheduler::{SECOND, Scheduler};
+
+#[derive(Clone)]
+enum Change {
+    Write(String, Bytes, Condition),
+    Delete(String),
+}
+
+#[derive(Default)]
+pub(super) struct Bucket {
+    objects: BTreeMap<String, (Bytes, Version)>,
+    writes: u64,
+    /// The names as listings show them.
+    listed: Vec<String>,
+    late: Vec<(u64, Change)>,
+    fails_until: u64,
+    full_until: u64,
+    /// The rate of each fault of a request in this run, per mille.
+    fault_rate: u32,
+}
+
+impl Bucket {
+    pub(super) fn new(sim: &Scheduler) -> Self {
+        Self {
+            fault_rate: [2, 10, 30].into_iter().find(|_| sim.chance(400)).unwrap_or(60),
+            ..Self::default()
+        }
+    }
+
+    /// Delivers late requests, and begins faults that last.
+    pub(super) fn step(&mut self, sim: &Scheduler) {
+        let now = sim.now().0;
+        for (_, change) in Vec::from_iter(self.late.extract_if(.., |(at, _)| *at <= now)) {
+            sim.count("late requests");
+            self.apply(sim, change);
+        }
+        if sim.chance(150) {
+            self.listed = self.objects.keys().cloned().collect();
+        }
+        let until = FAULTS_END.min(now + sim.below(180 * SECOND));
+        if now < until && sim.chance(2) {
+            sim.count("outages");
+            self.fails_until = until;
+        } else if sim.chance(2) {
+            self.full_until = until;
+        }
+    }
+
+    fn apply(&mut self, sim: &Scheduler, change: Change) -> bool {
+        match change {
+            Change::Delete(name) => {
+                sim.count("deleted objects");
+                sim.trace(&name);
+                self.objects.remove(&name).is_some()
+            }
+            Change::Write(name, bytes, condition) => {
+                match (condition, self.objects.get(&name).map(|(_, version)| version)) {
+                    (Condition::Absent, Some(_)) => sim.count("names that were taken"),
+                    (Condition::Unchanged(seen), found) if found != Some(&seen) => {
+                        sim.count("swaps that lost")
+                    }
+                    _ => {
+                        // The name of the first probe has the real time.
+                        if name.contains('/') {
+                            sim.trace(&format!("wrote {name}"));
+                        }
+                        self.writes += 1;
+                        self.objects.insert(
+                            name,
+                            (
+                                bytes,
+                                Version { tag: Some(self.writes.to_string()), generation: None },
+                            ),
+                        );
+                        return true;
+                    }
+                }
+                false
+            }
+        }
+    }
+}
+
+/// A connection to the bucket. Without faults it takes no time, so it sees one moment.
+pub(super) struct Client {
+    pub(super) sim: Arc<Scheduler>,
+    pub(super) bucket: Arc<Mutex<Bucket>>,
+    pub(super) is_faulty: bool,
+}
+
+fn unavailable<T>(cause: &str) -> Result<T, ArchiveError> {
+    Err(ArchiveError::Unavailable(cause.to_owned()))
+}
+
+impl Client {
+    fn draws_fault(&self) -> bool {
+        self.is_faulty
+            && self.sim.now().0 < FAULTS_END
+            && self.sim.chance(self.bucket.lock().fault_rate)
+    }
+
+    /// Lets the request travel, or its process stand still.
+    fn send(&self) -> Result<(), ArchiveError> {
+        if !self.is_faulty {
+            return Ok(());
+        }
+        self.sim.wait(self.sim.below(if self.draws_fault() { 40 * SECOND } else { SECOND / 10 }));
+        let is_down = self.sim.now().0 < self.bucket.lock().fails_until;
+        if is_down || self.draws_fault() { unavailable("503") } else { Ok(()) }
+    }
+
+    fn change(&self, change: Change) -> Result<bool, ArchiveError> {
+        let (sim, now) = (&*self.sim, self.sim.now().0);
+        let [is_late, is_doubled, is_unanswered] = [(); 3].map(|()| self.draws_fault());
+        let mut bucket = self.bucket.lock();
+        if matches!(change, Change::Write(..)) && now < bucket.full_until {
+            sim.count("writes to a full bucket");
+            return unavailable("the quota is exceeded");
+        }
+        if is_late {
+            bucket.late.push((now + sim.below(60 * SECOND), change.clone()));
+            // Otherwise the client's retry has overtaken it.
+            if sim.chance(500) {
+                return unavailable("timeout");
+            }
+        }
+        if is_doubled {
+            sim.count("doubled requests");
+            bucket.apply(sim, change.clone());
+        }
+        if !bucket.apply(sim, change) {
+            return Ok(false);
+        }
+        if is_unanswered {
+            sim.count("timeouts whose write took effect");
+            return unavailable("timeout");
+        }
+        Ok(true)
+    }
+}
+
+impl Objects for Client {
+    fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool, ArchiveError> {
+        self.send()?;
+        self.change(Change::Write(name.to_owned(), bytes, condition))
+    }
+
+    fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>, ArchiveError> {
+        self.send()?;
+        Ok(self.bucket.lock().objects.get(name).cloned())
+    }
+
+    fn list(&self, folder: &str, found: &mut dyn FnMut(String)) -> Result<(), ArchiveError> {
+        self.send()?;
+        let bucket = self.bucket.lock();
+        if !bucket.objects.keys().eq(&bucket.listed) {
+            self.sim.count("listings that lag");
+        }
+        bucket.listed.iter().filter(|name| name.starts_with(folder)).cloned().for_each(found);
+        Ok(())
+    }
+
+    fn delete(&self, names: Vec<String>) -> Result<(), ArchiveError> {
+        self.send()?;
+        if !self.is_faulty {
+            self.bucket.lock().objects.retain(|name, _| !names.contains(name));
+            return Ok(());
+        }
+        names.into_iter().try_for_each(|name| self.change(Change::Delete(name)).map(drop))
+    }
+}

@@ -1,0 +1,253 @@
+//! A model of a shard: committed logs with their stores, and the history of all states.
+//!
+//! Mirrors learn of commits late, and a deposed primary goes on uploading. After an accepted loss
+//! it even goes on committing, as if its administrator had failed to fence it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use outrigger_archive::{ArchiveError, Position, Source, Time, View};
+use outrigger_replica::control::Identity;
+use outrigger_replica::store::kv::{Op, Write};
+use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::{KeyRange, Replay, StateStore};
+use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, RecordFlag, Seal};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES};
+use parking_lot::Mutex;
+
+use super::FAULTS_END;
+use super::scheduler::Scheduler;
+
+pub(super) const REPLICAS: usize = 2;
+pub(super) const CLUSTER: ClusterId = ClusterId(1);
+const LOG: LogId = LogId(2);
+/// The budget of the archive's slot.
+const SLOT_BYTES: u64 = 50 * PAGE_BYTES;
+
+#[derive(Default)]
+struct Log {
+    /// From LSN 0, also those that count as recycled.
+    blocks: Vec<(Epoch, Block)>,
+    start: Lsn,
+    retained: Lsn,
+    is_primary: bool,
+    is_preferred: bool,
+}
+
+impl Log {
+    fn end(&self) -> Lsn {
+        self.blocks.last().map_or(Lsn::ZERO, |(_, block)| block.end())
+    }
+}
+
+pub(super) struct Replica {
+    sim: Arc<Scheduler>,
+    instance: InstanceId,
+    log: Mutex<Log>,
+    store: MemoryStore,
+}
+
+impl Replica {
+    fn new(sim: &Arc<Scheduler>, slot: usize) -> Arc<Self> {
+        Arc::new(Self {
+            sim: Arc::clone(sim),
+            instance: InstanceId(slot as u128 + 1),
+            log: Mutex::default(),
+            store: MemoryStore::default(),
+        })
+    }
+
+    fn push(&self, (epoch, block): (Epoch, Block)) {
+        assert!(Replay::new(1).apply(&self.store, std::slice::from_ref(&block)).is_ok());
+        self.log.lock().blocks.push((epoch, block));
+    }
+
+    fn catch_up(&self, primary: &Self) {
+        let known = self.log.lock().blocks.len();
+        let missing = primary.log.lock().blocks[known..].to_vec();
+        missing.into_iter().for_each(|block| self.push(block));
+    }
+
+    fn recycle(&self) {
+        let mut log = self.log.lock();
+        log.start = log.start.max(log.retained.min(log.end()));
+        if log.end().since(log.start) > SLOT_BYTES {
+            self.sim.count("log recycled before its upload");
+            log.start = log.end();
+        }
+    }
+}
+
+impl Source for Replica {
+    fn identity(&self) -> Identity {
+        Identity { cluster: CLUSTER, instance: self.instance, log: LOG, ..Identity::default() }
+    }
+
+    fn now(&self) -> Time {
+        self.sim.now()
+    }
+
+    fn view(&self) -> View {
+        let log = self.log.lock();
+        View { start: log.start, commit: log.end(), is_preferred: log.is_preferred }
+    }
+
+    fn position(&self, lsn: Lsn) -> Option<Position> {
+        self.log
+            .lock()
+            .blocks
+            .iter()
+            .rfind(|(_, block)| block.lsn() < lsn)
+            .map(|(epoch, _)| Position::new(*epoch, lsn))
+    }
+
+    fn confirm(&self) -> Option<Position> {
+        self.position(self.view().commit).filter(|_| self.log.lock().is_primary)
+    }
+
+    fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>, ArchiveError> {
+        let log = self.log.lock();
+        if from < log.start {
+            return Err(ArchiveError::Local("the log is recycled".to_owned()));
+        }
+        Ok(log
+            .blocks
+            .iter()
+            .map(|it| &it.1)
+            .filter(|it| it.lsn() >= from && it.end() <= to)
+            .take(3)
+            .cloned()
+            .collect())
+    }
+
+    fn retain(&self, from: Lsn) {
+        self.log.lock().retained = from;
+    }
+
+    fn store(&self) -> &dyn StateStore {
+        &self.store
+    }
+}
+
+pub(super) struct Shard {
+    replicas: [Arc<Replica>; REPLICAS],
+    primary: usize,
+    epoch: Epoch,
+    /// The epoch in which the other replica believes to be primary.
+    deposed: Option<Epoch>,
+    /// Whether that replica has commits that were given up.
+    is_forked: bool,
+    pub(super) accepts_losses: bool,
+    /// The time of each commit, and the hash of the state behind it.
+    pub(super) history: BTreeMap<Position, (Time, Option<u128>)>,
+}
+
+impl Shard {
+    pub(super) fn new(sim: &Arc<Scheduler>) -> Self {
+        let replicas = std::array::from_fn(|slot| Replica::new(sim, slot));
+        let mut shard = Self {
+            replicas,
+            primary: 0,
+            epoch: Epoch::NONE,
+            deposed: None,
+            is_forked: false,
+            accepts_losses: sim.chance(400),
+            history: BTreeMap::new(),
+        };
+        shard.promote(sim, 0);
+        shard.replicas[1].catch_up(&shard.replicas[0]);
+        shard
+    }
+
+    pub(super) fn replica(&self, slot: usize) -> Arc<Replica> {
+        Arc::clone(&self.replicas[slot])
+    }
+
+    pub(super) fn primary(&self) -> Arc<Replica> {
+        self.replica(self.primary)
+    }
+
+    pub(super) fn step(&mut self, sim: &Arc<Scheduler>) {
+        let (other, is_calm) = (1 - self.primary, sim.now().0 >= FAULTS_END);
+        match self.deposed {
+            Some(_) if is_calm || sim.chance(60) => {
+                if std::mem::take(&mut self.is_forked) {
+                    self.replicas[other] = Replica::new(sim, other);
+                }
+                self.replicas[other].catch_up(&self.primary());
+                self.deposed = None;
+            }
+            Some(epoch) if self.is_forked && sim.chance(300) => {
+                sim.count("commits of an old primary");
+                self.commit(sim, other, epoch);
+            }
+            Some(_) => {}
+            None if !is_calm && sim.chance(25) => {
+                self.is_forked = self.accepts_losses;
+                sim.count(if self.is_forked { "accepted losses" } else { "failovers" });
+                if !self.is_forked {
+                    self.replicas[other].catch_up(&self.primary());
+                }
+                self.replicas[self.primary].log.lock().is_preferred = true;
+                self.deposed = Some(self.epoch);
+                self.promote(sim, other);
+            }
+            None if sim.chance(400) => {
+                self.replicas[other].catch_up(&self.primary());
+                self.replicas[other].log.lock().is_preferred = true;
+                self.replicas[self.primary].log.lock().is_preferred = false;
+            }
+            None => {}
+        }
+        if !is_calm && sim.chance(700) {
+            self.commit(sim, self.primary, self.epoch);
+        }
+        self.replicas.iter().for_each(|replica| replica.recycle());
+    }
+
+    fn promote(&mut self, sim: &Scheduler, slot: usize) {
+        self.replicas[self.primary].log.lock().is_primary = false;
+        self.replicas[slot].log.lock().is_primary = true;
+        self.replicas[slot].log.lock().is_preferred = true;
+        (self.primary, self.epoch) =
+            (slot, Epoch { number: self.epoch.number + 1, nonce: sim.below(u64::MAX).into() });
+        self.commit(sim, slot, self.epoch);
+    }
+
+    /// Commits a row, or the first block of an epoch.
+    fn commit(&mut self, sim: &Scheduler, slot: usize, epoch: Epoch) {
+        let (replica, now) = (&self.replicas[slot], sim.now());
+        let last = replica
+            .log
+            .lock()
+            .blocks
+            .last()
+            .map(|(epoch, block)| (*epoch, block.end(), block.hash_after()));
+        let (previous, lsn, hash_before) = last.unwrap_or_default();
+        let seal = Seal {
+            log: LOG,
+            lsn,
+            epoch: epoch.number,
+            hash_before,
+            durable: lsn,
+            commit: lsn,
+            sealed_micros: now.0,
+        };
+        let block = if previous == epoch {
+            let op =
+                Op::Put { key: sim.below(40).to_string().into(), value: now.0.to_string().into() };
+            let mut builder = BlockBuilder::new();
+            builder.push(&Write::unnamed(op).encode().unwrap_or_default(), RecordFlag::Record);
+            builder.seal(&seal)
+        } else {
+            Block::epoch_begin(
+                &EpochBegin { epoch, instance: replica.instance, from: lsn, previous },
+                &seal,
+            )
+        };
+        let position = Position::new(epoch, block.end());
+        replica.push((epoch, block));
+        self.history
+            .insert(position, (now, replica.store.hash(&KeyRange::all()).ok().map(|it| it.hash)));
+    }
+}
