@@ -11,13 +11,18 @@
 # With `--csv FILE` it compares only the load of that file: COPY into a table with a primary key, and
 # `outrigger kv load` into two contents with mirrors. Both get the line number as the key, and the
 # time is that of the whole command (OUTRIGGER: the binary, default target/release/outrigger).
+#
+# With `--restore MIB` it compares only restores of that many rows of 1 KB, each until one copy serves. PostgreSQL restores
+# an empty base backup with all log, a full base backup, and a dump. `outrigger restore` creates two contents, with snapshots
+# as the defaults leave them. The base backups are copied with cp, which checks nothing.
 set -euo pipefail
 
-dir= rounds=3 csv=
+dir= rounds=3 csv= restore=
 while [ $# -gt 0 ]; do
   case $1 in
     --dir) dir=$2 ;;
     --rounds) rounds=$2 ;;
+    --restore) restore=$2 ;;
     --csv) csv=$(realpath "$2") ;;
     *) echo "unknown option: $1" >&2; exit 2 ;;
   esac
@@ -36,7 +41,7 @@ ask() { "$bin/psql" -h 127.0.0.1 -p 6543 -U postgres -d postgres -Atqc "$1"; }
 end() {
   jobs -p | xargs -r kill
   wait
-  for side in standby primary; do as_postgres pg_ctl -D "$home/$side" -m immediate stop || true; done &> /dev/null
+  for side in restored standby primary; do as_postgres pg_ctl -D "$home/$side" -m immediate stop || true; done &> /dev/null
   rm -rf "$home"
 }
 trap end EXIT
@@ -90,24 +95,28 @@ our() {
     grep -o "\"case\":\"$name\",\"unit\":\"[^\"]*\",\"ours\":[0-9.]*" | sed 's/.*://'
 }
 
-# Creates the table, and a cluster of two hosts.
-prepare_load() {
-  ask "create table loaded (line text primary key, $(head -n 1 "$csv" | sed 's/[^,]*/"&" text/g'))"
+# Starts two agents at $1.1 and $1.2, and writes their cluster.toml with the further line $2.
+start_hosts() {
   cat > cluster.toml <<C
 name = "load"
 segments_per_host = 1
 coordinator = { host = "h1", data_dir = "$home/data/coordinator" }
 data_dirs = ["$home/data/{host}/primary"]
 mirror_data_dirs = ["$home/data/{host}/mirror"]
+$2
 C
   mkdir data
   for at in 1 2; do
-    printf 'data_dir = "%s"\nlisten = "%s"\n' "$home/data/agent$at" "127.65.43.$at:7070" > "h$at.toml"
-    printf '[[host]]\nname = "%s"\naddresses = ["%s"]\nagent = "%s"\n' \
-      "h$at" "127.65.43.$at" "127.65.43.$at:7070" >> cluster.toml
-    "$server" agent --config "h$at.toml" &> "h$at.log" &
-    until grep -qs ^listening "h$at.log"; do kill -0 $!; sleep 0.1; done
+    printf 'data_dir = "%s"\nlisten = "%s"\n' "$home/data/agent$at" "$1.$at:7070" > "h$at.toml"
+    printf '[[host]]\nname = "%s"\naddresses = ["%s"]\nagent = "%s"\n' "h$at" "$1.$at" "$1.$at:7070" >> cluster.toml
+    "$server" agent --config "h$at.toml" &> "data/h$at.log" &
+    until grep -qs ^listening "data/h$at.log"; do kill -0 $!; sleep 0.1; done
   done
+}
+# Creates the table, and a cluster of two hosts with the further line $1.
+prepare_load() {
+  ask "create table loaded (line text primary key, $(head -n 1 "$csv" | sed 's/[^,]*/"&" text/g'))"
+  start_hosts 127.65.43 "${1:-}"
   "$server" init cluster.toml -a > init.log
 }
 # Rows per second of a command that loads rows.csv.
@@ -118,6 +127,56 @@ load_rate() {
 
 row() { awk -v name="$1" -v theirs="$2" -v ours="$3" 'BEGIN { printf "%-28s %14.0f %14.0f %8.1f\n", name, theirs, ours, ours / theirs }'; }
 printf '%-28s %14s %14s %8s\n' "case" "PostgreSQL" "ours" "ratio"
+
+# MiB per second of a command that restores, from a cold cache.
+restore_rate() {
+  sync
+  find . -type f -size +1M -exec dd if={} iflag=nocache count=0 status=none \; 2> /dev/null || true
+  local began=$(date +%s%N)
+  "$@" > restore.log && echo $((restore * 1000000000 / ($(date +%s%N) - began)))
+}
+# Starts a copy of the base backup $1, which first replays the primary's log.
+their_restore() {
+  as_postgres cp -r "$1" restored
+  as_postgres touch restored/recovery.signal
+  as_postgres pg_ctl -D restored -l restored.log -w start -o "-p 6545 -c restore_command='cp $home/primary/pg_wal/%f %p'"
+  until [ "$("$bin/psql" -h 127.0.0.1 -p 6545 -U postgres -Atc 'select pg_is_in_recovery()')" = f ]; do sleep 0.1; done
+}
+if [ -n "$restore" ]; then
+  # The slot of the stopped standby keeps all log.
+  ask "alter system reset synchronous_standby_names"
+  ask "select pg_reload_conf()" > /dev/null
+  as_postgres pg_ctl -D standby -m fast stop > /dev/null
+  csv=header.csv rows=$((restore * 1024))
+  echo value > $csv
+  prepare_load $'mirroring = "none"\nfts_probe_timeout_ms = 30000\ndisk_probe_timeout_ms = 60000\n'"archive = 'file://$home/archive'"
+  { echo line,value; head -c $((rows * 759)) /dev/urandom | base64 -w 1012 | nl -n rz -w 10 -s ,; } > rows.csv
+  base_backup() { as_postgres pg_basebackup -D "$1" -h 127.0.0.1 -p 6543 -U postgres -c fast; }
+  base_backup empty
+  ask '\copy loaded from rows.csv csv header'
+  base_backup full
+  "$bin/pg_dump" -h 127.0.0.1 -p 6543 -U postgres -F c -Z 0 -t loaded -f dump
+  ask "checkpoint"
+  "$server" kv load rows.csv --key line --coordinator 127.65.43.1:7000 --timeout 120 > load.log
+  "$server" backup create loaded --coordinator 127.65.43.1:7000 > load.log
+  jobs -p | xargs kill
+  wait
+  rm -r data rows.csv
+  start_hosts 127.65.44 'mirroring = "none"'
+  mine=$(restore_rate "$server" restore --from "file://$home/archive" --to loaded cluster.toml -a)
+  [ "$("$server" kv count --coordinator 127.65.44.1:7000 --timeout 120)" = $rows ]
+  for backup in empty full; do
+    theirs=$(restore_rate their_restore $backup)
+    [ "$("$bin/psql" -h 127.0.0.1 -p 6545 -U postgres -Atc 'select count(*) from loaded')" = $rows ]
+    as_postgres pg_ctl -D restored -m immediate stop > /dev/null
+    rm -r restored $backup
+    row "MiB/s, $backup backup and log" "$theirs" "$mine"
+  done
+  ask "drop table loaded"
+  row "MiB/s, pg_restore" "$(restore_rate "$bin/pg_restore" -h 127.0.0.1 -p 6543 -U postgres -d postgres dump)" "$mine"
+  exit
+fi
+
 [ -z "$csv" ] || prepare_load
 for round in $(seq "$rounds"); do
   if [ -n "$csv" ]; then

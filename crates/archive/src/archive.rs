@@ -5,6 +5,7 @@
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -61,6 +62,7 @@ pub struct Archive {
     pub(crate) objects: Arc<dyn Objects>,
     key_file: Option<PathBuf>,
     disabled: Option<Rule>,
+    is_interrupted: Arc<AtomicBool>,
 }
 
 impl std::fmt::Debug for Archive {
@@ -85,7 +87,7 @@ impl Archive {
     /// Returns the archive in a store of your own.
     #[must_use]
     pub fn new(objects: Arc<dyn Objects>, key_file: Option<PathBuf>) -> Self {
-        Self { objects, key_file, disabled: None }
+        Self { objects, key_file, disabled: None, is_interrupted: Arc::default() }
     }
 
     /// Disables a safety rule.
@@ -99,6 +101,21 @@ impl Archive {
         self.disabled != Some(rule)
     }
 
+    /// Ends all work of this handle and its clones.
+    pub(crate) fn interrupt(&self) {
+        self.is_interrupted.store(true, Ordering::Relaxed);
+        self.objects.interrupt();
+    }
+
+    /// Fails after [`Self::interrupt`], for work that sends no requests.
+    pub(crate) fn check_running(&self) -> Result<()> {
+        if self.is_interrupted.load(Ordering::Relaxed) {
+            Err(ArchiveError::local("the archiver stops"))
+        } else {
+            Ok(())
+        }
+    }
+
     /// Reads the key file for each object, so that a new key needs no restart.
     fn keys(&self) -> Result<Keys> {
         Keys::read(self.key_file.as_deref())
@@ -109,6 +126,15 @@ impl Archive {
         let condition =
             if self.enforces(Rule::WriteIfAbsent) { Condition::Absent } else { Condition::Always };
         self.objects.write(name, self.keys()?.seal(name, payload)?, condition)
+    }
+
+    /// Writes an object that is named by its contents, unless it exists.
+    pub(crate) fn create_hashed(&self, object: &ObjectRef, payload: Vec<u8>) -> Result<()> {
+        // S3 also reports a conflict with a request that is still in progress, and may fail.
+        if !self.create(&object.name, payload)? {
+            checked(object, self.read_unlisted(&object.name)?)?;
+        }
+        Ok(())
     }
 
     /// Reads an object that no manifest names yet.

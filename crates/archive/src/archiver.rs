@@ -30,6 +30,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// The interval in the first rounds of an archive, so that it is soon restorable.
 const START_INTERVAL: Duration = Duration::from_millis(250);
 const START_TIME: Duration = Duration::from_secs(10);
+/// The longest pause of maintenance that keeps failing, in rounds of the uploader.
+const MAX_PAUSE_ROUNDS: u64 = 16;
 /// Time limit of the last upload.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -50,7 +52,7 @@ struct State {
     manifest: Option<Arc<Manifest>>,
     log_failure: Option<Failure>,
     maintenance_failure: Option<Failure>,
-    /// Rounds of the uploader that have succeeded.
+    /// Rounds of the uploader. Failed ones count, because a full store needs its retention.
     rounds: u64,
     is_urgent: bool,
     is_stopping: bool,
@@ -177,7 +179,7 @@ impl Drop for Archiver {
             |state| !state.has_stopped,
             STOP_TIMEOUT,
         );
-        shared.archive.objects.interrupt();
+        shared.archive.interrupt();
         // A panic has already been reported.
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
@@ -203,19 +205,20 @@ impl Shared {
         }
     }
 
-    fn upload(&self, claims: bool) {
+    fn upload(&self, mut claims: bool) {
         let mut uploader = Uploader::new(self.archive.clone(), self.options.clone());
         let (identity, started) = (self.source.identity(), Instant::now());
         let (mut due_at, mut due_lsn) = (started, Lsn(u64::MAX));
         loop {
             let (is_urgent, is_stopping) = {
-                let mut state = self.state.lock();
                 let pause = due_at.saturating_duration_since(Instant::now());
                 let pause = if pause.is_zero() && self.source.view().commit == Lsn::ZERO {
                     TICK
                 } else {
                     pause.min(TICK)
                 };
+                // ORDER: a query of the replica may call a listener that asks for the status.
+                let mut state = self.state.lock();
                 self.changed.wait_while_for(
                     &mut state,
                     |it| !it.is_urgent && !it.is_stopping,
@@ -226,10 +229,13 @@ impl Shared {
             let (began, commit) = (Instant::now(), self.source.view().commit);
             // A witness has no log.
             if commit > Lsn::ZERO && (is_urgent || began >= due_at || commit >= due_lsn) {
-                let mut result = uploader.round(&self.source, is_urgent);
-                if claims && matches!(result, Err(ArchiveError::NoArchive) | Ok(true)) {
-                    result = self.archive.claim(identity.cluster, identity.shard.0).map(|()| true);
-                }
+                let claimed = if claims {
+                    self.archive.claim(identity.cluster, identity.shard.0)
+                } else {
+                    Ok(())
+                };
+                claims = claimed.is_err();
+                let result = claimed.and_then(|()| uploader.round(&self.source, is_urgent));
                 self.publish(&uploader, result.as_ref().err());
                 let is_new =
                     uploader.restorable_until().is_none() && started.elapsed() < START_TIME;
@@ -266,8 +272,8 @@ impl Shared {
                 && old.current.number != new.current.number
             {
                 let gap = ArchiveError::Local(format!(
-                    "log was lost or recycled before it was archived, so moments between {} and \
-                     the next snapshot cannot be restored",
+                    "log was lost, or recycled before it was archived, or a clock jumped; moments \
+                     between {} and the next snapshot cannot be restored",
                     new.earlier.last().unwrap_or(&old.current).complete
                 ));
                 tracing::warn!(%gap, "the archive continues with a new timeline");
@@ -275,7 +281,7 @@ impl Shared {
                     Some(Failure { cause: gap.to_string(), since: Time::now(), is_over: true });
             }
             Failure::record(&mut state.log_failure, "archiving the log", error);
-            state.rounds += u64::from(error.is_none());
+            state.rounds += 1;
         });
         metrics::gauge!("outrigger_archive_lag_bytes").set(self.status().lag_bytes as f64);
     }
@@ -283,18 +289,20 @@ impl Shared {
     /// Looks for work after each round of the uploader.
     fn maintain(&self) {
         let mut maintenance = Maintenance::new(self.archive.clone(), self.options.clone());
-        let mut rounds = 0;
+        let (mut due_round, mut pause_rounds) = (1, 1);
         loop {
             let mut state = self.state.lock();
-            self.changed.wait_while(&mut state, |it| it.rounds == rounds && !it.is_stopping);
+            self.changed.wait_while(&mut state, |it| it.rounds < due_round && !it.is_stopping);
             if state.is_stopping {
                 return;
             }
-            rounds = state.rounds;
+            let round = state.rounds;
             let manifest = state.manifest.clone();
             drop(state);
             let is_due = manifest.is_some_and(|it| maintenance.is_due(&self.source, &it));
             let result = if is_due { maintenance.round(&self.source) } else { Ok(false) };
+            pause_rounds = if result.is_ok() { 1 } else { MAX_PAUSE_ROUNDS.min(2 * pause_rounds) };
+            due_round = round + pause_rounds;
             self.notify(|state| {
                 state.is_urgent |= matches!(result, Ok(true));
                 let error = result.as_ref().err().filter(|_| !state.is_stopping);

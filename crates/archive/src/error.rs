@@ -19,6 +19,9 @@ pub enum ArchiveError {
     /// The location has no archive.
     #[error("there is no archive at this location; check the URL, and mount a folder on all hosts")]
     NoArchive,
+    /// The archive that was written here is gone. It is not started again silently.
+    #[error("the archive has vanished; mount it again, or archive to another URL")]
+    Vanished,
     /// Another cluster writes to this archive.
     #[error("the archive belongs to another cluster; give each cluster a URL of its own")]
     Foreign,

@@ -135,7 +135,7 @@ impl Drop for Follower {
     fn drop(&mut self) {
         *self.shared.is_stopping.lock() = true;
         self.shared.stopped.notify_all();
-        self.archive.objects.interrupt();
+        self.archive.interrupt();
         // A panic has already been reported.
         drop(self.thread.take().map(JoinHandle::join));
     }

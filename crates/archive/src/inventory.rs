@@ -180,7 +180,10 @@ impl Inventory {
                 Some((period, _)) => self.plan_time(period, *time)?,
                 None => None,
             },
-            Target::Latest => periods.find_map(|(period, _)| self.plan_latest(period)),
+            // An earlier period serves only while the log of a later one is not uploaded yet.
+            Target::Latest => periods
+                .map_while(|(period, _)| Some((period, self.latest(period)?)))
+                .find_map(|(period, (time, positions))| self.plan_period(period, time, positions)),
         };
         plan.ok_or_else(|| self.lacks(target))
     }
@@ -213,6 +216,15 @@ impl Inventory {
             }
         }
         plans.into_iter().max_by_key(|plan| plan.time).ok_or_else(|| self.lacks(target))
+    }
+
+    /// Returns whether the archive still has what an earlier plan needs.
+    #[must_use]
+    pub fn has(&self, plan: &Plan) -> bool {
+        plan.shards.iter().all(|plan| {
+            let mut windows = self.shards.get(&plan.shard).into_iter().flat_map(Manifest::windows);
+            windows.any(|it| *it.snapshot == plan.snapshot && it.contains(plan.end))
+        })
     }
 
     fn point(&self, name: &str) -> Result<&RestorePoint> {
@@ -254,7 +266,8 @@ impl Inventory {
         Ok(self.plan_period(period, time, positions))
     }
 
-    fn plan_latest(&self, period: &Period) -> Option<Plan> {
+    /// Returns the end of each shard, and the time up to which all are complete.
+    fn latest(&self, period: &Period) -> Option<(Time, BTreeMap<i32, Position>)> {
         let (mut time, mut positions) = (Time(u64::MAX), BTreeMap::new());
         for shard in &period.layout.shards {
             // A window that ends at a hole is not the latest state.
@@ -267,7 +280,7 @@ impl Inventory {
             time = time.min(window.timeline.complete.max(window.timeline.began));
             positions.insert(*shard, window.timeline.end());
         }
-        self.plan_period(period, time, positions)
+        Some((time, positions))
     }
 
     fn plan_period(

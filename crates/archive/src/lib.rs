@@ -37,6 +37,9 @@ mod retention;
 mod snapshot;
 mod source;
 mod target;
+#[cfg(test)]
+#[cfg(feature = "folder")]
+mod tests;
 mod timeline;
 mod uploader;
 mod verification;

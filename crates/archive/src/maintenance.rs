@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::archive::{Archive, ObjectRef, Rule};
-use crate::error::Result;
+use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
 use crate::retention::expire;
@@ -145,30 +145,42 @@ impl Maintenance {
     fn delete_garbage(&self, manifest: &Manifest) -> Result<()> {
         // Hashes need less memory than names. A collision only spares garbage.
         let mut needed = BTreeSet::new();
-        let mut keep = |object: &ObjectRef| needed.extend([xxh3_64(object.name.as_bytes())]);
+        // A corrupt index may name any object up to its own generation.
+        let mut spared = 0;
+        let mut keep = |index: &ObjectRef, listed: Result<Vec<ObjectRef>>| {
+            let listed = match listed {
+                Err(ArchiveError::Corrupt { .. }) => {
+                    spared = spared.max(Manifest::generation_of(&index.name).unwrap_or(u64::MAX));
+                    Vec::new()
+                }
+                listed => listed?,
+            };
+            needed.extend(listed.iter().chain([index]).map(|it| xxh3_64(it.name.as_bytes())));
+            Ok::<_, ArchiveError>(())
+        };
         for timeline in manifest.timelines() {
             for extent in &timeline.extents {
-                keep(&extent.object);
-                self.archive.expand(extent)?.iter().for_each(|it| keep(&it.object));
+                let extents = self.archive.expand(extent);
+                keep(
+                    &extent.object,
+                    extents.map(|all| all.into_iter().map(|it| it.object).collect()),
+                )?;
             }
-            for snapshot in &timeline.snapshots {
-                keep(&snapshot.index);
-                self.archive
-                    .read_index::<Vec<Chunk>>(&snapshot.index)?
-                    .iter()
-                    .for_each(|it| keep(&it.object));
+            for Snapshot { index, .. } in &timeline.snapshots {
+                let chunks = self.archive.read_index::<Vec<Chunk>>(index);
+                keep(index, chunks.map(|all| all.into_iter().map(|it| it.object).collect()))?;
             }
         }
         let mut garbage = Vec::new();
         for kind in ["log", "state", "index"] {
-            self.archive.objects.list(
-                &format!("{}/{kind}", Manifest::folder(manifest.shard)),
-                &mut |name| {
-                    if manifest.is_older(&name) && !needed.contains(&xxh3_64(name.as_bytes())) {
-                        garbage.push(name);
-                    }
-                },
-            )?;
+            let folder = format!("{}/{kind}", Manifest::folder(manifest.shard));
+            self.archive.objects.list(&folder, &mut |name| {
+                let is_old = Manifest::generation_of(&name)
+                    .is_some_and(|it| spared < it && it < manifest.generation);
+                if is_old && !needed.contains(&xxh3_64(name.as_bytes())) {
+                    garbage.push(name);
+                }
+            })?;
         }
         self.archive.objects.delete(garbage)
     }

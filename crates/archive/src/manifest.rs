@@ -56,10 +56,9 @@ impl Manifest {
         ObjectRef { name, ..object }
     }
 
-    /// Returns whether an object was uploaded in an earlier generation.
-    pub(crate) fn is_older(&self, name: &str) -> bool {
-        let generation = name.rsplit_once('.').and_then(|(_, it)| it.parse::<u64>().ok());
-        generation.is_some_and(|generation| generation < self.generation)
+    /// Returns the generation in which an object was uploaded.
+    pub(crate) fn generation_of(name: &str) -> Option<u64> {
+        name.rsplit_once('.')?.1.parse().ok()
     }
 
     pub(crate) const fn raise_generation(&mut self) {
@@ -129,7 +128,7 @@ impl Archive {
     ) -> Result<ObjectRef> {
         let payload = crate::archive::encode(list)?;
         let object = manifest.hashed("index", &payload);
-        self.create(&object.name, payload)?;
+        self.create_hashed(&object, payload)?;
         Ok(object)
     }
 

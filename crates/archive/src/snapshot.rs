@@ -46,10 +46,11 @@ pub(crate) fn upload(
     known.retain(|_, object| present.contains(&object.name));
     let mut chunks = Vec::new();
     let mut add = |place, payload: Vec<u8>| {
+        archive.check_running()?;
         let new = manifest.hashed("state", &payload);
         let object = known.get(&new.hash).cloned().unwrap_or(new);
         if present.insert(object.name.clone()) {
-            archive.create(&object.name, payload)?;
+            archive.create_hashed(&object, payload)?;
         }
         chunks.push(Chunk { place, object });
         Ok::<_, ArchiveError>(())

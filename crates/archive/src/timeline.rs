@@ -1,9 +1,11 @@
 //! A timeline: archived log of one shard that continues without a fork, and its snapshots.
 //!
-//! A failover continues the timeline. A new one begins after an accepted loss of data, and after
-//! log was recycled before it was archived. Retention and corruption leave holes in a timeline.
+//! A failover continues the timeline. A new one begins after an accepted loss of data, after log
+//! was recycled before it was archived, and after a clock was far ahead. Retention and corruption
+//! leave holes in a timeline.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, Lsn};
@@ -11,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::ObjectRef;
 use crate::target::Time;
+
+/// Clocks that differ by more are not skewed: one of them is wrong.
+pub(crate) const MAX_SKEW: Duration = Duration::from_secs(60);
 
 /// An LSN with the epoch of the byte before it. Logs that share a position are equal up to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
@@ -99,6 +104,8 @@ pub(crate) struct Timeline {
     pub(crate) tip: Tip,
     /// The timeline has every commit that was acknowledged before this time.
     pub(crate) complete: Time,
+    /// The times that `complete` has skipped last: an outage, or a clock that jumped ahead.
+    pub(crate) skipped: (Time, Time),
     /// Both in the order of their LSNs.
     pub(crate) extents: Vec<Extent>,
     pub(crate) snapshots: Vec<Snapshot>,
@@ -128,9 +135,23 @@ impl Timeline {
             began,
             tip: Tip { lsn: start.lsn, hash: None, sealed: began, epochs: vec![start] },
             complete: Time::default(),
+            skipped: (Time::default(), Time::default()),
             extents: Vec::new(),
             snapshots: Vec::new(),
         }
+    }
+
+    pub(crate) fn raise_complete(&mut self, time: Time) {
+        let before = self.complete.max(self.began);
+        if time.since(before) > MAX_SKEW {
+            self.skipped = (before, time);
+        }
+        self.complete = self.complete.max(time);
+    }
+
+    /// Returns whether a clock has jumped ahead, and is back among the times that it skipped.
+    pub(crate) fn was_clock_ahead(&self, now: Time) -> bool {
+        now > self.skipped.0 && self.skipped.1.since(now) > MAX_SKEW
     }
 
     pub(crate) fn end(&self) -> Position {
@@ -157,7 +178,7 @@ impl Timeline {
                 }
                 (end, until) = (extent.to, extent.sealed);
             }
-            let until = if end == self.tip.lsn { self.complete } else { until };
+            let until = if end == self.tip.lsn { self.complete } else { until.min(self.complete) };
             Window { timeline: self, snapshot, end, times: snapshot.sealed..=until }
         })
     }

@@ -13,7 +13,7 @@ use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
 use crate::source::{Source, View};
 use crate::target::Time;
-use crate::timeline::{Extent, Position, Timeline, Tip};
+use crate::timeline::{Extent, MAX_SKEW, Position, Timeline, Tip};
 
 /// Rounds for which a primary leaves a lagging archive to its mirror.
 const PATIENCE_ROUNDS: u32 = 2;
@@ -89,10 +89,13 @@ impl Uploader {
         // ORDER: the clock is read first, so the position has all commits before that time.
         let now = source.now();
         let confirmed = source.confirm().map(|position| (now, position));
-        let proofs = [std::mem::replace(&mut self.confirmed, confirmed), confirmed];
+        let earlier = std::mem::replace(&mut self.confirmed, confirmed).filter(|it| it.0 <= now);
+        let proofs = [earlier, confirmed];
         let view = source.view();
         let Some(seen) = found else {
-            self.manifest = None;
+            if self.manifest.is_some() {
+                return Err(ArchiveError::Vanished);
+            }
             self.archive.check_owner(identity.cluster)?;
             return confirmed.map_or(Ok(false), |(_, at)| self.begin_timeline(source, None, at));
         };
@@ -104,6 +107,9 @@ impl Uploader {
         let takes_over = rounds >= PATIENCE_ROUNDS || seen.uploader == identity.instance.0;
         let has_turn = view.is_preferred || (confirmed.is_some() && takes_over);
         let wants_upload = match (relation, confirmed) {
+            (Relation::Continues, Some((_, at))) if seen.current.was_clock_ahead(now) => {
+                return self.begin_timeline(source, Some(&seen), at);
+            }
             (Relation::Continues, _) => has_turn || is_urgent,
             (Relation::Gap, Some((_, at))) if has_turn => {
                 return self.begin_timeline(source, Some(&seen), at);
@@ -113,7 +119,8 @@ impl Uploader {
             }
             (Relation::Behind, Some(_)) => {
                 return Err(ArchiveError::local(
-                    "the archive has commits that this primary lacks; restore them, or give the cluster a new archive",
+                    "the archive has commits that this primary lacks; restore them, or give the \
+                     cluster a new archive",
                 ));
             }
             _ => return Ok(false),
@@ -134,12 +141,20 @@ impl Uploader {
             let proved = proofs.iter().flatten().filter(|(_, at)| timeline.contains(*at));
             // Later blocks are sealed later, so they were not acknowledged by then.
             let by_blocks = (timeline.tip.sealed > timeline.began).then_some(timeline.tip.sealed);
-            timeline.complete =
-                proved.map(|(time, _)| *time).chain(by_blocks).fold(timeline.complete, Time::max);
+            timeline.raise_complete(
+                proved.map(|(time, _)| *time).chain(by_blocks).max().unwrap_or_default(),
+            );
         };
         let manifest = self.archive.change(seen.shard, record)?;
         let has_more = wants_upload && manifest != seen && manifest.current.tip.lsn < view.commit.0;
         self.keep(source, manifest);
+        if seen.current.complete.since(now) > MAX_SKEW && !has_more {
+            return Err(ArchiveError::Local(format!(
+                "the archive has reached {}, and this host's clock only {now}; the log is \
+                 uploaded, but restores by time need correct clocks",
+                seen.current.complete
+            )));
+        }
         Ok(has_more)
     }
 
@@ -180,6 +195,9 @@ impl Uploader {
                     });
                 };
                 if seen.is_some_and(|seen| seen.current.tip == manifest.current.tip) {
+                    if manifest.current.was_clock_ahead(now) {
+                        manifest.current.complete = manifest.current.skipped.0;
+                    }
                     let next = Timeline::new(manifest.current.number.saturating_add(1), start, now);
                     manifest.earlier.push(std::mem::replace(&mut manifest.current, next));
                     manifest.uploader = 0;

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use outrigger::SyncLevel;
 use outrigger::replica::ReadToken;
 use outrigger::rpc::{PendingResponse, RpcConnection, RpcError};
-use outrigger::store::kv::{ClientId, Op, Write};
+use outrigger::store::kv::{ClientId, Write};
 use outrigger::wal::{Epoch, Lsn, record_frame_bytes};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -366,7 +366,7 @@ impl PendingWrite {
         let mut positions = Vec::with_capacity(self.changes.len());
         // The records of one write follow each other, and the position is that of the last one.
         for change in self.changes.iter().rev() {
-            let bytes = self.record_bytes(change).unwrap_or_default();
+            let bytes = record_bytes(change);
             next = CommitPosition { lsn: next.end.saturating_sub(bytes), ..next };
             positions.push(next);
             next.end = next.lsn;
@@ -481,20 +481,18 @@ impl PendingWrite {
     /// Acknowledges a committed write. A status answer does not say where its last record starts,
     /// so this computes it.
     fn committed_ack(&self, position: CommitPosition) -> WriteAck {
-        let bytes = self.changes.last().and_then(|change| self.record_bytes(change));
+        let bytes = self.changes.last().map(record_bytes);
         let position =
             CommitPosition { lsn: position.end.saturating_sub(bytes.unwrap_or(0)), ..position };
         WriteAck { position, epoch_nonce: None, is_committed: true }
     }
+}
 
-    fn record_bytes(&self, change: &Change) -> Option<u64> {
-        let op = match change.clone() {
-            Change::Put { key, value } => Op::Put { key, value },
-            Change::Delete { key } => Op::Delete { key },
-        };
-        let write = Write { client: self.shared.id, sequence: self.sequence.number, op };
-        Some(record_frame_bytes(write.encode().ok()?.len()))
-    }
+fn record_bytes(change: &Change) -> u64 {
+    record_frame_bytes(match change {
+        Change::Put { key, value } => Write::row_bytes(key, value),
+        Change::Delete { key } => Write::row_bytes(key, &[]),
+    })
 }
 
 impl Shared {

@@ -201,6 +201,14 @@ fn an_archive_that_fails_is_shown_and_catches_up() {
         1,
         "no gap"
     );
+    // A host that starts without its mount must not begin an archive on its own disk.
+    cluster.ask("stop -a").ok();
+    cluster.shell("rm /backups/prod").ok();
+    cluster.ask("start --cluster cluster.toml").ok();
+    wait_until(|| {
+        cluster.shell("grep 'has vanished' data/sdw1/agent/instances/1.log").code == Some(0)
+    });
+    cluster.shell("test ! -e /backups/prod").ok();
 }
 
 #[test]

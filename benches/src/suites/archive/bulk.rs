@@ -99,7 +99,7 @@ fn write_rows(replica: &Replica, path: &Path, mib: u64, interrupts: &InterruptFl
                 Write::unnamed(Op::Put { key: value.split_to(KEY_BYTES), value }).encode()?,
             )?);
         }
-        pending.pop().filter(|last| last.wait().is_committed()).ok_or("a commit has failed")?;
+        pending.last().filter(|last| last.wait().is_committed()).ok_or("a commit has failed")?;
     }
     file.into_inner()?.sync_all()?;
     Ok(replica

@@ -9,6 +9,9 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::{ObjectStore, RetryConfig};
 
+/// Time limit of a request. After an outage, all shards send 16 MiB at once over one link.
+const TIMEOUT: &str = "5m";
+
 pub(super) fn client(scheme: &str, url: &str) -> object_store::Result<Box<dyn ObjectStore>> {
     // This fails if the embedder has chosen a provider, which then stays.
     #[expect(deprecated, reason = "the provider that the cluster's connections use")]
@@ -19,14 +22,22 @@ pub(super) fn client(scheme: &str, url: &str) -> object_store::Result<Box<dyn Ob
         retry_timeout: Duration::from_secs(10),
         ..RetryConfig::default()
     };
+    // The builders share no trait.
+    macro_rules! build {
+        ($builder:expr) => {
+            Box::new(
+                $builder
+                    .with_config("timeout".parse()?, TIMEOUT)
+                    .with_url(url)
+                    .with_retry(retry)
+                    .build()?,
+            )
+        };
+    }
     Ok(match scheme {
-        "gs" => {
-            Box::new(GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry).build()?)
-        }
-        "az" => {
-            Box::new(MicrosoftAzureBuilder::from_env().with_url(url).with_retry(retry).build()?)
-        }
-        _ => Box::new(s3_builder().with_url(url).with_retry(retry).build()?),
+        "gs" => build!(GoogleCloudStorageBuilder::from_env()),
+        "az" => build!(MicrosoftAzureBuilder::from_env()),
+        _ => build!(s3_builder()),
     })
 }
 
@@ -86,5 +97,6 @@ mod tests {
         for (scheme, url) in [("s3", "s3://bucket/a/b"), ("gs", "gs://bucket/a")] {
             client(scheme, url).unwrap();
         }
+        client("az", "az://container@account.blob.core.windows.net/a").unwrap();
     }
 }

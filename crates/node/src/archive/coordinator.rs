@@ -170,7 +170,9 @@ impl Term {
         // When the open period of which map was recorded.
         let mut open: Option<(Instant, u64)> = None;
         while latest.changed().await.is_ok() {
-            let Survey { layout, cut, is_settled, shards } = latest.borrow_and_update().clone();
+            let Survey { layout, cut, is_settled, has_archive, shards } =
+                latest.borrow_and_update().clone();
+            let Some(has_archive) = has_archive else { continue };
             let (owner, map) = ((self.cluster, self.epoch), layout.fingerprint());
             let is_current = is_settled
                 && open.is_some_and(|(at, of)| of == map && at.elapsed() < REFRESH_INTERVAL);
@@ -180,6 +182,12 @@ impl Term {
                 let known = handle.take();
                 let record = move || {
                     let archive = known.map_or_else(|| Archive::open(&location), Ok)?;
+                    if has_archive {
+                        archive.check_owner(owner.0).map_err(|error| match error {
+                            ArchiveError::NoArchive => ArchiveError::Vanished,
+                            error => error,
+                        })?;
+                    }
                     archive
                         .record_layout(owner, &layout, is_settled, cut.as_ref())
                         .map(|()| archive)

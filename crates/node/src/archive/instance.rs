@@ -29,11 +29,13 @@ pub(super) struct Order {
     pub(super) is_claimed: bool,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Reply {
     /// Behind all commits before the order arrived. Only from a primary.
     pub(super) position: Option<Position>,
     pub(super) report: ShardReport,
+    /// Whether the instance writes to the URL of the order, so that an archive must exist there.
+    pub(super) has_archive: bool,
 }
 
 #[derive(Default)]
@@ -93,15 +95,15 @@ impl InstanceArchive {
             // ORDER: an upload that the order asks for includes this position.
             let position = confirmed_position(&self.replica).await;
             match tokio::task::spawn_blocking(move || self.obey(order)).await {
-                Ok(Some(report)) => {
-                    caller.respond(op, super::encode(b"", &Reply { position, report }))
+                Ok(Some(reply)) => {
+                    caller.respond(op, super::encode(b"", &Reply { position, ..reply }))
                 }
                 _ => caller.hang_up(),
             }
         });
     }
 
-    fn obey(&self, order: Order) -> Option<ShardReport> {
+    fn obey(&self, order: Order) -> Option<Reply> {
         let mut state = self.state.lock();
         let state = state.as_mut().filter(|it| it.coordinator_epoch <= order.coordinator_epoch)?;
         state.coordinator_epoch = order.coordinator_epoch;
@@ -112,7 +114,7 @@ impl InstanceArchive {
                 .iter()
                 .filter(|_| self.replica.status().serving_epoch.is_some())
                 .for_each(Archiver::flush);
-            return Some(report);
+            return Some(Reply::default());
         };
         let is_usable = order.is_claimed || wanted.location.is_none();
         let location = if is_usable { &wanted.location } else { &state.settings.location }.clone();
@@ -124,7 +126,13 @@ impl InstanceArchive {
         }
         report.follow.failure.clone_from(&state.follow_failure);
         report.follow = state.follower.as_ref().map_or(report.follow, Follower::status);
-        Some(report)
+        let has_archive = state
+            .settings
+            .location
+            .as_ref()
+            .zip(wanted.location)
+            .is_some_and(|(own, it)| own.url == it.url);
+        Some(Reply { position: None, report, has_archive })
     }
 
     /// Stops what has other settings, and saves the new ones.

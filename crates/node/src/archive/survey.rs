@@ -27,6 +27,8 @@ pub(super) struct Survey {
     pub(super) cut: Option<Cut>,
     /// Whether no rows move, and no shard waits for any.
     pub(super) is_settled: bool,
+    /// Whether an instance has written to this URL before; `None` if none answered.
+    pub(super) has_archive: Option<bool>,
     pub(super) shards: Vec<ShardReport>,
 }
 
@@ -67,13 +69,14 @@ impl Surveyor {
             }
             layout(state)
         });
-        let (mut positions, mut failures) = (BTreeMap::new(), 0);
-        for (target, (connection, Reply { position, mut report })) in
+        let (mut positions, mut failures, mut any_archive) = (BTreeMap::new(), 0, None);
+        for (target, (connection, Reply { position, mut report, has_archive })) in
             asked.join_all().await.into_iter().flatten()
         {
             let (shard, address) =
                 (target.shard.0, target.addresses.first().map_or("", String::as_str));
             self.0.insert(target.instance, connection);
+            any_archive = any_archive.max(Some(has_archive));
             positions
                 .extend(position.filter(|_| layout.shards.contains(&shard)).map(|it| (shard, it)));
             for failure in report.archive.failure.iter_mut().chain(&mut report.follow.failure) {
@@ -88,6 +91,7 @@ impl Surveyor {
             && positions.len() == layout.shards.len()
             && layout == catalog.read(self::layout);
         Survey {
+            has_archive: any_archive,
             cut: is_cut.then(|| Cut { began, ended: Time::now(), positions }),
             is_settled: layout.map.as_ref().is_some_and(|map| map.moves.is_none())
                 && shards.keys().eq(&layout.shards),

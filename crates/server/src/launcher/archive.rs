@@ -56,7 +56,7 @@ pub(crate) async fn wait_restorable(
     let deadline = Instant::now() + max_wait;
     loop {
         let report = report(address, max_wait).await?.unwrap_or_default();
-        let Some(Location { url, .. }) = &report.settings.location else {
+        let Some(Location { url, key_file }) = &report.settings.location else {
             return Ok("the cluster is not archived".to_owned());
         };
         if let Some(failure) = report.archive_failure().filter(|it| !it.is_over) {
@@ -67,7 +67,8 @@ pub(crate) async fn wait_restorable(
             )));
         }
         if let Some(time) = report.restorable_until() {
-            return Ok(format!("the archive at {url} is restorable up to {time}"));
+            let kind = if key_file.is_some() { "encrypted" } else { "unencrypted" };
+            return Ok(format!("the {kind} archive at {url} is restorable up to {time}"));
         }
         if Instant::now() >= deadline {
             return Ok(format!(

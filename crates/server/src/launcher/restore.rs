@@ -34,11 +34,20 @@ const FOLLOWER_SEGMENT_BYTES: u64 = 8 << 20;
 /// # Errors
 /// The archive lacks the state, or cannot be read.
 pub fn plan_restore(request: &RestoreRequest) -> Result<Plan, ArchiveError> {
+    let inventory = inventory(request)?;
+    if request.accepts_nearest {
+        inventory.plan_nearest(&request.to)
+    } else {
+        inventory.plan(&request.to)
+    }
+}
+
+fn inventory(request: &RestoreRequest) -> Result<Inventory, ArchiveError> {
     let archive = Archive::open(&request.from)?;
     if request.accepts_nearest {
-        verify(&archive, &mut |_| {})?.sound.plan_nearest(&request.to)
+        Ok(verify(&archive, &mut |_| {})?.sound)
     } else {
-        Inventory::read(&archive)?.plan(&request.to)
+        Inventory::read(&archive)
     }
 }
 
@@ -88,10 +97,12 @@ impl<'a> ClusterRestore<'a> {
             (remembered, is_staged) =
                 (remembered.or(job.map(|job| job.plan)), is_staged || has_instances);
         }
-        let plan = match (remembered, request.clone()) {
-            (Some(plan), _) => plan,
-            (None, request) => detached(move || plan_restore(&request)).await?,
-        };
+        let wanted = request.clone();
+        let plan = detached(move || match remembered {
+            Some(plan) if is_staged || inventory(&wanted)?.has(&plan) => Ok(plan),
+            _ => plan_restore(&wanted),
+        });
+        let plan = plan.await?;
         let map =
             check_fit(config, layout, &request, &plan).map_err(|text| Error::Denied { text })?;
         let mut config = config.clone();

@@ -180,6 +180,12 @@ pub enum WriteError {
 }
 
 impl Write {
+    /// Returns the size of the record that puts or deletes a row, without encoding it.
+    #[must_use]
+    pub const fn row_bytes(key: &[u8], value: &[u8]) -> usize {
+        HEAD_BYTES + key.len() + value.len()
+    }
+
     /// Encodes the record.
     ///
     /// # Errors
@@ -199,7 +205,7 @@ impl Write {
             .ok()
             .filter(|_| key.len() <= MAX_KEY_BYTES)
             .ok_or(WriteError::KeyTooLong { bytes: key.len() })?;
-        let mut out = BytesMut::with_capacity(HEAD_BYTES + key.len() + value.len());
+        let mut out = BytesMut::with_capacity(Self::row_bytes(key, value));
         out.put_u8(VERSION);
         out.put_u8(op);
         out.put_u128_le(self.client.0);

@@ -2,6 +2,7 @@
 //!
 //! Both restore one content at a time into a temporary folder.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
 use outrigger_archive::{Archive, Plan, Target, restore};
 use outrigger_cluster::catalog::PartitionMap;
@@ -9,7 +10,7 @@ use outrigger_kv::buckets::Buckets;
 use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_node::error::Error;
 use outrigger_replica::store::{KeyRange, kv};
-use serde_json::json;
+use serde_json::Value;
 
 use super::Source;
 use crate::launcher::plan_restore;
@@ -73,9 +74,7 @@ impl PastState {
             Ok(())
         })?;
         match found.ok_or_else(|| Error::Partial(format!("no row {key:?} at {}", self.to)))? {
-            value if self.source.client.json => {
-                print_json(&json!({ "key": key, "value": String::from_utf8_lossy(&value) }))
-            }
+            value if self.source.client.json => print_json(&row_json(key.as_bytes(), &value)),
             value => print_bytes(&[&*value, b"\n"].concat()),
         }
     }
@@ -84,12 +83,19 @@ impl PastState {
         let (reader, mut lines) = (self.open()?, Lines::new());
         for shard in shard.map_or_else(|| reader.plan.layout.shards.clone(), |one| [one].into()) {
             reader.read(shard, &kv::row_range(), |key, value| {
-                let [key, value] = [key, value].map(String::from_utf8_lossy);
                 if self.source.client.json {
-                    lines.json(&json!({ "key": key, "value": value }))
-                } else {
-                    lines.text(format_args!("{key}\t{value}"))
+                    return lines.json(&row_json(key, value));
                 }
+                let plain =
+                    |bytes| str::from_utf8(bytes).ok().filter(|it| !it.contains(['\t', '\n']));
+                let Some((key, value)) = plain(key).zip(plain(value)) else {
+                    let cause = format!(
+                        "is needed, because the row {} does not fit into a line of text",
+                        key.escape_ascii()
+                    );
+                    return Err(Error::Option { option: "--json", cause });
+                };
+                lines.text(format_args!("{key}\t{value}"))
             })?;
         }
         lines.finish()
@@ -129,5 +135,25 @@ impl Reader {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns a row. A field that is not UTF-8 is named `key_base64` or `value_base64`.
+fn row_json(key: &[u8], value: &[u8]) -> Value {
+    let field = |(name, bytes): (&str, &[u8])| match str::from_utf8(bytes) {
+        Ok(text) => (name.to_owned(), text.to_owned()),
+        Err(_) => (format!("{name}_base64"), BASE64_STANDARD.encode(bytes)),
+    };
+    [("key", key), ("value", value)].into_iter().map(field).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn binary_rows_are_exported_without_loss() {
+        assert_eq!(
+            super::row_json(b"a\t", b"\xFF").to_string(),
+            r#"{"key":"a\t","value_base64":"/w=="}"#
+        );
     }
 }
