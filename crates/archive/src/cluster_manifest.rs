@@ -20,7 +20,7 @@ use crate::target::Time;
 use crate::timeline::Position;
 
 pub(crate) const NAME: &str = "cluster";
-/// A time between two periods restores the end of the first one, if they are at most this far apart.
+/// A time between two periods restores the end of the first one, unless the gap is longer.
 const MAX_BRIDGED_GAP: Duration = Duration::from_secs(60);
 
 /// The partition map of a cluster.

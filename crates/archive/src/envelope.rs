@@ -103,7 +103,8 @@ impl Keys {
         let id = u64::from_be_bytes(*id);
         let key = self.0.iter().find(|key| key.id() == id).ok_or_else(|| {
             ArchiveError::WrongKey(format!(
-                "{name} is encrypted with the key whose id is {id:016x}; give a key file that has it"
+                "{name} is encrypted with the key whose id is {id:016x}; give a key file that \
+                 has it (--key-file)"
             ))
         })?;
         let forged = |Unspecified| corrupt("fails its authentication");

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,9 @@ use crate::error::{ArchiveError, Result};
 use crate::manifest::{Manifest, not_archived};
 use crate::target::{Target, Time};
 use crate::timeline::{Position, Snapshot, Window};
+
+/// A new shard is empty. If it has no snapshot after this time, its archive is lost or fails.
+const FIRST_SNAPSHOT_TIME: Duration = Duration::from_secs(20);
 
 /// The way to one state of a shard: a snapshot, and the log from there to a position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -130,6 +134,22 @@ impl Inventory {
         self.cluster.periods.iter().all(|period| period.layout.is_key_value)
     }
 
+    /// Returns the shards of the newest layout that have no manifest.
+    pub fn missing_shards(&self) -> impl Iterator<Item = i32> {
+        let all = self.cluster.periods.last().into_iter().flat_map(|it| &it.layout.shards);
+        all.copied().filter(|it| !self.shards.contains_key(it))
+    }
+
+    /// Limits all plans to one shard, so that the loss of others does not matter.
+    pub fn retain_shard(&mut self, shard: i32) {
+        let ClusterManifest { periods, points, .. } = &mut self.cluster;
+        periods.iter_mut().for_each(|period| period.layout.shards.retain(|it| *it == shard));
+        for RestorePoint { layout, cut, .. } in points {
+            layout.shards.retain(|it| *it == shard);
+            cut.positions.retain(|it, _| *it == shard);
+        }
+    }
+
     /// Describes each shard.
     pub fn shards(&self) -> impl Iterator<Item = ShardSummary> {
         self.shards.values().map(|it| ShardSummary {
@@ -170,20 +190,23 @@ impl Inventory {
     /// # Errors
     /// [`ArchiveError::NotRestorable`] if the archive lacks it, or the log cannot be read.
     pub fn plan(&self, target: &Target) -> Result<Plan> {
-        let mut periods = self.cluster.timed_periods().rev();
+        let periods = self.cluster.timed_periods().rev();
         let plan = match target {
             Target::Name(name) => {
                 let RestorePoint { layout, cut, .. } = self.point(name)?;
                 self.plan_positions(layout, cut.began, &cut.positions)
             }
-            Target::Time(time) => match periods.find(|(_, times)| times.contains(time)) {
-                Some((period, _)) => self.plan_time(period, *time)?,
-                None => None,
-            },
-            // An earlier period serves only while the log of a later one is not uploaded yet.
+            Target::Time(time) => periods
+                .filter(|(_, times)| times.contains(time))
+                .find_map(|(period, _)| self.plan_time(period, *time).transpose())
+                .transpose()?,
+            // An earlier period serves only while a later one is not uploaded yet.
             Target::Latest => periods
-                .map_while(|(period, _)| Some((period, self.latest(period)?)))
-                .find_map(|(period, (time, positions))| self.plan_period(period, time, positions)),
+                .take_while(|(period, _)| self.latest(period).is_some() || self.is_recent(period))
+                .find_map(|(period, _)| {
+                    let (time, positions) = self.latest(period)?;
+                    self.plan_period(period, time, positions)
+                }),
         };
         plan.ok_or_else(|| self.lacks(target))
     }
@@ -264,6 +287,12 @@ impl Inventory {
             positions.insert(*shard, window.timeline.tip.position(lsn));
         }
         Ok(self.plan_period(period, time, positions))
+    }
+
+    /// Returns whether the new shards of a period may still be at their first snapshots.
+    fn is_recent(&self, period: &Period) -> bool {
+        let newest = self.shards.values().filter_map(Manifest::restorable_until).max();
+        newest.is_some_and(|it| it.since(period.first.ended) <= FIRST_SNAPSHOT_TIME)
     }
 
     /// Returns the end of each shard, and the time up to which all are complete.

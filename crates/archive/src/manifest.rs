@@ -4,7 +4,7 @@
 //! corruption, and never the end of the log.
 //!
 //! Each name ends with the manifest's *generation* at the upload. A deletion first raises the
-//! generation, and touches only older objects. A name that is deleted never enters a manifest again.
+//! generation, and touches only older objects. A deleted name never enters a manifest again.
 
 use serde::{Deserialize, Serialize};
 

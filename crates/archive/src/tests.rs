@@ -153,13 +153,15 @@ fn a_corrupt_index_neither_stops_retention_nor_loses_its_objects() {
 
 #[test]
 fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
-    let site = Site::new();
+    let mut site = Site::new();
     let map = Some(RowMap { version: 2, moves: None, value: vec![2] });
     let cut = Cut { began: time(1004), ended: time(1004), ..Cut::default() };
     let record =
         |layout| site.archive.record_layout((ClusterId(0), 1), &layout, true, Some(&cut)).unwrap();
     record(Layout::default());
     record(Layout { shards: [0, 1].into(), map, is_key_value: true });
+    assert_eq!(site.inventory().plan(&Target::Latest).unwrap().time, time(1004), "it may be new");
+    site.round(1030).unwrap();
     site.inventory().plan(&Target::Latest).unwrap_err();
     assert_eq!(site.inventory().plan_nearest(&Target::Latest).unwrap().time, time(1004));
 }

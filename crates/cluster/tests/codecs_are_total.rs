@@ -437,7 +437,8 @@ fn assert_total<T>(
     }
     let mut longer = bytes.to_vec();
     longer.push(to);
-    prop_assert!(matches!(decode(&longer), Err(CodecError::Trailing)));
+    // The byte is trailing, or begins an optional last field.
+    prop_assert!(decode(&longer).is_err());
     let mut other = bytes.to_vec();
     let at = at % other.len();
     other[at] = to;

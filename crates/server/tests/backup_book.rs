@@ -117,7 +117,7 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
     new.assert_all_rows();
     assert_ne!(new.state().unwrap()["cluster"], old_id);
 
-    // The new cluster is an ordinary one: it fails over, gets new replicas, and has its own archive.
+    // The new cluster is ordinary: it fails over, gets new replicas, and has its own archive.
     fail_over(&mut new, 3);
     new.ask("recover -F -a").ok();
     new.ask("recover -r -a").ok();
@@ -209,6 +209,24 @@ fn an_archive_that_fails_is_shown_and_catches_up() {
         cluster.shell("grep 'has vanished' data/sdw1/agent/instances/1.log").code == Some(0)
     });
     cluster.shell("test ! -e /backups/prod").ok();
+    cluster.wait_for_state("-e", "archiving fails");
+    assert!(cluster.shell("outrigger stop -a 2>&1").ok().contains("warning: archiving fails"));
+}
+
+#[test]
+fn a_content_that_the_archive_has_lost_is_named_and_spares_the_others() {
+    let (_shared, cluster) = source(2, ARCHIVED);
+    cluster.ask("backup create whole").ok();
+    cluster.ask("stop -a").ok();
+    let export = |to| {
+        cluster
+            .ask(&format!("backup export --content 0 --from file:///backups/prod --to {to}"))
+            .ok()
+    };
+    let rows = export("whole");
+    cluster.shell("rm -r /backups/prod/shards/1").ok();
+    assert!(!rows.is_empty() && export("whole") == rows && export("latest") == rows);
+    cluster.expect_refusal("backup snapshot --from file:///backups/prod", "1 has no manifest");
 }
 
 #[test]

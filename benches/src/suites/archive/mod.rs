@@ -1,4 +1,4 @@
-//! `outrigger-bench archive`: the cost of archiving for commits, and the speed of backlog and restore.
+//! `outrigger-bench archive`: its cost for commits, and the speed of backlog and restore.
 //!
 //! Replicas and archives share this process and one disk.
 //!

@@ -36,7 +36,7 @@ pub type OpenStore<'a> = &'a dyn Fn(&Path) -> std::result::Result<Arc<dyn StateS
 
 /// Restores a shard into `dir/store`. `progress` gets how much of [`ShardPlan::bytes`] is done.
 ///
-/// The folder must be missing, empty, or left by this function. It removes the work of another plan.
+/// The folder must be missing, empty, or left by this function. Work for another plan is removed.
 ///
 /// # Errors
 /// An object is corrupt or cannot be read, or the local disk fails.

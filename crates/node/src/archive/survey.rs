@@ -59,7 +59,7 @@ impl Surveyor {
                         REQUEST_TIMEOUT,
                         exchange(known.remove(&instance), target.clone(), body.clone()),
                     );
-                    // A replica that is out gets its orders, but a lost host must not delay the round.
+                    // A replica that is out gets its orders, but a lost host may delay no round.
                     if is_in_sync {
                         asked.spawn(async move { Some((target, request.await.ok()??)) });
                     } else {

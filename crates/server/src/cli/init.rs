@@ -275,6 +275,9 @@ fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Resu
     ))?;
     lines.text(format_args!("{}", trimmed(&ends)))?;
     let note = match request.to {
+        Target::Time(time) if plan.time < time => {
+            "this is EARLIER than the target: rows were moving, or the archive lacks that moment"
+        }
         _ if request.accepts_nearest => "with --nearest, this may be earlier than the target",
         Target::Time(_) => {
             "each content ends by the clock of its own primary. If a clock was 1 s slow, that \

@@ -22,6 +22,7 @@ use super::page::Page;
 use super::rolling_restart::restart;
 use super::state::replicas::{CATALOG, ReplicaEntry, data_pairs, pairs};
 use super::state::{findings, problems};
+use crate::launcher::archive;
 use crate::launcher::host_survey::{ENDED_PROCESS_TIMEOUT, HostSurvey};
 use crate::output::print_error;
 use crate::wait_progress::WaitProgress;
@@ -393,6 +394,15 @@ impl Stop {
 
 async fn stop(client: &AdminClient, host: Option<&str>) -> Result<Verdict, Error> {
     let before = client.state().await?;
+    let report = archive::report(&client.address.coordinator, client.timeouts.response()).await;
+    let report = report.ok().flatten().unwrap_or_default();
+    if let Some(failure) = report.archive_failure().filter(|it| !it.is_over) {
+        print_error(format_args!(
+            "warning: archiving fails since {}: {}. Keep the data directories until the archive \
+             has caught up",
+            failure.since, failure.cause
+        ));
+    }
     let text = client.execute(&Request::Stop { host: host.map(str::to_owned) }).await?;
     if !client.json {
         client.print_done(&text)?;

@@ -33,8 +33,14 @@ const FOLLOWER_SEGMENT_BYTES: u64 = 8 << 20;
 ///
 /// # Errors
 /// The archive lacks the state, or cannot be read.
-pub fn plan_restore(request: &RestoreRequest) -> Result<Plan, ArchiveError> {
-    let inventory = inventory(request)?;
+pub fn plan_restore(
+    request: &RestoreRequest,
+    only_shard: Option<i32>,
+) -> Result<Plan, ArchiveError> {
+    let mut inventory = inventory(request)?;
+    if let Some(shard) = only_shard {
+        inventory.retain_shard(shard);
+    }
     if request.accepts_nearest {
         inventory.plan_nearest(&request.to)
     } else {
@@ -100,7 +106,7 @@ impl<'a> ClusterRestore<'a> {
         let wanted = request.clone();
         let plan = detached(move || match remembered {
             Some(plan) if is_staged || inventory(&wanted)?.has(&plan) => Ok(plan),
-            _ => plan_restore(&wanted),
+            _ => plan_restore(&wanted, None),
         });
         let plan = plan.await?;
         let map =

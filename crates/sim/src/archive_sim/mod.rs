@@ -137,7 +137,7 @@ pub fn run(seed: u64, disabled: Option<Rule>) -> Outcome {
     Outcome { violation: result.err(), counts, trace }
 }
 
-/// Creates or deletes a restore point, or asks for a snapshot. Returns the pause until the next one.
+/// Creates or deletes a restore point, or asks for a snapshot. Returns the next pause.
 fn administer(
     sim: &Scheduler,
     archive: &Archive,

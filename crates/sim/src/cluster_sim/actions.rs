@@ -36,8 +36,9 @@ impl ClusterSim {
                 }
                 outrigger_wal::disk::Disk::submit(&mut self.nodes[at].replica.disk, op, io);
             }
-            Action::Dial { link, peer, .. } => {
+            Action::Dial { link, peer, addresses, .. } => {
                 let Some(to) = self.node_of(peer) else { return };
+                let to = (is_catalog || addresses.contains(&self.nodes[to].address)).then_some(to);
                 let delay = self.network.delay() + self.network.delay();
                 self.schedule_in(delay, Event::Dialled { from: at, life, link, to });
             }
@@ -150,10 +151,20 @@ impl ClusterSim {
         }
     }
 
-    pub(super) fn complete_dial(&mut self, from: usize, life: Life, link: LinkId, to: usize) {
+    pub(super) fn complete_dial(
+        &mut self,
+        from: usize,
+        life: Life,
+        link: LinkId,
+        to: Option<usize>,
+    ) {
         if !self.is_alive(from, life) {
             return;
         }
+        let Some(to) = to else {
+            self.counts.count("dials of an old name");
+            return self.deliver(from, NodeInput::Core(Input::Closed(link)));
+        };
         let (here, there) = (self.nodes[from].host, self.nodes[to].host);
         let passes = self.can_reach(here, there) && self.can_reach(there, here);
         let other = self.nodes[to].replica.life;

@@ -63,7 +63,7 @@ pub(super) enum Event {
         from: usize,
         life: Life,
         link: LinkId,
-        to: usize,
+        to: Option<usize>,
     },
     /// An instance checks its connection to the coordinator.
     CoordinatorLinkCheck {

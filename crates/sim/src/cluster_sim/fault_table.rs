@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 /// The rows: their number and what is counted.
-pub const FAULT_TABLE: [(u8, &str); 23] = [
+pub const FAULT_TABLE: [(u8, &str); 24] = [
     (42, "a replaced primary appends a write"),
     (43, "a promotion arrives after a later one was recorded"),
     (44, "two coordinators run at once, or one was replaced"),
@@ -34,6 +34,7 @@ pub const FAULT_TABLE: [(u8, &str); 23] = [
     (62, "the list of voters changes"),
     (63, "a replica is put back from an image that lacks log"),
     (64, "one channel to a host is closed, and the others work"),
+    (65, "the name of a host changes"),
 ];
 
 /// The event counters of a run.

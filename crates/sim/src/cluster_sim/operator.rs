@@ -45,6 +45,8 @@ pub(super) struct Operator {
     last_recovery: Micros,
     /// The only host whose vote it takes.
     host_without_vote: Option<String>,
+    /// The hosts that it has renamed, with their present names in the network.
+    new_names: BTreeMap<usize, String>,
 }
 
 impl ClusterSim {
@@ -66,8 +68,13 @@ impl ClusterSim {
         self.operator.no_coordinator_since = None;
         let Some(store) = self.nodes[at].replica.store.as_catalog() else { return };
         let run_state = store.catalog.read(|state| state.run_state.clone());
+        let hosts = self.cluster_spec().hosts;
+        let has_names = store.catalog.read(|state| state.hosts.values().eq(&hosts));
         match run_state {
             ClusterRunState::Creating => return self.create_cluster(),
+            _ if !has_names => {
+                self.send_admin_request(&Request::Readdress { hosts }, RequestKind::Other)
+            }
             ClusterRunState::Stopped | ClusterRunState::ShutDown { .. } => {
                 self.send_admin_request(&Request::Start, RequestKind::Other)
             }
@@ -134,6 +141,21 @@ impl ClusterSim {
         if self.faults.chance(faults.accept_loss) && !self.has_lost_catalog_records {
             self.promote_with_loss();
         }
+        if faults.rename_host > 0 && self.faults.chance(faults.rename_host) {
+            self.rename_host();
+        }
+    }
+
+    /// Renames a host in the network. The administrator's next check tells the catalog.
+    fn rename_host(&mut self) {
+        let host = self.faults.below(self.hosts.len() as u64) as usize;
+        let name = format!("h{host}-{}", self.new_id());
+        self.trace(|| format!("h{host} is now at {name}"));
+        self.counts.count_row(65);
+        for node in self.nodes.iter_mut().filter(|node| node.host == host) {
+            node.address.replace_range(..node.address.find(':').unwrap_or(0), &name);
+        }
+        self.operator.new_names.insert(host, name);
     }
 
     /// Promotes the mirror of a shard whose primary is unavailable, and accepts the loss of what it
@@ -218,9 +240,9 @@ impl ClusterSim {
     }
 
     fn cluster_spec(&self) -> ClusterSpec {
-        let hosts = self.hosts.iter().map(|host| Host {
+        let hosts = self.hosts.iter().enumerate().map(|(at, host)| Host {
             name: host.name.clone(),
-            addresses: vec![host.name.clone()],
+            addresses: vec![self.operator.new_names.get(&at).unwrap_or(&host.name).clone()],
             agent_addresses: vec![host.agent_address()],
             rack: None,
             storage: None,

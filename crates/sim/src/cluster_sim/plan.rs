@@ -94,6 +94,8 @@ pub struct ClusterFaults {
     pub move_vote: u32,
     /// Closes one channel to a host: its datagrams, or the port of its agent.
     pub close_channel: u32,
+    /// Gives the instances of a host another name. The old one leads nowhere.
+    pub rename_host: u32,
 }
 
 /// The parameters of one run.
@@ -181,6 +183,7 @@ impl ClusterPlan {
             image: 0,
             move_vote: 0,
             close_channel: 0,
+            rename_host: 0,
         };
         Self {
             seed,
@@ -289,7 +292,7 @@ impl ClusterPlan {
         plan
     }
 
-    /// Draws the days of a year in operation: reboots, images, votes that move, closed channels.
+    /// Draws the days of a year in operation: reboots, images, votes, closed channels, new names.
     fn draw_operations(&mut self, rng: &mut Rng) {
         let mut some = |per_mille: u32, range: Range<u64>| {
             let drawn = u32::try_from(rng.range(range)).unwrap_or(0);
@@ -299,6 +302,7 @@ impl ClusterPlan {
         self.faults.image = some(300, 50..300);
         self.faults.move_vote = some(300, 100..500);
         self.faults.close_channel = some(300, 5..30);
+        self.faults.rename_host = if self.seed % 8 == 5 { 30 } else { 0 };
         if rng.chance(500) {
             self.voters = 3;
         }

@@ -63,6 +63,16 @@ fn describe(page: &mut Page, inventory: &Inventory) {
     page.rows("restorable", "Restorable moments", MOMENTS, moments);
     page.rows("points", "Restore points", POINTS, inventory.points().iter().map(point).collect());
     page.rows("contents", "Contents", SHARDS, inventory.shards().map(shard).collect());
+    for shard in inventory.missing_shards() {
+        page.line(missing_manifest(shard));
+    }
+}
+
+fn missing_manifest(shard: i32) -> String {
+    format!(
+        "content {shard} has no manifest. Unless it is new, start another archive with `outrigger \
+         backup configure --archive NEW_URL`; `backup export --content` still reads the others"
+    )
 }
 
 pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
@@ -105,7 +115,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         );
     }
     describe(&mut page, &found.sound);
-    if !found.findings.is_empty() {
+    if !found.findings.is_empty() && found.sound.missing_shards().next().is_none() {
         page.line("If the cluster runs, `outrigger backup snapshot` makes later moments restorable again.");
         page.line("`outrigger restore --nearest` uses only the sound objects.");
     }
@@ -115,7 +125,11 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
 
 pub(super) fn snapshot(source: &Source) -> Result<(), Error> {
     let (archive, began) = (source.open()?, Instant::now());
-    Inventory::read(&archive)?.shards().try_for_each(|it| archive.request_snapshot(it.shard))?;
+    let inventory = Inventory::read(&archive)?;
+    if let Some(shard) = inventory.missing_shards().next() {
+        return Err(Error::Denied { text: missing_manifest(shard) });
+    }
+    inventory.shards().try_for_each(|it| archive.request_snapshot(it.shard))?;
     while Inventory::read(&archive)?.shards().any(|it| it.wants_snapshot) {
         if began.elapsed() >= source.client.timeouts.stall() {
             let text = "the snapshots are requested, and not complete yet; `outrigger backup list` counts them";

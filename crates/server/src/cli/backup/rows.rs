@@ -36,14 +36,14 @@ struct Reader {
 }
 
 impl PastState {
-    fn open(&self) -> Result<Reader, Error> {
+    fn open(&self, only_shard: Option<i32>) -> Result<Reader, Error> {
         let request = RestoreRequest {
             from: self.source.location()?,
             to: self.to.clone(),
             accepts_nearest: self.nearest,
             follows: false,
         };
-        let plan = plan_restore(&request)?;
+        let plan = plan_restore(&request, only_shard)?;
         if self.nearest {
             print_error(format_args!(
                 "the nearest sound state has every commit before {}",
@@ -67,7 +67,7 @@ impl PastState {
     }
 
     pub(super) fn print_row(&self, key: &str) -> Result<(), Error> {
-        let (reader, from, mut found) = (self.open()?, kv::row_key(key.as_bytes()), None);
+        let (reader, from, mut found) = (self.open(None)?, kv::row_key(key.as_bytes()), None);
         let range = KeyRange { to: Some([&*from, &[0]].concat().into()), from };
         reader.read(reader.owner(key.as_bytes()), &range, |_, value| {
             found = Some(value.to_vec());
@@ -80,7 +80,7 @@ impl PastState {
     }
 
     pub(super) fn export(&self, shard: Option<i32>) -> Result<(), Error> {
-        let (reader, mut lines) = (self.open()?, Lines::new());
+        let (reader, mut lines) = (self.open(shard)?, Lines::new());
         for shard in shard.map_or_else(|| reader.plan.layout.shards.clone(), |one| [one].into()) {
             reader.read(shard, &kv::row_range(), |key, value| {
                 if self.source.client.json {

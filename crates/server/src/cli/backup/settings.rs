@@ -105,7 +105,8 @@ impl Promote {
         if let Some(failure) = before.follow_failure().filter(|it| !it.is_over && !self.force) {
             return Err(Error::Denied {
                 text: format!(
-                    "{}. With --force, the site is promoted with what it has",
+                    "{}. With --force, the site is promoted with what it has; `outrigger restore` \
+                     into a new cluster may give later commits",
                     failure.cause
                 ),
             });

@@ -93,8 +93,8 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
     let follow = report.settings.follow.as_ref().and_then(|follow| {
         let silence = "the source is down or does not archive, or this site is too slow";
         let (since, why) = cause(report.follow_failure(), report.followed_until(), silence)?;
-        let next =
-            "check the source with `outrigger state -e`; if it is lost: `outrigger backup promote`";
+        let next = "check the source. If it is lost: `outrigger backup promote`; or `outrigger \
+                    restore`, if the archive has later commits that this site cannot follow";
         Some(Problem {
             what: "this site falls behind its source",
             url: follow.location.url.clone(),
