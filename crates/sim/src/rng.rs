@@ -76,7 +76,8 @@ impl Rng {
         }
     }
 
-    fn index(&mut self, len: usize) -> usize {
+    /// Returns a position in a list of this length, or 0 if the list is empty.
+    pub fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).unwrap_or(0)
     }
 }

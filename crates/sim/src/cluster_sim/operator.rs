@@ -148,7 +148,7 @@ impl ClusterSim {
 
     /// Renames a host in the network. The administrator's next check tells the catalog.
     fn rename_host(&mut self) {
-        let host = self.faults.below(self.hosts.len() as u64) as usize;
+        let host = self.faults.index(self.hosts.len());
         let name = format!("h{host}-{}", self.new_id());
         self.trace(|| format!("h{host} is now at {name}"));
         self.counts.count_row(65);
