@@ -15,7 +15,6 @@
 //! [`ClusterInstance::run_if_started_by_agent`] does all of that.
 
 use std::io::{self, Write};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -297,11 +296,10 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
         let Some(serve) = self.serve.lock().take() else { return };
         let thread = std::thread::Builder::new().name("serve".to_owned());
         let serve = move || {
-            let served = catch_unwind(AssertUnwindSafe(|| serve(instance)));
-            let cause = match served {
+            let cause = match outrigger_replica::panic::catch(|| serve(instance)) {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => "the thread that serves clients has panicked".to_owned(),
+                Err(text) => format!("the thread that serves clients has panicked: {text}"),
             };
             tracing::error!(%cause, "this instance cannot serve clients any more, and ends");
             let error = Error::Partial(format!("clients cannot be served: {cause}"));

@@ -13,6 +13,7 @@
 //! - [`rebuild`]: rebuild of a replica from another one, differential or full
 //! - [`repair`]: repair of corrupt log from another replica
 //! - [`runtime`]: a replica over real files, sockets and threads
+//! - [`mod@panic`]: panics in the code of an embedder
 //! - [`conformance`]: the test suite for stores
 #![forbid(unsafe_code)]
 
@@ -23,6 +24,7 @@ pub mod control;
 pub mod core;
 mod epoch_table;
 pub mod log_recovery;
+pub mod panic;
 pub mod rebuild;
 pub mod repair;
 pub mod rules;

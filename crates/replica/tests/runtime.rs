@@ -430,6 +430,41 @@ fn a_listener_may_ask_its_replica_and_add_a_listener() {
     a.close().unwrap();
 }
 
+#[test]
+fn a_configuration_store_may_ask_its_replica_and_no_panic_ends_a_thread() {
+    let dir = tempfile::tempdir().unwrap();
+    let homes = homes(dir.path());
+    let register = Arc::new(Register::default());
+    let ((a, _), (b, _)) = (open(&homes[0], "0", &register), open(&homes[1], "0", &register));
+    let (asked, mut is_first) = (a.clone(), true);
+    *register.on_proposal.lock() = Some(Box::new(move || {
+        assert!(asked.streams().len() <= 1);
+        assert!(!std::mem::take(&mut is_first), "a defect of the configuration store");
+    }));
+    let (tell, told) = std::sync::mpsc::channel();
+    a.on_event(|_| panic!("a defect of a listener"));
+    a.on_event(move |event| !matches!(event, Event::BecamePrimary { .. }) || tell.send(()).is_ok());
+    configure_pair(&register, &a, b.local_addr());
+    told.recv_timeout(TIMEOUT).unwrap();
+    let is_pair = |config: &Arc<ShardConfig>| config.in_sync_set().count() == 2;
+    assert!(a.wait_until(TIMEOUT, |status| status.config.as_ref().is_some_and(is_pair)));
+    register.on_proposal.lock().take();
+    a.close().unwrap();
+    b.close().unwrap();
+}
+
+#[tokio::test]
+async fn a_task_waits_for_a_status_until_the_replica_is_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let register = Arc::new(Register::default());
+    let (a, _) = open(&homes(dir.path())[0], "0", &register);
+    let serving = a.until(|status| status.serving_epoch.is_some());
+    let (status, ()) = tokio::join!(biased; serving, async { register.serve_alone(&a) });
+    assert_eq!(status.unwrap().role, Role::Primary);
+    let (never, ()) = tokio::join!(biased; a.until(|_| false), async { a.close().unwrap() });
+    assert!(matches!(never, Err(ReplicaError::Down(_))));
+}
+
 /// The process ended between the first segment and the control file. A log with data is never
 /// taken for that, even if its control file is lost.
 #[test]

@@ -33,6 +33,8 @@ enum Gate {
     Shut,
     Full,
     Broken,
+    PanicInApply,
+    PanicInCheckpoint,
 }
 
 /// A store that blocks while the gate is shut, reports a full disk, or fails.
@@ -61,6 +63,7 @@ impl StateStore for GatedStore {
             self.waits.store(true, Ordering::SeqCst);
             self.changed.wait(&mut gate);
         }
+        assert!(*gate != Gate::PanicInApply, "a defect");
         if *gate == Gate::Broken {
             return Err(StoreError::Other { cause: "its disk is gone".to_owned() });
         }
@@ -81,6 +84,7 @@ impl StateStore for GatedStore {
     }
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        assert!(*self.gate.lock() != Gate::PanicInCheckpoint, "a defect");
         if *self.gate.lock() == Gate::Full {
             return Err(disk_full());
         }
@@ -110,6 +114,15 @@ fn disk_full() -> StoreError {
 }
 
 fn open(home: &Path, instance: u128, register: &Arc<Register>) -> (Replica, Arc<GatedStore>) {
+    open_with(home, instance, register, 64 << 20)
+}
+
+fn open_with(
+    home: &Path,
+    instance: u128,
+    register: &Arc<Register>,
+    checkpoint_bytes: u64,
+) -> (Replica, Arc<GatedStore>) {
     let identity = Identity {
         cluster: ClusterId(9),
         shard: ShardId(0),
@@ -124,7 +137,8 @@ fn open(home: &Path, instance: u128, register: &Arc<Register>) -> (Replica, Arc<
         waits: AtomicBool::new(false),
         changed: Condvar::new(),
     });
-    let options = ReplicaOptions::new(home, "127.0.0.1:0");
+    let mut options = ReplicaOptions::new(home, "127.0.0.1:0");
+    options.checkpoint_bytes = checkpoint_bytes;
     let state: Arc<dyn StateStore> = store.clone();
     let config_store: Arc<dyn ConfigStore> = register.clone();
     (Replica::open(options, state, config_store, None).expect("opens"), store)
@@ -298,4 +312,26 @@ fn a_closed_replica_reports_records_in_doubt() {
     let pending = a.append(put(1)).expect("serves");
     assert!(matches!(a.close(), Err(ReplicaError::InDoubt { .. })));
     assert!(matches!(pending.wait(), CommitOutcome::InDoubt { .. }));
+}
+
+/// A panic used to end its thread only. The primary went on to commit, and applied nothing.
+#[test]
+fn a_panic_of_the_store_takes_the_replica_down() {
+    for gate in [Gate::PanicInApply, Gate::PanicInCheckpoint] {
+        let dir = tempfile::tempdir().unwrap();
+        let register = Arc::new(Register::default());
+        let (a, store) = open_with(&dir.path().join("a"), 1, &register, 1);
+        register.serve_alone(&a);
+        assert!(a.wait_serving(TIMEOUT));
+        store.set(gate);
+        // The first checkpoint may fail before this.
+        let end = a.append(put(1)).map(|pending| pending.end());
+        assert!(a.wait_until(TIMEOUT, |status| status.failed.is_some()), "{:?}", a.status());
+        let cause = a.status().failed.unwrap();
+        assert!(cause.contains("a defect"), "{cause}");
+        if gate == Gate::PanicInApply {
+            assert!(cause.contains(&format!("to {}", end.unwrap())), "{cause}");
+        }
+        assert!(matches!(a.append(put(2)), Err(ReplicaError::Down(_))));
+    }
 }

@@ -1,7 +1,6 @@
 //! Records of a state machine's log: a version byte, the head, and the command.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
+use outrigger_replica::panic;
 use outrigger_replica::store::StoreError;
 use outrigger_wal::format::Record;
 use serde::de::DeserializeOwned;
@@ -49,22 +48,19 @@ pub(super) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), 
         ));
     }
     let (head, command) = postcard::take_from_bytes(body).map_err(unreadable)?;
-    Ok((head, postcard::from_bytes(command).map_err(unreadable)?))
+    Ok((head, catch_panic(record, || postcard::from_bytes(command))?.map_err(unreadable)?))
 }
 
 /// Encodes the reply of a named write.
 pub(super) fn encode_reply(record: &Record, reply: &impl Serialize) -> Result<Vec<u8>, StoreError> {
-    postcard::to_stdvec(reply).map_err(|error| failure(record, &error.to_string()))
+    catch_panic(record, || postcard::to_stdvec(reply))?
+        .map_err(|error| failure(record, &error.to_string()))
 }
 
-/// Applies a command of an embedder. A panic becomes an error that names the LSN.
+/// Runs code of an embedder. A panic becomes an error that names the LSN.
 pub(super) fn catch_panic<T>(record: &Record, apply: impl FnOnce() -> T) -> Result<T, StoreError> {
-    catch_unwind(AssertUnwindSafe(apply)).map_err(|panic| {
-        let text = panic.downcast_ref::<&str>().copied();
-        let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        let text = text.unwrap_or("no message");
-        failure(record, &format!("the state machine panicked: {text}"))
-    })
+    panic::catch(apply)
+        .map_err(|text| failure(record, &format!("the state machine panicked: {text}")))
 }
 
 fn failure(record: &Record, cause: &str) -> StoreError {

@@ -1,8 +1,8 @@
 //! Thread that applies committed blocks to the store.
 //!
 //! The store receives records in LSN order and batches as a whole. It may use up to `workers`
-//! threads per run. If its disk is full, the thread waits for free space. Any other error of the
-//! store ends the replica. `checkpoint_thread` writes the checkpoints.
+//! threads per run. If its disk is full, the thread waits for free space. Any other error or a
+//! panic of the store ends the replica. `checkpoint_thread` writes the checkpoints.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
@@ -16,6 +16,7 @@ use super::ReplicaError;
 use super::checkpoint_thread::Checkpointer;
 use super::driver::{Blocks, Shared};
 use crate::core::Input;
+use crate::panic;
 use crate::store::{Replay, StateStore, StoreError};
 
 /// How long blocks are collected after some were applied, unless someone waits for them. Waking
@@ -91,7 +92,8 @@ impl Applier {
             Checkpointer::start(Arc::clone(&store), Arc::clone(&home), Arc::clone(&lock))?;
         let work = move || {
             let apply_loop = ApplyLoop { store: &*store, workers, checkpoint_bytes, shared: &home };
-            let result = apply_loop.run(&thread_queue, checkpointer);
+            let result = panic::catch(|| apply_loop.run(&thread_queue, checkpointer))
+                .unwrap_or_else(|text| Err(ReplicaError::Down(format!("it panicked: {text}"))));
             if let Err(error) = &result
                 && let Some(shared) = home.get().and_then(Weak::upgrade)
             {

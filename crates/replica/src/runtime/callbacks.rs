@@ -2,7 +2,7 @@
 //!
 //! The calls run one at a time, in the order of the core's actions, and without any lock of the
 //! replica. A call may therefore ask the replica anything, and add listeners. Calls that it causes
-//! run after it.
+//! run after it. A panic ends only its call.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::config_store::ConfigStore;
 use crate::core::{Action, Event};
+use crate::panic;
 
 type Listener = Box<dyn Fn(&Event) -> bool + Send>;
 
@@ -29,7 +30,7 @@ struct Pending {
     is_calling: bool,
 }
 
-/// The right to make the next call. It ends even if the call panics.
+/// The right to make the next call.
 struct Turn<'a>(&'a Mutex<Pending>);
 
 impl Drop for Turn<'_> {
@@ -63,7 +64,10 @@ impl Callbacks {
     /// Makes all pending calls, unless a thread is already doing that.
     pub(super) fn run(&self) {
         while let Some((turn, action)) = self.next() {
-            self.call(action);
+            if let Err(text) = panic::catch(|| self.call(action)) {
+                tracing::error!(%text, "the configuration store panicked, so its request is lost \
+                    and commits may wait; correct the program");
+            }
             drop(turn);
         }
     }
@@ -100,7 +104,12 @@ impl Callbacks {
         // The list is not locked during the calls, because a listener may add another one.
         let listeners = self.listeners.lock().as_mut().map(std::mem::take);
         let Some(mut listeners) = listeners else { return };
-        listeners.retain(|listener| listener(event));
+        listeners.retain(|listener| {
+            panic::catch(|| listener(event)).unwrap_or_else(|text| {
+                tracing::error!(%text, "a listener panicked and gets no more events; correct it");
+                false
+            })
+        });
         if let Some(added) = &mut *self.listeners.lock() {
             listeners.append(added);
             std::mem::swap(&mut listeners, added);

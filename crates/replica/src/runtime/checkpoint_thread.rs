@@ -2,7 +2,7 @@
 //!
 //! One checkpoint is written at a time. The next one is requested once enough log has been applied
 //! since the last. So a restart replays at most about twice that amount. If the disk is full, the
-//! thread waits for free space. Any other error of the store ends the replica.
+//! thread waits for free space. Any other error or a panic of the store ends the replica.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
@@ -14,6 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use super::ReplicaError;
 use super::driver::Shared;
 use crate::core::Input;
+use crate::panic;
 use crate::store::{StateStore, StoreError};
 
 /// Time until the next attempt if the store's disk is full.
@@ -97,12 +98,13 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
                 return;
             }
         }
-        let result = store.checkpoint();
+        let result = panic::catch(|| store.checkpoint().map(|_| store.checkpointed()))
+            .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))));
         // Cleared only now: a request that came during the checkpoint is covered by its result.
         signal.state.lock().is_due = false;
         let Some(shared) = shared_cell.get().and_then(Weak::upgrade) else { return };
         match result {
-            Ok(_) => shared.push(Input::Checkpointed(store.checkpointed())),
+            Ok(at) => shared.push(Input::Checkpointed(at)),
             Err(StoreError::DiskFull { .. }) => {
                 drop(shared);
                 let mut state = signal.state.lock();

@@ -458,6 +458,29 @@ impl Replica {
         self.shared.wait_until(timeout, done)
     }
 
+    /// Waits until `done` returns true for the replica's status, and returns that status.
+    ///
+    /// # Errors
+    /// [`ReplicaError::Down`] if the replica fails or is closed first.
+    ///
+    /// # Cancel safety
+    /// Dropping the future only ends the wait.
+    pub async fn until(&self, done: impl Fn(&Status) -> bool) -> Result<Status, ReplicaError> {
+        let mut changes = self.shared.changes.subscribe();
+        loop {
+            let status = self.status();
+            if done(&status) {
+                return Ok(status);
+            }
+            if status.failed.is_some() || status.role == Role::Down {
+                let cause = status.failed.unwrap_or_else(|| "it was closed".to_owned());
+                return Err(ReplicaError::Down(cause));
+            }
+            // The sender lives as long as this handle.
+            changes.changed().await.ok();
+        }
+    }
+
     /// Grants `to` a base backup of this primary.
     ///
     /// # Errors

@@ -7,6 +7,7 @@
 use outrigger_wal::format::{Block, Record, RecordFlag};
 
 use super::{StateStore, StoreError};
+use crate::panic;
 
 /// Number of records after which a run is passed to the store, at the next end of a block.
 const RUN_RECORDS: usize = 4096;
@@ -39,7 +40,7 @@ impl Replay {
     ///
     /// # Errors
     /// Returns the store's error, or [`StoreError::Corrupt`] if the records of a block cannot be
-    /// read.
+    /// read. A panic of the store is an error that names the LSN.
     pub fn apply(&mut self, store: &dyn StateStore, blocks: &[Block]) -> Result<(), StoreError> {
         self.records.clear();
         for block in blocks {
@@ -63,10 +64,17 @@ impl Replay {
     }
 
     fn apply_run(&mut self, store: &dyn StateStore) -> Result<(), StoreError> {
-        if !self.records.is_empty() {
-            store.apply_parallel(&self.records, self.workers)?;
-            self.records.clear();
-        }
+        let (Some(first), Some(last)) = (self.records.first(), self.records.last()) else {
+            return Ok(());
+        };
+        panic::catch(|| store.apply_parallel(&self.records, self.workers)).map_err(|text| {
+            let (from, to) = (first.lsn.max(store.applied()), last.end);
+            StoreError::other(format_args!(
+                "the store panicked at a record from LSN {from} to {to}: {text}; every replica \
+                 fails there, so start a corrected program"
+            ))
+        })??;
+        self.records.clear();
         Ok(())
     }
 }

@@ -17,6 +17,8 @@ pub(crate) struct Register {
     pub(crate) silent: AtomicBool,
     /// The next primary after a step down, and the nonce of its epoch.
     next: Mutex<Option<(InstanceId, u128)>>,
+    /// Runs at each proposal of a configuration.
+    pub(crate) on_proposal: Mutex<Option<Box<dyn FnMut() + Send>>>,
 }
 
 impl Register {
@@ -71,6 +73,9 @@ impl ConfigStore for Register {
     }
 
     fn compare_and_swap(&self, seen: ConfigVersion, new: ShardConfig) {
+        if let Some(on_proposal) = &mut *self.on_proposal.lock() {
+            on_proposal();
+        }
         let mut config = self.config.lock();
         if !self.silent.load(Ordering::SeqCst)
             && config.as_ref().is_some_and(|config| config.version == seen)

@@ -24,7 +24,7 @@ use outrigger_wal::format::{Block, CleanMark};
 use outrigger_wal::recover::SavedRange;
 use outrigger_wal::{CombiningLock, Error, Lsn, Micros, Watermark};
 use parking_lot::{Condvar, Mutex};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::alarm::Alarm;
 use super::apply_thread::Applier;
@@ -128,6 +128,8 @@ pub(super) struct Shared {
     is_serving: AtomicBool,
     status: Mutex<Status>,
     changed: Condvar,
+    /// The same signal for tasks.
+    pub(super) changes: watch::Sender<()>,
     pub(super) callbacks: Callbacks,
     pub(super) links: Connections,
     applier: Applier,
@@ -195,6 +197,7 @@ impl Shared {
             is_serving: AtomicBool::new(false),
             status: Mutex::new(status),
             changed: Condvar::new(),
+            changes: watch::Sender::new(()),
             callbacks: Callbacks::new(config_store),
             links,
             applier,
@@ -356,7 +359,7 @@ impl Shared {
                 ..fresh
             };
         }
-        self.changed.notify_all();
+        self.notify_status();
         // This includes an epoch that is ending. All of its records are committed, and the writers
         // must learn that.
         let committing_epoch = state.core.committing_epoch();
@@ -364,6 +367,12 @@ impl Shared {
         let DriverState { core, .. } = state;
         let (commit, levels, confirmed) = (core.commit(), core.levels(), core.confirmed_reads());
         Some(EpochProgress { handle, commit, levels, confirmed })
+    }
+
+    fn notify_status(&self) {
+        self.changed.notify_all();
+        // This costs one load while no task waits.
+        self.changes.send(()).ok();
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
@@ -504,7 +513,7 @@ impl Shared {
         // A core that is already closed ignores the event.
         if self.with_state(|state| state.is_closed) {
             self.status.lock().failed.get_or_insert(text);
-            self.changed.notify_all();
+            self.notify_status();
         }
     }
 

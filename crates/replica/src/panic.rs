@@ -1,0 +1,18 @@
+//! Panics in the code of an embedder, which runs on the engine's threads.
+//!
+//! A thread that ended by a panic would leave a primary that commits and applies nothing. So each
+//! call of a store, a configuration store or a listener goes through [`catch`].
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// Calls `run`, and turns a panic into an error. The caller must not use what `run` has changed.
+///
+/// # Errors
+/// The message of the panic.
+pub fn catch<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        let text = panic.downcast_ref::<&str>().copied();
+        let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+        text.unwrap_or("no message").to_owned()
+    })
+}
