@@ -271,11 +271,14 @@ impl ConfigStore for LocalConfigStore {
         }
     }
 
-    /// Promotes an in-sync mirror in place of the primary that has stepped down.
+    /// Promotes the mirror in whose favour the primary has stepped down.
     fn report_step_down(&self, epoch: Epoch, _at: Lsn) {
-        let config = self.shared.inner.lock().register.config().cloned();
-        let Some(config) = config.filter(|config| config.epoch == epoch) else { return };
-        let Some(to) = config.in_sync_set().find(|other| *other != config.primary) else { return };
+        let inner = self.shared.inner.lock();
+        let is_current = inner.register.config().is_some_and(|config| config.epoch == epoch);
+        let sinks = inner.sinks.clone();
+        drop(inner);
+        let to = sinks.iter().find_map(ConfigSink::switchover_target);
+        let Some(to) = to.filter(|_| is_current) else { return };
         let cluster = LocalCluster { shared: Arc::clone(&self.shared) };
         if let Err(error) = cluster.promote(to) {
             tracing::warn!(%error, %to, "the switchover failed; promote a replica that is in sync");

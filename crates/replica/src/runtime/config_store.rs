@@ -45,10 +45,10 @@ pub trait ConfigStore: Send + Sync {
     /// all of it. The primary or that mirror sends this report, possibly more than once.
     fn report_step_down(&self, epoch: Epoch, at: Lsn);
 
-    /// Reports that the requested switchover to `to` failed and that the primary continues. Ignored
-    /// by default.
+    /// Reports that the requested switchover to `to` failed and that the primary continues. The
+    /// default logs a warning.
     fn report_switchover_failed(&self, to: InstanceId, reason: &str) {
-        tracing::debug!(%to, %reason, "the switchover failed");
+        tracing::warn!(%to, %reason, "the switchover failed, and the primary continues; repeat it");
     }
 }
 
@@ -94,6 +94,12 @@ impl ConfigSink {
         if let Some(shared) = self.0.upgrade() {
             shared.push(Input::MirrorDiskFailed(mirror));
         }
+    }
+
+    /// Returns the mirror that takes over, if the replica is a primary in a switchover.
+    #[must_use]
+    pub fn switchover_target(&self) -> Option<InstanceId> {
+        self.0.upgrade()?.status().switchover_target
     }
 
     /// Returns whether the replica still exists.
