@@ -34,6 +34,13 @@ pub struct LsnRange {
     pub end: Lsn,
 }
 
+/// The end of the range, which is the position to wait for.
+impl From<LsnRange> for Lsn {
+    fn from(range: LsnRange) -> Self {
+        range.end
+    }
+}
+
 /// LSN range of a record that is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct DurableRange(pub(crate) LsnRange);

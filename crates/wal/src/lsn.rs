@@ -60,6 +60,12 @@ impl Lsn {
     }
 }
 
+impl From<u64> for Lsn {
+    fn from(bytes: u64) -> Self {
+        Self(bytes)
+    }
+}
+
 impl fmt::Display for Lsn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:X}/{:X}", self.0 >> 32, self.0 & 0xFFFF_FFFF)

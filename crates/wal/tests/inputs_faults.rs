@@ -121,7 +121,7 @@ fn every_call_returns_the_first_error_until_the_log_is_reopened() {
         let beyond = wal.durable().saturating_add(1);
         assert_eq!(wal.append(b"more").unwrap_err(), error);
         assert_eq!(wal.try_append(b"more").unwrap_err(), error);
-        assert_eq!(wal.append_batch(&[b"more", b"and more"]).unwrap_err(), error);
+        assert_eq!(wal.append_batch(&["more", "and more"]).unwrap_err(), error);
         assert_eq!(wal.append_durable(b"more").unwrap_err(), error);
         assert_eq!(wal.wait_durable(beyond).blocking().unwrap_err(), error);
         assert_eq!(wal.recycle_below(beyond).unwrap_err(), error);

@@ -24,7 +24,7 @@ fn a_record_over_the_limit_is_refused_and_those_around_it_are_kept() {
     assert_eq!(wal.append(&over), Err(refused.clone()));
     assert_eq!(wal.try_append(&over), Err(refused.clone()));
     assert_eq!(wal.append_durable(&over), Err(refused));
-    let batch = wal.append_batch(&[&largest, b"one more"]);
+    let batch = wal.append_batch(&[&largest[..], b"one more"]);
     assert!(matches!(batch, Err(Error::RecordTooLarge { .. })), "{batch:?}");
     assert_eq!(wal.end(), end, "a refused record changed the end of the log");
     put(&wal, b"after");

@@ -191,7 +191,7 @@ fn closing_the_log_ends_waiting_readers() {
 fn a_batch_lies_in_one_block_and_keeps_its_order() {
     let dir = tempfile::tempdir().unwrap();
     let wal = Wal::open(dir.path(), &options()).unwrap();
-    let at = wal.append_batch(&[b"a", b"", b"c"]).unwrap();
+    let at = wal.append_batch(&["a", "", "c"]).unwrap();
     wal.wait_durable(at.end).blocking().unwrap();
     let mut reader = wal.reader(at.start).unwrap();
     let read: Vec<_> = std::iter::from_fn(|| reader.next().unwrap()).collect();

@@ -338,15 +338,15 @@ impl Replica {
     /// is dropped, or when its block is full. This happens within [`ReplicaOptions::tick_millis`]
     /// at the latest.
     pub fn append(&self, record: impl AsRef<[u8]>) -> Result<PendingCommit, ReplicaError> {
-        self.append_batch(&[record.as_ref()])
+        self.append_batch_in(None, &[record.as_ref()])
     }
 
     /// Appends records that take effect together or not at all.
     ///
     /// # Errors
     /// The same as for [`Replica::append`].
-    pub fn append_batch(&self, records: &[&[u8]]) -> Result<PendingCommit, ReplicaError> {
-        self.append_batch_in(None, records)
+    pub fn append_batch(&self, records: &[impl AsRef<[u8]>]) -> Result<PendingCommit, ReplicaError> {
+        self.append_batch_in(None, &records.iter().map(AsRef::as_ref).collect::<Vec<_>>())
     }
 
     /// As [`Replica::append_batch`], but only in this epoch, if one is given. Then the batch cannot

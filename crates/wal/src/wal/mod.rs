@@ -178,7 +178,8 @@ impl Wal {
 
     /// Appends one record and returns its LSN range at once. An empty record is allowed.
     ///
-    /// The call blocks only while
+    /// Records that are written together share a block of at least 4 KiB, and a lone record takes
+    /// a whole one. The call blocks only while
     /// [`LogOptions::max_pending_bytes`](crate::LogOptions::max_pending_bytes) are not durable yet.
     ///
     /// # Errors
@@ -189,7 +190,7 @@ impl Wal {
     /// None: wait for the end of the range with [`Wal::wait_durable`]. If no caller waits, the
     /// record is written about a millisecond later, and synced when the log becomes idle.
     pub fn append(&self, record: impl AsRef<[u8]>) -> Result<LsnRange, Error> {
-        self.append_batch(&[record.as_ref()])
+        self.append_slices(&[record.as_ref()])
     }
 
     /// Appends records that are recovered together or not at all.
@@ -200,7 +201,11 @@ impl Wal {
     ///
     /// # Durability
     /// None: wait for the end of the range with [`Wal::wait_durable`].
-    pub fn append_batch(&self, records: &[&[u8]]) -> Result<LsnRange, Error> {
+    pub fn append_batch(&self, records: &[impl AsRef<[u8]>]) -> Result<LsnRange, Error> {
+        self.append_slices(&records.iter().map(AsRef::as_ref).collect::<Vec<_>>())
+    }
+
+    fn append_slices(&self, records: &[&[u8]]) -> Result<LsnRange, Error> {
         loop {
             let seen = self.durable();
             match self.try_append_batch(records) {
@@ -258,13 +263,13 @@ impl Wal {
         Ok(appended)
     }
 
-    /// Waits until everything before `end` is durable; pass [`LsnRange::end`]. The result is a
-    /// future, and [`Wait::blocking`] waits on the current thread.
+    /// Waits until everything before `end` is durable; pass the [`LsnRange`] of an append. The
+    /// result is a future, and [`Wait::blocking`] waits on the current thread.
     ///
     /// # Errors
     /// The wait returns [`Error::Poisoned`] or [`Error::Closed`] if this will never happen.
-    pub fn wait_durable(&self, end: Lsn) -> Wait {
-        let shared = self.shared();
+    pub fn wait_durable(&self, end: impl Into<Lsn>) -> Wait {
+        let (shared, end) = (self.shared(), end.into());
         let wait = shared.durable.wait(end);
         // The write starts here and not with the append. So a caller can append many records before
         // it waits for the first one.
