@@ -488,7 +488,6 @@ fn append(
         .collect::<Result<_, _>>()
         .map_err(|error| refused(error.to_string()))?;
     let last_record_bytes = records.last().map_or(0, |record| record_frame_bytes(record.len()));
-    let records: Vec<&[u8]> = records.iter().map(Bytes::as_ref).collect();
     if records.is_empty() {
         return Err(refused("the write contains no changes".to_owned()));
     }

@@ -369,8 +369,7 @@ proptest! {
                         let batch: Vec<_> = (0..*records)
                             .map(|part| body((who * 1_000_000 + n * 10 + part) as u64, *len))
                             .collect();
-                        let slices: Vec<&[u8]> = batch.iter().map(Vec::as_slice).collect();
-                        let at = wal.append_batch(&slices).unwrap();
+                        let at = wal.append_batch(&batch).unwrap();
                         if *waits {
                             wal.wait_durable(at.end).blocking().unwrap();
                         }

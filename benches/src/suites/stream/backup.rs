@@ -152,7 +152,6 @@ fn fill(pair: &ReplicaPair, primary: &Replica) -> Result<(), Error> {
         pair.interrupts.check()?;
         let records = (from..from + ROWS_PER_APPEND).map(|n| row(n, &value));
         let records = records.collect::<Result<Vec<_>, _>>()?;
-        let records: Vec<&[u8]> = records.iter().map(AsRef::as_ref).collect();
         if pending_commits.len() >= IN_FLIGHT {
             check_committed(pending_commits.pop_front())?;
         }

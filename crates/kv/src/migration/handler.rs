@@ -142,7 +142,6 @@ impl MigrationHandler {
                 .map_err(migration_error)
         });
         let records = records.collect::<Result<Vec<_>, _>>()?;
-        let records: Vec<&[u8]> = records.iter().map(Bytes::as_ref).collect();
         // ORDER: freeze the buckets before the record is appended and until it is applied. A write
         // behind the record has no effect, but a client that does not wait for a commit would be
         // told that it was accepted.

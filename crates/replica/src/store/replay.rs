@@ -68,7 +68,7 @@ impl Replay {
             return Ok(());
         };
         panic::catch(|| store.apply_parallel(&self.records, self.workers)).map_err(|text| {
-            let (from, to) = (first.lsn.max(store.applied()), last.end);
+            let (from, to) = (first.lsn, last.end);
             StoreError::other(format_args!(
                 "the store panicked at a record from LSN {from} to {to}: {text}; every replica \
                  fails there, so start a corrected program"
