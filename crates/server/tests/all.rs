@@ -10,6 +10,7 @@ mod cluster_expansion;
 mod coordinator_takeover;
 mod demo_command;
 mod embedders_program;
+mod group_commands;
 mod host_troubles;
 mod init_interruption;
 mod init_plan;

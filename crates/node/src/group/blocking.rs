@@ -1,5 +1,6 @@
 //! The methods of a node for threads without an async runtime.
 
+use outrigger_archive::ArchiveError;
 use outrigger_replica::runtime::{ReadLevel, ReplicaError};
 
 use super::{Node, WriteError};
@@ -47,6 +48,24 @@ impl<S: ReplicatedState> Node<S> {
     /// As [`Node::remove_node`].
     pub fn remove_node_blocking(&self, address: impl Into<String>) -> Result<(), WriteError> {
         self.block_on(self.remove_node(address))
+    }
+
+    /// As [`Node::force_primary`].
+    pub fn force_primary_blocking(&self) -> Result<String, String> {
+        self.block_on(self.force_primary())
+    }
+
+    /// As [`Node::take_snapshot`].
+    pub fn take_snapshot_blocking(&self) -> Result<(), ReplicaError> {
+        self.block_on(self.take_snapshot())
+    }
+
+    /// As [`Node::create_restore_point`].
+    pub fn create_restore_point_blocking(
+        &self,
+        name: impl Into<String>,
+    ) -> Result<(), ArchiveError> {
+        self.block_on(self.create_restore_point(name))
     }
 
     /// As [`Node::failed`].

@@ -19,7 +19,7 @@ use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{ClientService, Replica, ReplicaOptions, RequestHandler, Status};
 use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use super::config::NodeConfig;
 use super::formation::{FormationStep, known_elsewhere, next_step};
 use super::protocol::{
-    Description, MemberChange, NodeRequest, NodeResponse, VoteState, decode, encode,
+    Description, MemberChange, NodeRequest, NodeResponse, SHARD, VoteState, ask,
 };
 use super::replacement::Replacement;
 use super::requests::NodeRequests;
@@ -39,11 +39,9 @@ use crate::error::Error;
 use crate::identity::{self, ProcessKind};
 use crate::process::{close_replica, replica_error};
 use crate::repair_worker::RepairWorker;
-use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 use crate::voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterEvent};
 use crate::voter_host::VoterHost;
 
-const SHARD: ShardId = ShardId(0);
 /// Interval at which the replica's view of its primary is reported to the voters' client.
 const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which a primary shows the voters that it is alive.
@@ -195,32 +193,21 @@ impl Member {
         config.replica(config.primary).map(|replica| replica.addresses.clone())
     }
 
-    /// Connects to another node, of whichever group.
-    pub(super) async fn connect(&self, addresses: Vec<String>) -> Result<RpcConnection, RpcError> {
-        let target = RpcTarget {
-            addresses,
-            cluster: ClusterId::default(),
-            shard: SHARD,
-            instance: InstanceId::default(),
-            role: outrigger_net::message::Role::Operator,
-        };
-        RpcConnection::connect(&target).await
-    }
-
-    async fn ask(&self, addresses: Vec<String>, request: &NodeRequest) -> Option<NodeResponse> {
-        let connection = self.connect(addresses).await.ok()?;
-        decode(&connection.request(encode(request)).ok()?.wait().await.ok()?)
-    }
-
-    async fn ask_to_describe(&self, peer: &str) -> Option<Description> {
+    pub(super) async fn ask_to_describe(&self, peer: &str) -> Option<Description> {
         if peer == self.config.address {
             return Some(self.describe());
         }
-        let asked = self.ask(vec![peer.to_owned()], &NodeRequest::Describe);
-        match timeout(DESCRIBE_TIMEOUT, asked).await {
-            Ok(Some(NodeResponse::Description(description))) => Some(description),
+        match timeout(DESCRIBE_TIMEOUT, ask(vec![peer.to_owned()], &NodeRequest::Describe)).await {
+            Ok(Ok(NodeResponse::Description(description))) => Some(description),
             _ => None,
         }
+    }
+
+    /// Returns the addresses of all nodes of the group, as far as the vote of this node knows them.
+    pub(super) fn members(&self) -> Vec<String> {
+        let vote = self.vote.lock();
+        let voters = vote.iter().flat_map(|host| host.acceptor().accepted().voters.iter());
+        voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect()
     }
 
     /// Makes this node the primary, although no majority answers.
@@ -336,11 +323,11 @@ impl Member {
             return;
         };
         let change = NodeRequest::Change(change);
-        match timeout(self.config.write_timeout(), self.ask(primary.clone(), &change)).await {
-            Ok(Some(NodeResponse::Refused(reason))) => {
+        match timeout(self.config.write_timeout(), ask(primary.clone(), &change)).await {
+            Ok(Ok(NodeResponse::Refused(reason))) => {
                 tracing::info!(%reason, "this node waits to be added to its group");
             }
-            Ok(Some(NodeResponse::Changed)) => tracing::info!("the group has accepted this node"),
+            Ok(Ok(NodeResponse::Changed)) => tracing::info!("the group has accepted this node"),
             answer => tracing::debug!(?answer, "the primary did not accept this node yet"),
         }
     }
@@ -453,27 +440,6 @@ impl Member {
     fn fail(&self, text: String) {
         tracing::error!(%text, "the node cannot take part in its group");
         self.status.send_modify(|status| status.failed = Some(text));
-    }
-
-    /// Hands the primary's role to a mirror that is in sync, if there is one.
-    pub(super) async fn switch_over(&self) {
-        let status = self.replica.status();
-        let me = self.replica.instance();
-        let mirror = status
-            .config
-            .as_ref()
-            .and_then(|config| config.in_sync_set().find(|other| *other != me));
-        let (Some(_), Some(mirror)) = (status.serving_epoch, mirror) else { return };
-        let limit = Duration::from_secs(2);
-        if let Err(error) = self.replica.request_switchover(mirror, limit) {
-            tracing::warn!(%error, "the switchover could not begin; another node takes over soon");
-            return;
-        }
-        let mut status = self.status.subscribe();
-        let replaced = status.wait_for(|status| status.role != NodeRole::Primary);
-        if timeout(limit, replaced).await.is_err() {
-            tracing::warn!("the switchover took too long; another node takes over soon");
-        }
     }
 
     /// Closes the replica: what is pending becomes durable, and the state is saved.
@@ -621,6 +587,7 @@ impl NodeStatus {
             primary_client_address: None,
             epoch: config.map_or(0, |config| config.epoch.number),
             in_sync: config.map_or(0, |config| config.in_sync_set().count()),
+            disk_full: status.disk_full.clone(),
             failed: status.failed.clone(),
         }
     }

@@ -19,8 +19,10 @@
 //! - `formation`: how the first votes are created, and how a node finds its group again
 //! - `replacement`: how a node gets another replica while it is open
 //! - `requests`, `protocol`: what the nodes ask each other
+//! - `switchover`: a planned change of the primary; [`admin`]: what administrators ask
 //! - `control_thread`: runs the node's tasks
 
+pub mod admin;
 mod archive;
 #[cfg(feature = "clap")]
 mod arguments;
@@ -33,6 +35,7 @@ mod protocol;
 mod replacement;
 mod requests;
 mod running;
+mod switchover;
 #[cfg(test)]
 mod tests;
 mod tuning;
@@ -44,12 +47,12 @@ use outrigger_archive::{ArchiveError, ArchiveStatus};
 use outrigger_replica::runtime::{ReadLevel, ReplicaError};
 use outrigger_replica::store::StateStore;
 use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::config::{NodeConfig, Restore};
 use self::control_thread::ControlThread;
-use self::member::Member;
 use self::protocol::{MemberChange, NodeRequest, NodeResponse, decode, encode};
 use self::running::Running;
 use crate::error::Error;
@@ -61,11 +64,14 @@ use crate::state_machine::{ReplicatedState, WriteName};
 /// Pause before a write is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Time that a replaced primary still has for an answer. After a switchover it answers every write.
+const LAST_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// How much longer a node waits for a change of the members than the primary does.
 const CHANGE_MARGIN: Duration = Duration::from_secs(2);
 
 /// Role of a node in its group.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum NodeRole {
     /// It does not know its role yet, or is becoming the primary.
@@ -94,6 +100,8 @@ pub struct NodeStatus {
     pub epoch: u64,
     /// The number of replicas in sync, the primary included.
     pub in_sync: usize,
+    /// Why the log cannot grow, as text for people. Writes wait until the disk has space again.
+    pub disk_full: Option<String>,
     /// Why this node has failed, as text for people.
     pub failed: Option<String>,
 }
@@ -197,7 +205,8 @@ impl<S: ReplicatedState> Node<S> {
     /// [`WriteError`] tells whether the command may have taken effect.
     ///
     /// # Durability
-    /// When the reply arrives, the command is durable on every replica in sync.
+    /// When the reply arrives, the command is durable on every replica in sync. Concurrent writes
+    /// share a block of the log, and a lone one takes 4 KiB.
     ///
     /// # Cancel safety
     /// If the future is dropped, the command may or may not take effect.
@@ -326,13 +335,15 @@ impl<S: ReplicatedState> Node<S> {
         failed.ok().and_then(|status| status.failed.clone()).unwrap_or_default()
     }
 
-    /// Hands the primary's role to another node if this one has it, saves the state, and closes the
-    /// node. Other handles to it fail from then on.
+    /// Switches over to a mirror if this node is the primary, saves the state, and closes the node.
+    /// Other handles to it fail from then on; writes through other nodes do not.
     ///
     /// # Errors
     /// Something could not be written. The next start then replays the log.
     pub async fn shutdown(self) -> Result<(), Error> {
-        self.shared.running().member.switch_over().await;
+        let member = Arc::clone(&self.shared.running().member);
+        let leaving = async move { switchover::leave(&member).await };
+        self.shared.control.handle().spawn(leaving).await.ok();
         self.shared.closing.send_replace(true);
         let _replacing = self.shared.replacing.lock().await;
         let member = Arc::clone(&self.shared.running().member);
@@ -435,7 +446,7 @@ impl<S: ReplicatedState> Shared<S> {
         let Some(primary) = member.primary_addresses() else {
             return NodeResponse::NotWritten("no primary is known yet".to_owned());
         };
-        let connection = match timeout_at(deadline, self.primary_connection(member, &primary)).await
+        let connection = match timeout_at(deadline, self.primary_connection(&primary)).await
         {
             Ok(Ok(connection)) => connection,
             Ok(Err(RpcError(reason))) => return NodeResponse::NotWritten(reason),
@@ -446,11 +457,17 @@ impl<S: ReplicatedState> Shared<S> {
             Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
         };
         let mut status = self.status.subscribe();
+        let replaced = async {
+            let is_replaced = |_: &_| member.primary_addresses().as_ref() != Some(&primary);
+            drop(status.wait_for(is_replaced).await);
+            sleep(LAST_ANSWER_TIMEOUT).await;
+        };
         let answered = tokio::select! {
+            biased;
             answered = timeout_at(deadline, pending.wait()) => answered,
             // A primary that stands still would keep the write until the deadline. A primary that
             // has only taken a new epoch answers.
-            _ = status.wait_for(|_| member.primary_addresses().as_ref() != Some(&primary)) => {
+            () = replaced => {
                 return NodeResponse::InDoubt("another node has become the primary".to_owned());
             }
         };
@@ -466,7 +483,6 @@ impl<S: ReplicatedState> Shared<S> {
     /// Returns the connection to this primary, and connects first if there is none.
     async fn primary_connection(
         &self,
-        member: &Arc<Member>,
         primary: &[String],
     ) -> Result<Arc<RpcConnection>, RpcError> {
         let known = self.forward.lock().clone();
@@ -476,10 +492,8 @@ impl<S: ReplicatedState> Shared<S> {
         {
             return Ok(connection);
         }
-        let (member, addresses) = (Arc::clone(member), primary.to_owned());
         // The tasks of the connection must outlive this write.
-        let connecting =
-            self.control.handle().spawn(async move { member.connect(addresses).await });
+        let connecting = self.control.handle().spawn(protocol::connect(primary.to_owned()));
         let connected = connecting.await.map_err(|error| RpcError(error.to_string()))?;
         let connection = Arc::new(connected?);
         *self.forward.lock() = Some((primary.to_owned(), Arc::clone(&connection)));

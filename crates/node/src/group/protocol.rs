@@ -6,11 +6,17 @@
 
 use bytes::Bytes;
 use outrigger_cluster::voters::RegisterValue;
+use outrigger_net::message::Role;
+use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::admin::NodeReport;
+use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 use crate::state_machine::WriteName;
 
+/// The only shard of a group.
+pub(super) const SHARD: ShardId = ShardId(0);
 const MAGIC: u8 = b'N';
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -21,6 +27,10 @@ pub(super) enum NodeRequest {
     Write { name: Option<WriteName>, command: Vec<u8> },
     /// Change the members of the group, if the node is the primary.
     Change(MemberChange),
+    /// Report the state of the node to an administrator.
+    Report,
+    /// Become the primary by a switchover.
+    TakeOver,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -44,10 +54,11 @@ pub(super) enum NodeResponse {
     InDoubt(String),
     /// The write took effect, but its reply is lost.
     ReplyLost(String),
-    /// The members are as requested.
+    /// The members, or their roles, are as requested.
     Changed,
-    /// The members cannot change in this way.
+    /// They cannot change in this way.
     Refused(String),
+    Report(NodeReport),
 }
 
 /// What a node says of itself.
@@ -85,6 +96,23 @@ impl VoteState {
     pub(super) fn accepted(&self) -> Option<RegisterValue> {
         RegisterValue::decode(&self.accepted).ok()
     }
+}
+
+/// Connects to a node, of whichever group.
+pub(super) async fn connect(addresses: Vec<String>) -> Result<RpcConnection, RpcError> {
+    let (cluster, instance) = (ClusterId::default(), InstanceId::default());
+    let target = RpcTarget { addresses, cluster, shard: SHARD, instance, role: Role::Operator };
+    RpcConnection::connect(&target).await
+}
+
+/// Sends one request to a node, over a connection of its own.
+pub(super) async fn ask(
+    addresses: Vec<String>,
+    request: &NodeRequest,
+) -> Result<NodeResponse, RpcError> {
+    let connection = connect(addresses).await?;
+    let body = connection.request(encode(request))?.wait().await?;
+    decode(&body).ok_or_else(|| RpcError("it does not answer as a node of a group".to_owned()))
 }
 
 pub(super) fn encode(message: &impl Serialize) -> Bytes {

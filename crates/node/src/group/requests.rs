@@ -1,4 +1,4 @@
-//! Requests at the port of a node: votes, descriptions, and writes that other nodes forward.
+//! Requests at the port of a node: votes, forwarded writes, and those of administrators.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,20 +12,16 @@ use outrigger_replica::runtime::{ClientHandle, Replica, RequestHandler};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::member::{SharedVote, vote};
-use super::protocol::{Description, MemberChange, NodeRequest, NodeResponse, decode, encode};
+use super::admin::NodeReport;
+use super::member::{Member, SharedVote, vote};
+use super::protocol::{NodeRequest, NodeResponse, decode, encode};
+use super::switchover::take_over;
 use crate::application::ApplicationRequests;
 use crate::state_machine::WriteName;
 
 /// The part of a node that knows its state machine.
 pub(super) trait NodeService: Send + Sync {
-    fn describe(&self) -> Description;
-
-    /// Changes the members of the group, if this node is the primary.
-    fn change_members(
-        self: Arc<Self>,
-        change: MemberChange,
-    ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>>;
+    fn member(&self) -> &Member;
 
     /// Writes an encoded command, if this node is the primary.
     fn write_encoded(
@@ -102,7 +98,7 @@ impl NodeRequests {
 impl ApplicationRequests for NodeRequests {
     fn set_replica(&self, _: &Replica) {}
 
-    /// Only nodes ask nodes. So the certificate of a client suffices for nothing here.
+    /// Only nodes and administrators ask nodes. So the certificate of a client suffices for nothing here.
     fn moves_rows(&self, _: &[u8]) -> bool {
         true
     }
@@ -119,13 +115,20 @@ impl RequestHandler for NodeRequests {
         };
         match request {
             NodeRequest::Describe => {
-                caller.respond(op, encode(&NodeResponse::Description(service.describe())));
+                caller.respond(op, encode(&NodeResponse::Description(service.member().describe())));
             }
             NodeRequest::Write { name, command } => {
                 self.respond_later(caller, op, service.write_encoded(name, command));
             }
             NodeRequest::Change(change) => {
-                self.respond_later(caller, op, service.change_members(change));
+                let changing = async move { service.member().change_members(&change).await };
+                self.respond_later(caller, op, changing);
+            }
+            NodeRequest::Report => {
+                caller.respond(op, encode(&NodeResponse::Report(NodeReport::of(service.member()))));
+            }
+            NodeRequest::TakeOver => {
+                self.respond_later(caller, op, async move { take_over(service.member()).await });
             }
         }
     }

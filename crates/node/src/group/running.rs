@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::member::Member;
-use super::protocol::{Description, MemberChange, NodeResponse};
+use super::protocol::NodeResponse;
 use super::replacement::{finish_removal, store_opener};
 use super::requests::{NodeRequests, NodeService};
 use super::{NodeConfig, NodeStatus};
@@ -61,15 +61,8 @@ impl<S: ReplicatedState> Running<S> {
 }
 
 impl<S: ReplicatedState> NodeService for Running<S> {
-    fn describe(&self) -> Description {
-        self.member.describe()
-    }
-
-    fn change_members(
-        self: Arc<Self>,
-        change: MemberChange,
-    ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
-        Box::pin(async move { self.member.change_members(&change).await })
+    fn member(&self) -> &Member {
+        &self.member
     }
 
     fn write_encoded(

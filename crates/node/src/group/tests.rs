@@ -24,7 +24,7 @@ impl StateMachine for Counters {
 
     fn apply(&mut self, (name, add): (String, u64)) -> u64 {
         let counter = self.0.entry(name).or_default();
-        *counter += add;
+        *counter = counter.checked_add(add).expect("overflow");
         *counter
     }
 }
@@ -90,6 +90,63 @@ async fn every_node_accepts_writes_and_a_closed_primary_is_replaced() {
     let first = group.open(0).await;
     wait_for_role(&first, NodeRole::Mirror).await;
     assert_eq!(first.write(add("a")).await, Ok(5));
+}
+
+/// Nobody suspects the primary here, so only a switchover can replace it. The primary used to step
+/// down without a word to its mirror, and the writes that were on their way ended in doubt.
+#[tokio::test]
+async fn no_write_fails_in_a_switchover_or_when_the_primary_shuts_down() {
+    let group = Group::new(3);
+    let open = async |at: usize| {
+        let dir = group.dir.path().join(at.to_string());
+        let config = NodeConfig::new(dir, &group.peers[at], &group.peers);
+        let config = config.with_takeover_millis(600_000).with_write_timeout_millis(60_000);
+        Node::<Counters>::open(config).await.unwrap()
+    };
+    let (first, second, third) = tokio::join!(open(0), open(1), open(2));
+    wait_for_in_sync(&second, 2).await;
+    let (stop, stopped) = tokio::sync::watch::channel(false);
+    let mut writers = tokio::task::JoinSet::new();
+    for (writer, node) in [&first, &third].repeat(4).into_iter().cloned().enumerate() {
+        let stopped = stopped.clone();
+        writers.spawn(async move {
+            for total in (1..).take_while(|_| !*stopped.borrow()) {
+                assert_eq!(node.write(add(&writer.to_string())).await, Ok(total));
+            }
+        });
+    }
+    super::admin::switch_over(&group.peers[1], Duration::from_secs(60)).await.unwrap();
+    wait_for_role(&first, NodeRole::Mirror).await;
+    wait_for_in_sync(&first, 2).await;
+    wait_for_role(&second, NodeRole::Primary).await;
+    wait_for_in_sync(&second, 2).await;
+    second.shutdown().await.unwrap();
+    wait_for_role(&first, NodeRole::Primary).await;
+    stop.send_replace(true);
+    writers.join_all().await;
+}
+
+#[tokio::test]
+async fn a_panic_in_a_command_fails_the_node_and_names_the_lsn() {
+    let group = Group::new(1);
+    let node = group.open(0).await;
+    assert_eq!(node.write(add("a")).await, Ok(1));
+    assert!(node.write(("a".to_owned(), u64::MAX)).await.is_err());
+    let cause = node.failed().await;
+    assert!(cause.contains("at LSN 0/") && cause.contains("overflow"), "{cause}");
+}
+
+#[tokio::test]
+async fn a_second_start_is_refused_before_it_touches_the_store() {
+    let group = Group::new(2);
+    let node = group.open_with(0, &group.peers[..1]).await;
+    assert_eq!(node.write(add("a")).await, Ok(1));
+    let dir = group.dir.path().join("0");
+    // A store that is opened would fail on this, before anything fails on the lock.
+    std::fs::write(dir.join("store/snapshot"), "as if it were being written").unwrap();
+    let second = Node::<Counters>::open(NodeConfig::new(dir, &group.peers[1], &group.peers[1..]));
+    assert!(matches!(second.await, Err(crate::Error::Lock(_))));
+    assert_eq!(node.write(add("a")).await, Ok(2));
 }
 
 /// A node that has lost its files gets the state again, with the named writes.
@@ -443,6 +500,8 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
             checked += 1;
         }
     }
+    nodes[0].take_snapshot_blocking().unwrap();
+    assert!(group.dir.path().join("0/store/snapshot").exists());
     nodes.into_iter().rev().for_each(|node| node.shutdown_blocking().unwrap());
     let log = outrigger_wal::Wal::read_only(group.dir.path().join("0/wal"));
     let report = log.unwrap().verify().unwrap();

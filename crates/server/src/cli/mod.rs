@@ -11,6 +11,7 @@ mod compare;
 mod data_owner;
 mod demo;
 mod expand;
+mod group;
 mod hosts;
 mod init;
 mod kv;
@@ -141,6 +142,8 @@ enum Verb {
     Catalog(catalog::Catalog),
     /// Show and change the cluster's settings
     Config(settings::Settings),
+    /// Show and change a group of nodes: an embedder's server that needs no coordinator
+    Group(group::Group),
     /// Read and write rows
     Kv(kv::Kv),
     /// Create certificates for hosts, administrators and clients
@@ -218,6 +221,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Top(top) => top.run(),
         Verb::Catalog(catalog) => catalog.run(),
         Verb::Config(settings) => settings.run(),
+        Verb::Group(group) => group.run(),
         Verb::Kv(kv) => kv.run(),
         Verb::Cert(cert) => cert.run(),
         Verb::Demo(demo) => demo.run(),

@@ -1,0 +1,162 @@
+//! `outrigger group`: commands for a group of nodes, which has no coordinator.
+
+use clap::{Args, Subcommand};
+use outrigger_node::error::{Error, Verdict};
+use outrigger_node::group::NodeRole;
+use outrigger_node::group::admin::{GroupState, NodeReport, switch_over};
+use outrigger_node::process;
+use outrigger_wal::Lsn;
+
+use super::admin_client::Timeouts;
+use super::page::{Cell, Label, Page, Row};
+
+const COLUMNS: &[Label] = &[
+    ("Node", "address"),
+    ("Role", "role"),
+    ("In sync", "in_sync"),
+    ("Epoch", "epoch"),
+    ("Applied", "applied"),
+    ("Version", "version"),
+];
+
+#[derive(Debug, Args)]
+pub(super) struct Group {
+    /// Addresses of one or more nodes; they name the others
+    #[arg(long, value_name = "HOST:PORT,...", env = "OUTRIGGER_PEERS", value_delimiter = ',')]
+    #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")]
+    peers: Vec<String>,
+    #[command(flatten)]
+    timeouts: Timeouts,
+    /// Print one JSON object
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Show the role and the progress of each node, and what needs attention
+    State,
+    /// Make a mirror the primary, without a failed write
+    Switchover {
+        /// The mirror that takes over [default: one that is in sync]
+        #[arg(long, value_name = "HOST:PORT")]
+        to: Option<String>,
+    },
+    /// Add a node that was started with an empty directory, and with this group among its peers
+    AddNode {
+        /// Its address
+        address: String,
+        /// It only votes, and holds no data
+        #[arg(long)]
+        witness: bool,
+    },
+    /// Remove a node that was shut down
+    RemoveNode {
+        /// Its address
+        address: String,
+    },
+}
+
+impl Group {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        let limit = self.timeouts.stall();
+        let runtime = process::runtime()?;
+        let state = runtime.block_on(GroupState::read(&self.peers))?;
+        let done = match self.verb {
+            Verb::State => return print_state(&state, self.json),
+            Verb::Switchover { to } => {
+                let to = to.map_or_else(|| mirror_in_sync(&state), Ok)?;
+                runtime.block_on(switch_over(&to, limit))?;
+                format!("{to} is the primary")
+            }
+            Verb::AddNode { address, witness } => {
+                runtime.block_on(state.add_node(address.clone(), !witness, limit))?;
+                format!("{address} is a member; `outrigger group state` shows when it is ready")
+            }
+            Verb::RemoveNode { address } => {
+                runtime.block_on(state.remove_node(address.clone(), limit))?;
+                format!("{address} is no member")
+            }
+        };
+        Page::default().remark("notes", done).print(self.json)?;
+        Ok(Verdict::Good)
+    }
+}
+
+fn mirror_in_sync(state: &GroupState) -> Result<String, Error> {
+    let mirrors = state.nodes.values().flatten().filter(|node| node.role == NodeRole::Mirror);
+    let mut addresses = mirrors.map(|node| &node.address);
+    addresses.find(|at| state.newest.replicas.get(*at) == Some(&true)).cloned().ok_or_else(|| {
+        Error::Denied { text: "no mirror is in sync; see `outrigger group state`".to_owned() }
+    })
+}
+
+fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
+    let (mut rows, mut warnings) = (Vec::new(), Vec::new());
+    for (address, report) in &state.nodes {
+        let problem = problem(state, address, report);
+        rows.push(row(state, address, report.as_ref().ok()).bad_if(problem.is_some()));
+        warnings.extend(problem.map(|problem| format!("{address} {problem}")));
+    }
+    let members = &state.newest.members;
+    let voting = members.iter().filter(|at| state.nodes.get(*at).is_some_and(Result::is_ok)).count();
+    if voting <= members.len() / 2 {
+        warnings.push(format!(
+            "{voting} of {} nodes answer, so nothing fails over and writes may wait; start the \
+             others",
+            members.len()
+        ));
+    } else if state.primary().is_none() {
+        warnings.push("no node is the primary; start a node that was in sync".to_owned());
+    }
+    let mut page = Page::default();
+    page.rows("nodes", "", COLUMNS, rows);
+    for warning in &warnings {
+        page.remark("warnings", warning);
+    }
+    page.print(json)?;
+    Ok(Verdict::good_if(warnings.is_empty()))
+}
+
+/// Returns what is wrong with a node, and what to do.
+fn problem(
+    state: &GroupState,
+    address: &String,
+    report: &Result<NodeReport, String>,
+) -> Option<String> {
+    match report {
+        Err(cause) => Some(format!(
+            "does not answer: {cause}; start it, or remove it with `outrigger group remove-node \
+             {address}`"
+        )),
+        Ok(NodeReport { trouble: Some(cause), .. }) => Some(format!("cannot write: {cause}")),
+        Ok(_) if !state.newest.members.contains(address) => {
+            Some(format!("is no member; add it with `outrigger group add-node {address}`"))
+        }
+        Ok(node) if node.role == NodeRole::Starting => Some("is starting; wait for it".to_owned()),
+        Ok(_) if state.newest.replicas.get(address) == Some(&false) => {
+            Some("is not in sync, so it cannot take over; it catches up by itself".to_owned())
+        }
+        Ok(_) => None,
+    }
+}
+
+fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
+    let role = report.map_or("down", |node| match node.role {
+        NodeRole::Primary => "primary",
+        NodeRole::Mirror => "mirror",
+        NodeRole::Witness => "witness",
+        _ => "starting",
+    });
+    let in_sync = state.newest.replicas.get(address).copied();
+    let cells = [
+        in_sync.map(Cell::from),
+        report.map(|node| node.epoch.into()),
+        report.filter(|_| in_sync.is_some()).map(|node| Cell::Lsn(Lsn(node.applied))),
+        report.map(|node| node.version.as_str().into()),
+    ];
+    let cells = cells.map(|cell| cell.unwrap_or(Cell::Missing("-")));
+    Row::new([address.into(), role.into()].into_iter().chain(cells))
+}

@@ -1,0 +1,62 @@
+//! `outrigger group` shows a group of nodes, switches it over, and replaces one of its nodes.
+
+use outrigger_node::group::{Node, NodeConfig};
+use outrigger_node::state_machine::StateMachine;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::support::{run, wait_until};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Counter(u64);
+
+impl StateMachine for Counter {
+    type Command = u64;
+    type Reply = u64;
+
+    fn apply(&mut self, add: u64) -> u64 {
+        self.0 += add;
+        self.0
+    }
+}
+
+#[test]
+fn an_administrator_replaces_the_primary_of_a_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    let peers = [1, 2, 3, 4].map(|node| format!("127.79.{high}.{low}:741{node}"));
+    let open = |at: usize, known: &[String]| {
+        let config = NodeConfig::new(dir.path().join(at.to_string()), &peers[at], known);
+        Node::<Counter>::open_blocking(config.with_takeover_millis(60_000)).unwrap()
+    };
+    // The witness names the other nodes.
+    let group = |verb: &[&str]| run(&[&["group", "--peers", &peers[2]], verb].concat());
+    let wait_for_roles = |roles: [&str; 3]| {
+        wait_until(|| {
+            let state = group(&["state", "--json"]);
+            let json: Value = serde_json::from_str(&state.out).unwrap_or_default();
+            state.code == Some(0) && (0..3).all(|at| json["nodes"][at]["role"] == roles[at])
+        });
+    };
+    assert!(group(&["state"]).error(2).contains("no node answers"));
+    let [first, _second, third] = [0, 1, 2].map(|at| open(at, &peers[..3]));
+    wait_for_roles(["primary", "mirror", "witness"]);
+    assert_eq!(third.write_blocking(5), Ok(5));
+
+    assert!(group(&["switchover", "--to", &peers[2]]).error(2).contains("no mirror"));
+    group(&["switchover"]).ok();
+    wait_for_roles(["mirror", "primary", "witness"]);
+
+    assert!(group(&["remove-node", &peers[0]]).error(2).contains("shut it down first"));
+    first.shutdown_blocking().unwrap();
+    let state = group(&["state"]);
+    assert_eq!(state.code, Some(1));
+    assert!(state.out.contains(&format!("group remove-node {}", peers[0])), "{}", state.out);
+    group(&["remove-node", &peers[0]]).ok();
+
+    let fourth = open(3, &peers[2..]);
+    group(&["add-node", &peers[3]]).ok();
+    wait_for_roles(["primary", "witness", "mirror"]);
+    group(&["switchover", "--to", &peers[3]]).ok();
+    assert_eq!(fourth.write_blocking(1), Ok(6));
+}
