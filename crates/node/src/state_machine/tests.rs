@@ -189,3 +189,63 @@ fn a_reply_that_a_new_release_cannot_read_does_not_stop_it() {
     store.apply(&[Record { lsn, end, flag, body: Bytes::from(record) }]).unwrap();
     assert_eq!(ticket.take(), Some(WriteReply::Forgotten));
 }
+
+/// A state in its second release, as the guide recommends it. The first release had only `V1`, and
+/// only the first command.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+enum Versioned {
+    V1(BTreeMap<u64, u64>),
+    V2 { accounts: BTreeMap<u64, u64>, is_frozen: bool },
+}
+
+impl Default for Versioned {
+    fn default() -> Self {
+        Self::V1(BTreeMap::new())
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum VersionedCommand {
+    Set(u64, u64),
+    Freeze,
+}
+
+impl StateMachine for Versioned {
+    type Command = VersionedCommand;
+    type Reply = u64;
+
+    fn apply(&mut self, command: VersionedCommand) -> u64 {
+        let (Self::V1(accounts) | Self::V2 { accounts, .. }) = self;
+        match command {
+            VersionedCommand::Set(account, amount) => drop(accounts.insert(account, amount)),
+            VersionedCommand::Freeze => {
+                *self = Self::V2 { accounts: std::mem::take(accounts), is_frozen: true };
+            }
+        }
+        0
+    }
+}
+
+/// The snapshot of the first release at LSN 20: account 1 has 100, by write 1 of session 7.
+const FIRST_SNAPSHOT: &[u8] = b"OUTRSNP\
+    \x01\x14\x00\x00\x00\x00\x00\x00\x00\x0e\x00\x00\x00\x00\x00\x00\x00\x08\xd6\x38\
+    \x85\xbf\x6d\xe7\x10\xf5\x17\xcd\x30\x14\x71\xb2\x68\x00\x01\x01\x64\x01\x07\x0a\
+    \x00\x01\x01\x01\x64\x00\x00";
+
+/// The bytes are frozen: a change of our own formats must still read them, too.
+#[test]
+fn a_new_release_reads_the_snapshot_and_the_log_of_the_old_one() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("snapshot"), FIRST_SNAPSHOT).unwrap();
+    let store = MachineStore::<Versioned>::open(dir.path()).unwrap();
+    // Write 1 of session 7 again as `Set(1, 9)`, then `Set(2, 5)`, then the new command.
+    let log: [&[u8]; 3] = [&[1, 9, 1, 1, 7, 1, 0, 1, 9], &[1, 9, 2, 0, 0, 2, 5], &[1, 9, 3, 0, 1]];
+    for (at, body) in (20..).step_by(10).zip(log) {
+        let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
+        store.apply(&[Record { lsn, end, flag, body: Bytes::from_static(body) }]).unwrap();
+    }
+    store.checkpoint().unwrap();
+    drop(store);
+    let state = MachineStore::<Versioned>::open(dir.path()).unwrap().read(Versioned::clone);
+    assert_eq!(state, Ok(Versioned::V2 { accounts: [(1, 100), (2, 5)].into(), is_frozen: true }));
+}
