@@ -225,4 +225,9 @@ fn nodes_with_certificates_replace_a_killed_primary() {
         answer.is_some()
     });
     assert!(is_replaced);
+    // The total once overflowed, and the panic stopped every node at each start.
+    let deposit = format!("{{\"Deposit\":{{\"to\":\"rich\",\"amount\":{}}}}}", u64::MAX);
+    let balance = ask_until_answered(&clients[2], &deposit);
+    let balance: u128 = balance["Ok(".len()..balance.len() - 1].parse().unwrap();
+    assert_eq!(ask_until_answered(&clients[2], "\"Total\""), format!("Ok({})", balance + 5));
 }

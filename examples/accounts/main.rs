@@ -11,8 +11,9 @@ use tokio::net::{TcpListener, TcpStream};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
+/// Sums of `u64` never overflow a `u128`. A panic in `apply` would stop every replica.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Accounts(BTreeMap<String, u64>);
+struct Accounts(BTreeMap<String, u128>);
 
 #[derive(Serialize, Deserialize)]
 enum Command {
@@ -23,20 +24,20 @@ enum Command {
 
 impl StateMachine for Accounts {
     type Command = Command;
-    type Reply = Result<u64, String>;
+    type Reply = Result<u128, String>;
 
     fn apply(&mut self, command: Command) -> Self::Reply {
         let (to, amount) = match command {
             Command::Deposit { to, amount } => (to, amount),
             Command::Transfer { from, to, amount } => {
                 let balance = self.0.get_mut(&from).ok_or("no such account")?;
-                *balance = balance.checked_sub(amount).ok_or("insufficient funds")?;
+                *balance = balance.checked_sub(amount.into()).ok_or("insufficient funds")?;
                 (to, amount)
             }
             Command::Total => return Ok(self.0.values().sum()),
         };
         let balance = self.0.entry(to).or_default();
-        *balance = balance.saturating_add(amount);
+        *balance += u128::from(amount);
         Ok(*balance)
     }
 }
