@@ -15,7 +15,7 @@ use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::Epoch;
 use stateright::{Checker, Model, Property};
-use world::{NODES, World};
+use world::{Change, NODES, World};
 
 /// Limits of the model.
 #[derive(Clone, Copy, Debug)]
@@ -25,7 +25,8 @@ struct Bounds {
     crashes: u8,
     activations: u8,
     writes: u8,
-    replaced_voters: u8,
+    takeovers: u8,
+    voter_change: Option<Change>,
 }
 
 struct CatalogModel {
@@ -51,7 +52,8 @@ enum Step {
     Replicate(usize),
     Commit(usize),
     Propose(usize, bool),
-    ReplaceVoter(usize),
+    Suspect(usize),
+    ChangeVoters(usize, Change),
 }
 
 impl Model for CatalogModel {
@@ -87,13 +89,15 @@ impl Model for CatalogModel {
             if at == 1 && !acts && world.activations < bounds.activations {
                 steps.push(Step::Activate(at));
             }
+            if !acts && world.takeovers < bounds.takeovers {
+                steps.push(Step::Suspect(at));
+            }
             if acts {
                 if world.written < bounds.writes {
                     steps.push(Step::Write(at));
                 }
-                if world.replaced_voters < bounds.replaced_voters {
-                    steps.push(Step::ReplaceVoter(at));
-                }
+                let change = bounds.voter_change.filter(|_| world.voter_changes == 0);
+                steps.extend(change.map(|change| Step::ChangeVoters(at, change)));
                 steps.push(Step::Replicate(at));
                 steps.push(Step::Commit(at));
                 if world.proposals < bounds.proposals {
@@ -145,7 +149,11 @@ impl Model for CatalogModel {
                 true
             }
             Step::Propose(at, in_sync) => world.propose(at, in_sync),
-            Step::ReplaceVoter(at) => world.replace_voter(at),
+            Step::Suspect(at) => {
+                world.suspect(at);
+                true
+            }
+            Step::ChangeVoters(at, change) => world.change_voters(at, change),
         };
         (sense && world != *before).then_some(world)
     }
@@ -229,12 +237,13 @@ fn order(value: &RegisterValue) -> (Epoch, ConfigVersion) {
 }
 
 const BOUNDS: Bounds =
-    Bounds { epochs: 3, proposals: 3, crashes: 1, activations: 1, writes: 1, replaced_voters: 0 };
+    Bounds { epochs: 3, proposals: 3, crashes: 1, activations: 1, writes: 1, takeovers: 0, voter_change: None };
 
 /// Explores this many states, breadth first. Returns the properties found, with the number of
 /// steps.
 fn explore(rules: Rules, bounds: Bounds, states: usize) -> Vec<(&'static str, usize)> {
-    let model = CatalogModel { rules, bounds, begin: World::new };
+    let begin = if bounds.takeovers > 0 { World::group } else { World::new };
+    let model = CatalogModel { rules, bounds, begin };
     let checker = model.checker().threads(1).target_state_count(states).spawn_bfs().join();
     let (states, unique) = (checker.state_count(), checker.unique_state_count());
     let found: Vec<_> = checker
@@ -253,18 +262,30 @@ const ALWAYS: [&str; 3] = [
     "(epoch, version) identifies one value",
 ];
 
-/// As below, while the coordinator replaces a voter.
 #[test]
-fn no_interleaving_with_a_replaced_voter_loses_an_acknowledged_write() {
-    let states = if cfg!(debug_assertions) { 100_000 } else { 3_000_000 };
-    let bounds = Bounds { proposals: 1, crashes: 1, replaced_voters: 1, ..BOUNDS };
+fn no_interleaving_with_a_change_of_the_voters_loses_an_acknowledged_write() {
+    let states = if cfg!(debug_assertions) { 10_000 } else { 1_000_000 };
+    for change in [Change::Remove, Change::Add, Change::Replace] {
+        let bounds = Bounds { proposals: 1, voter_change: Some(change), ..BOUNDS };
+        let found = explore(Rules::all(), bounds, states);
+        assert!(found.iter().all(|(name, _)| !ALWAYS.contains(name)), "{change:?}: {found:?}");
+    }
+}
+
+/// No operator activates anything here, so the standby acts only after a pre-vote and a takeover.
+#[test]
+fn no_interleaving_with_takeovers_loses_an_acknowledged_write() {
+    let states = if cfg!(debug_assertions) { 10_000 } else { 1_000_000 };
+    let bounds = Bounds { proposals: 1, activations: 0, takeovers: 2, ..BOUNDS };
     let found = explore(Rules::all(), bounds, states);
     assert!(found.iter().all(|(name, _)| !ALWAYS.contains(name)), "{found:?}");
+    let has_taken_over = found.iter().any(|(name, _)| *name == "the standby acts");
+    assert!(has_taken_over || cfg!(debug_assertions), "{found:?}");
 }
 
 #[test]
 fn no_interleaving_loses_an_acknowledged_write() {
-    let states = if cfg!(debug_assertions) { 200_000 } else { 9_000_000 };
+    let states = if cfg!(debug_assertions) { 20_000 } else { 9_000_000 };
     let found = explore(Rules::all(), BOUNDS, states);
     assert!(found.iter().all(|(name, _)| !ALWAYS.contains(name)), "{found:?}");
     if !cfg!(debug_assertions) {

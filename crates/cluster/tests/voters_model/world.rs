@@ -33,6 +33,14 @@ const CLUSTER: ClusterId = ClusterId(0xC1);
 pub(crate) const NODES: [InstanceId; 2] = [InstanceId(0xC), InstanceId(0x5)];
 const NOW: Micros = Micros(0);
 
+/// A change of the voters: the first one leaves, the fourth one joins, or both.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Change {
+    Remove,
+    Add,
+    Replace,
+}
+
 /// A message with its hash, which orders and identifies it.
 #[derive(Clone, Debug)]
 pub(crate) struct Sent<T> {
@@ -122,8 +130,11 @@ pub(crate) struct World {
     pub(crate) acknowledged: Vec<u64>,
     pub(crate) crashes: u8,
     pub(crate) activations: u8,
+    pub(crate) takeovers: u8,
     pub(crate) proposals: u8,
-    pub(crate) replaced_voters: u8,
+    pub(crate) voter_changes: u8,
+    /// Whether a replica takes over by itself.
+    takes_over: bool,
 }
 
 fn place(voter: VoterId) -> usize {
@@ -156,6 +167,15 @@ impl World {
     /// The coordinator acts in its first epoch and the standby follows. Only late messages are in
     /// flight.
     pub(crate) fn new(rules: Rules) -> Self {
+        Self::begin(rules, false)
+    }
+
+    /// The same for a group of nodes, in the worst case: no voter ever hears the primary.
+    pub(crate) fn group(rules: Rules) -> Self {
+        Self::begin(rules, true)
+    }
+
+    fn begin(rules: Rules, takes_over: bool) -> Self {
         let voter = |voter_id| {
             let value = RegisterValue { config: first(), voters: list() };
             Arc::new(Acceptor::join(CLUSTER, VoterId(voter_id), value).expect("a valid value"))
@@ -179,8 +199,10 @@ impl World {
             acknowledged: vec![0; 8],
             crashes: 0,
             activations: 0,
+            takeovers: 0,
             proposals: 0,
-            replaced_voters: 0,
+            voter_changes: 0,
+            takes_over,
         };
         world.restart(0, rules);
         while world.nodes[0].acting().is_none() {
@@ -262,7 +284,7 @@ impl World {
                 world.step_client(0, Input::Reply(reply));
             }
         };
-        world.replace_voter(0);
+        world.change_voters(0, Change::Replace);
         deliver_to_new_voters(&mut world);
         world.propose(0, false);
         deliver_to_new_voters(&mut world);
@@ -415,7 +437,8 @@ impl World {
 
     pub(crate) fn restart(&mut self, at: usize, rules: Rules) {
         let seed = self.draw() << 72;
-        let options = QuorumOptions { back_off_millis: 0, ..QuorumOptions::default() };
+        let takeover_millis = self.takes_over.then_some(0);
+        let options = QuorumOptions { back_off_millis: 0, takeover_millis, ..QuorumOptions::default() };
         let quorum_client =
             QuorumClient::new(CLUSTER, NODES[at], &list(), options, rules, seed, NOW);
         self.nodes[at].client = Some(Arc::new(quorum_client));
@@ -439,6 +462,14 @@ impl World {
     pub(crate) fn activate(&mut self, at: usize) {
         self.activations += 1;
         self.step_client(at, Input::Activate { op: 0, force: false });
+        self.prune();
+    }
+
+    /// The replica misses its primary for a moment, and asks the voters whether they hear it.
+    pub(crate) fn suspect(&mut self, at: usize) {
+        self.takeovers += 1;
+        self.step_client(at, Input::PrimarySilence(Some(0)));
+        self.step_client(at, Input::PrimarySilence(None));
         self.prune();
     }
 
@@ -505,11 +536,11 @@ impl World {
         true
     }
 
-    /// Replaces the first voter by the fourth.
-    pub(crate) fn replace_voter(&mut self, at: usize) -> bool {
-        self.replaced_voters += 1;
-        let (old, new) = (VoterId(0), VoterId(3));
-        let change = VoterChange { remove: Some(old), add: Some((new, Vec::new())) };
+    pub(crate) fn change_voters(&mut self, at: usize, change: Change) -> bool {
+        self.voter_changes += 1;
+        let remove = (change != Change::Add).then_some(VoterId(0));
+        let add = (change != Change::Remove).then_some((VoterId(3), Vec::new()));
+        let change = VoterChange { remove, add };
         let changed = self.step_client(at, Input::ChangeVoters(change));
         self.prune();
         changed
