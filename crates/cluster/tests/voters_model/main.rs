@@ -236,8 +236,15 @@ fn order(value: &RegisterValue) -> (Epoch, ConfigVersion) {
     (value.config.epoch, value.config.version)
 }
 
-const BOUNDS: Bounds =
-    Bounds { epochs: 3, proposals: 3, crashes: 1, activations: 1, writes: 1, takeovers: 0, voter_change: None };
+const BOUNDS: Bounds = Bounds {
+    epochs: 3,
+    proposals: 3,
+    crashes: 1,
+    activations: 1,
+    writes: 1,
+    takeovers: 0,
+    voter_change: None,
+};
 
 /// Explores this many states, breadth first. Returns the properties found, with the number of
 /// steps.

@@ -438,7 +438,8 @@ impl World {
     pub(crate) fn restart(&mut self, at: usize, rules: Rules) {
         let seed = self.draw() << 72;
         let takeover_millis = self.takes_over.then_some(0);
-        let options = QuorumOptions { back_off_millis: 0, takeover_millis, ..QuorumOptions::default() };
+        let options =
+            QuorumOptions { back_off_millis: 0, takeover_millis, ..QuorumOptions::default() };
         let quorum_client =
             QuorumClient::new(CLUSTER, NODES[at], &list(), options, rules, seed, NOW);
         self.nodes[at].client = Some(Arc::new(quorum_client));

@@ -446,8 +446,7 @@ impl<S: ReplicatedState> Shared<S> {
         let Some(primary) = member.primary_addresses() else {
             return NodeResponse::NotWritten("no primary is known yet".to_owned());
         };
-        let connection = match timeout_at(deadline, self.primary_connection(&primary)).await
-        {
+        let connection = match timeout_at(deadline, self.primary_connection(&primary)).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(RpcError(reason))) => return NodeResponse::NotWritten(reason),
             Err(_) => return NodeResponse::NotWritten("the primary does not answer".to_owned()),
@@ -481,10 +480,7 @@ impl<S: ReplicatedState> Shared<S> {
     }
 
     /// Returns the connection to this primary, and connects first if there is none.
-    async fn primary_connection(
-        &self,
-        primary: &[String],
-    ) -> Result<Arc<RpcConnection>, RpcError> {
+    async fn primary_connection(&self, primary: &[String]) -> Result<Arc<RpcConnection>, RpcError> {
         let known = self.forward.lock().clone();
         if let Some((addresses, connection)) = known
             && addresses == primary

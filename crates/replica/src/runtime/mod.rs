@@ -345,7 +345,10 @@ impl Replica {
     ///
     /// # Errors
     /// The same as for [`Replica::append`].
-    pub fn append_batch(&self, records: &[impl AsRef<[u8]>]) -> Result<PendingCommit, ReplicaError> {
+    pub fn append_batch(
+        &self,
+        records: &[impl AsRef<[u8]>],
+    ) -> Result<PendingCommit, ReplicaError> {
         self.append_batch_in(None, &records.iter().map(AsRef::as_ref).collect::<Vec<_>>())
     }
 

@@ -101,7 +101,8 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
         warnings.extend(problem.map(|problem| format!("{address} {problem}")));
     }
     let members = &state.newest.members;
-    let voting = members.iter().filter(|at| state.nodes.get(*at).is_some_and(Result::is_ok)).count();
+    let voting =
+        members.iter().filter(|at| state.nodes.get(*at).is_some_and(Result::is_ok)).count();
     if voting <= members.len() / 2 {
         warnings.push(format!(
             "{voting} of {} nodes answer, so nothing fails over and writes may wait; start the \
