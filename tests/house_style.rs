@@ -428,7 +428,7 @@ fn pages_name_only_what_is_there() -> io::Result<()> {
     Ok(())
 }
 
-/// Words of an earlier private dialect, in lower case. CONTRIBUTING.md has the words to use.
+/// Words of an earlier private dialect, in lower case. ARCHITECTURE.md has the words to use.
 const RETIRED: &[&str] = &[
     "anew",
     "ballot",
@@ -512,6 +512,20 @@ fn retired_words_stay_retired() -> io::Result<()> {
                     .filter(|word| !is_data(word))
                     .map(|word| format!("{}:{}: {word}: {}", file.name, at + 1, line.trim())),
             );
+        }
+    }
+    none(&found);
+    Ok(())
+}
+
+#[test]
+fn variables_are_nouns_of_the_glossary() -> io::Result<()> {
+    let retired = ["fork", "said", "told", "who", "whom"];
+    let mut found = Vec::new();
+    for file in files(".rs")?.iter().filter(|file| file.shipped_in().is_some() && !file.is_test()) {
+        for name in retired {
+            let uses = [format!("let {name} "), format!("mut {name} "), format!("|{name}|")];
+            found.extend(places(file, code(file), &uses.each_ref().map(String::as_str)));
         }
     }
     none(&found);

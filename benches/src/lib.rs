@@ -13,7 +13,7 @@ pub fn median(values: &mut [f64]) -> f64 {
 /// # Errors
 /// If `/proc` does not provide it in the format of Linux.
 pub fn thread_cpu_seconds() -> Result<f64, Box<dyn Error>> {
-    let told = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-    let nanos: u64 = told.split_whitespace().next().unwrap_or_default().parse()?;
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat")?;
+    let nanos: u64 = text.split_whitespace().next().unwrap_or_default().parse()?;
     Ok(nanos as f64 / 1e9)
 }

@@ -230,10 +230,10 @@ impl Shared {
     fn notify(&self) {
         let inner = self.inner.lock();
         let Some(config) = inner.register.config().cloned() else { return };
-        let told: Vec<_> = inner.sinks.iter().filter(|told| told.is_alive()).cloned().collect();
+        let sinks: Vec<_> = inner.sinks.iter().filter(|sink| sink.is_alive()).cloned().collect();
         drop(inner);
-        for told in told {
-            told.config_recorded(config.clone(), 1);
+        for sink in sinks {
+            sink.config_recorded(config.clone(), 1);
         }
     }
 }
@@ -245,8 +245,8 @@ struct LocalConfigStore {
 }
 
 impl ConfigStore for LocalConfigStore {
-    fn attach(&self, told: ConfigSink) {
-        self.shared.inner.lock().sinks.push(told);
+    fn attach(&self, sink: ConfigSink) {
+        self.shared.inner.lock().sinks.push(sink);
         self.shared.notify();
     }
 
@@ -264,7 +264,14 @@ impl ConfigStore for LocalConfigStore {
         self.shared.notify();
     }
 
-    fn report(&self, epoch: Epoch, durable: Lsn, _commit: Lsn, _applied: Lsn, _cut: Option<Lsn>) {
+    fn report(
+        &self,
+        epoch: Epoch,
+        durable: Lsn,
+        _commit: Lsn,
+        _applied: Lsn,
+        _truncated_at: Option<Lsn>,
+    ) {
         let report = DurableReport { instance: self.instance, epoch: epoch.number, durable };
         if let Err(refused) = self.shared.inner.lock().register.report(&report) {
             tracing::debug!(%refused, "the register ignored a report");

@@ -453,10 +453,10 @@ fn status_answer(status: &ReplicaStatus) -> Status {
         applied: status.applied.0,
         durable: status.durable.0,
         end: status.end.0,
-        last_truncation: status.last_truncation.map(|cut| Truncation {
-            from: cut.from.0,
-            to: cut.to.0,
-            saved_bytes: cut.bytes,
+        last_truncation: status.last_truncation.map(|removed| Truncation {
+            from: removed.from.0,
+            to: removed.to.0,
+            saved_bytes: removed.bytes,
         }),
         last_join: status.last_join.map(|join| ReplicaJoin {
             instance: join.replica.0,

@@ -293,7 +293,7 @@ pub enum Message {
         /// stays primary.
         timeout_millis: u64,
     },
-    /// The primary has durably given up its epoch, and nothing behind `at` was committed in it.
+    /// The primary has durably ended its epoch, and nothing behind `at` was committed in it.
     /// After a `Switchover`, its log ends at `at`, and `to` has that log durable and applied (S9).
     /// The answer returns the way the request came.
     SteppedDown {
@@ -303,7 +303,7 @@ pub enum Message {
         at: Lsn,
     },
     /// Forces a step-down: an administrator accepts the loss of everything that `to` lacks (S10).
-    /// The coordinator sends it to the primary, which gives up its epoch without waiting for
+    /// The coordinator sends it to the primary, which ends its epoch without waiting for
     /// anything. The answer is `SteppedDown`, or none.
     StepDown {
         /// The replica that takes over.

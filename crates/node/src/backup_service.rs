@@ -144,7 +144,7 @@ impl RequestHandler for RequestDispatcher {
             self.row_requests.increment(1);
         }
         if !is_allowed(Principal::identify(caller.peer_identity(), caller.role()), &command) {
-            tracing::warn!(who = ?caller.peer_identity(), ?command, "refused a request that this \
+            tracing::warn!(peer = ?caller.peer_identity(), ?command, "refused a request that this \
                                                            certificate does not permit");
             return caller.hang_up();
         }

@@ -317,9 +317,9 @@ fn send(connection: &CoordinatorConnection, envelope: &Envelope, message: &Messa
 }
 
 impl ConfigStore for CoordinatorClient {
-    fn attach(&self, told: ConfigSink) {
+    fn attach(&self, sink: ConfigSink) {
         let mut state = self.state.lock();
-        state.config_sink = Some(told);
+        state.config_sink = Some(sink);
         self.send(&mut state, Epoch::NONE, |op| Message::ReadConfig { op });
     }
 
@@ -337,10 +337,17 @@ impl ConfigStore for CoordinatorClient {
         self.state.lock().durable_coordinator_epoch = coordinator_epoch;
     }
 
-    fn report(&self, epoch: Epoch, durable: Lsn, commit: Lsn, applied: Lsn, cut: Option<Lsn>) {
-        let report = Message::Report { durable, commit, applied, truncated_to: cut };
+    fn report(
+        &self,
+        epoch: Epoch,
+        durable: Lsn,
+        commit: Lsn,
+        applied: Lsn,
+        truncated_at: Option<Lsn>,
+    ) {
+        let report = Message::Report { durable, commit, applied, truncated_to: truncated_at };
         let mut state = self.state.lock();
-        if cut.is_some() {
+        if truncated_at.is_some() {
             state.truncation = Some((epoch, report.clone()));
         }
         self.send_report(&state, epoch, report);

@@ -105,10 +105,10 @@ impl HeartbeatKey {
         if sealed.len() != SIGNED_BYTES {
             return None;
         }
-        let (said, mark) = sealed.split_last_chunk::<TAG_BYTES>()?;
+        let (message, mark) = sealed.split_last_chunk::<TAG_BYTES>()?;
         // In constant time.
-        hmac::verify(&self.key, said, mark).ok()?;
-        let (rest, number) = said.split_last_chunk::<SEQUENCE_BYTES>()?;
+        hmac::verify(&self.key, message, mark).ok()?;
+        let (rest, number) = message.split_last_chunk::<SEQUENCE_BYTES>()?;
         let (found, datagram) = rest.split_last()?;
         let number = u64::from_le_bytes(*number);
         let fresh = *found == way as u8 && self.replay_window.lock().accept(number);

@@ -411,10 +411,10 @@ mod tests {
     }
 
     fn start(sealed: bool) -> (HeartbeatProber, mpsc::Receiver<Input>) {
-        let (told, heard) = mpsc::channel();
-        let told = Mutex::new(told);
+        let (inputs, heard) = mpsc::channel();
+        let inputs = Mutex::new(inputs);
         let tell = move |event| {
-            told.lock().send(event).ok();
+            inputs.lock().send(event).ok();
         };
         (
             HeartbeatProber::start(Some(IpAddr::from(Ipv4Addr::LOCALHOST)), sealed, tell).unwrap(),
@@ -465,23 +465,23 @@ mod tests {
         let silent = vec![unused_address(), "no.such.host.invalid:1".to_owned()];
         let addresses = [silent.clone(), vec![at]].concat();
         let (mut counter, mut beats) = (0, 0);
-        let told = loop {
+        let reported = loop {
             counter += 1;
             pinging.probe(addresses.clone(), &ping(counter));
             match heard.recv_timeout(std::time::Duration::from_millis(50)) {
                 Ok(Input::Heartbeat { heartbeat: beat, .. }) => {
                     beats += u64::from(beat.incarnation == 7)
                 }
-                Ok(Input::UnreachableAddresses { instance: A, addresses: told })
-                    if told.len() == silent.len() =>
+                Ok(Input::UnreachableAddresses { instance: A, addresses: reported })
+                    if reported.len() == silent.len() =>
                 {
-                    break told;
+                    break reported;
                 }
                 Ok(Input::ConnectionRefused { .. }) => panic!("the instance is alive"),
                 _ => {}
             }
         };
-        assert_eq!(told, silent);
+        assert_eq!(reported, silent);
         assert!(beats > 0);
     }
 
@@ -540,14 +540,14 @@ mod tests {
                 true
             })
         };
-        let told = HeartbeatKeyring::start(tell).unwrap();
+        let keyring = HeartbeatKeyring::start(tell).unwrap();
         let _beating = HeartbeatResponder::start(
             &[&at],
             identity(CLUSTER),
             7,
             None,
             Arc::default(),
-            Some(told),
+            Some(keyring),
         )
         .unwrap();
         pinging.probe(vec![at.clone()], &ping(1));

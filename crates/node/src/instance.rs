@@ -382,8 +382,8 @@ fn heartbeat_keys(config: &InstanceConfig, config_path: &Path) -> Result<Heartbe
             }
             // All are asked at once, so that an unreachable coordinator does not delay the active
             // one.
-            while let Some(told) = telling.join_next().await {
-                if matches!(told, Ok(Ok(Answer::Done { .. }))) {
+            while let Some(answer) = telling.join_next().await {
+                if matches!(answer, Ok(Ok(Answer::Done { .. }))) {
                     return true;
                 }
             }

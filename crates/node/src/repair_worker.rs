@@ -362,12 +362,12 @@ pub struct OfflineRepair {
 /// # Errors
 /// Nothing could be repaired, or the disk failed.
 pub async fn repair_offline(dir: &Path, sources: &[String]) -> Result<OfflineRepair, String> {
-    let said = |error: &dyn std::fmt::Display| error.to_string();
+    let text_of = |error: &dyn std::fmt::Display| error.to_string();
     let mut options = PlainOptions::new(dir.join("wal"));
     options.instance_dir = Some(dir.to_owned());
     options.threads = 1;
-    let mut disk = PlainDisk::open(options).map_err(|fault| said(&fault))?;
-    let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(|error| said(&error))?;
+    let mut disk = PlainDisk::open(options).map_err(|fault| text_of(&fault))?;
+    let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(|error| text_of(&error))?;
     let identity = control.identity;
     let mut peers = peers(control.config.iter().flat_map(|at| &at.replicas), &identity);
     if !sources.is_empty() {
@@ -383,11 +383,11 @@ pub async fn repair_offline(dir: &Path, sources: &[String]) -> Result<OfflineRep
     let mut done = OfflineRepair { repaired_ranges: 0, unrepaired_ranges: 0, moved_bytes: 0 };
     let mut lost = String::new();
     for range in
-        find_corrupt_ranges(&mut disk, identity.segment_bytes).map_err(|error| said(&error))?
+        find_corrupt_ranges(&mut disk, identity.segment_bytes).map_err(|error| text_of(&error))?
     {
         match fetch_from_peers(&mut disk, &identity, &range, &mut peers).await {
             Ok(job) => {
-                job.install(&mut disk).map_err(|error| said(&error))?;
+                job.install(&mut disk).map_err(|error| text_of(&error))?;
                 tracing::info!(from = %range.start, to = %range.end, "repaired a corrupt range of \
                     the log");
                 done.repaired_ranges += 1;

@@ -186,8 +186,8 @@ impl Drop for VoterClient {
 }
 
 impl ConfigStore for VoterClient {
-    fn attach(&self, told: ConfigSink) {
-        self.send(TaskCommand::Attach(told));
+    fn attach(&self, sink: ConfigSink) {
+        self.send(TaskCommand::Attach(sink));
         self.send(TaskCommand::Input(Input::Read));
     }
 
@@ -200,7 +200,14 @@ impl ConfigStore for VoterClient {
         self.send(TaskCommand::Input(Input::Swap { seen, new, by }));
     }
 
-    fn report(&self, epoch: Epoch, durable: Lsn, _commit: Lsn, _applied: Lsn, _cut: Option<Lsn>) {
+    fn report(
+        &self,
+        epoch: Epoch,
+        durable: Lsn,
+        _commit: Lsn,
+        _applied: Lsn,
+        _truncated_at: Option<Lsn>,
+    ) {
         let instance = self.identity.instance;
         let report = DurableReport { instance, epoch: epoch.number, durable };
         self.send(TaskCommand::Input(Input::Report(report)));
@@ -259,8 +266,8 @@ impl VoterTask {
 
     fn input_for(&mut self, command: TaskCommand) -> Option<Input> {
         match command {
-            TaskCommand::Attach(told) => {
-                self.config_sink = Some(told);
+            TaskCommand::Attach(sink) => {
+                self.config_sink = Some(sink);
                 None
             }
             TaskCommand::Begin(voters, own_voter, places) => {
@@ -299,9 +306,9 @@ impl VoterTask {
                 let voters = self.quorum.recorded_voters().unwrap_or(self.quorum.voters()).clone();
                 let value = RegisterValue { config: config.clone(), voters };
                 (self.on_event)(VoterEvent::Recorded(value));
-                if let Some(told) = &self.config_sink {
+                if let Some(sink) = &self.config_sink {
                     let epoch = config.epoch.number;
-                    told.config_recorded(config, epoch);
+                    sink.config_recorded(config, epoch);
                 }
             }
             Action::Activated { op, text, .. } => self.finish_activation(op, Ok(text)),
@@ -388,7 +395,7 @@ impl VoterTask {
         };
         let commands = self.commands.clone();
         tokio::spawn(async move {
-            let said = match endpoint {
+            let outcome = match endpoint {
                 Err(connection) => connection.ask_in_time(&ask).await,
                 Ok(host) => {
                     // The voter syncs its file before it replies.
@@ -398,7 +405,7 @@ impl VoterTask {
                     voting.await.ok().flatten().and_then(Result::ok)
                 }
             };
-            drop(commands.send(TaskCommand::VoterResponse(said.ok_or(voter))));
+            drop(commands.send(TaskCommand::VoterResponse(outcome.ok_or(voter))));
         });
     }
 }

@@ -28,7 +28,7 @@ pub enum Rule {
     /// wait for it.
     S4Reach,
     /// S4: a requested join is given up only if a higher version without the replica is recorded.
-    S4GiveUp,
+    S4Abandon,
     /// S5: a restarted primary records a new epoch first.
     S5Epoch,
     /// S5: a replica finishes its running writes before it reports the end of its log.
@@ -59,7 +59,7 @@ pub enum Rule {
     L10Recycle,
     /// S9: an epoch is durably ended before that is announced, and nothing is served in it
     /// afterwards.
-    S9GiveUp,
+    S9StepDown,
 }
 
 impl Rule {
@@ -73,12 +73,12 @@ impl Rule {
         Self::S3Member,
         Self::S4Wait,
         Self::S4Reach,
-        Self::S4GiveUp,
+        Self::S4Abandon,
         Self::S5Epoch,
         Self::S5Drain,
         Self::S6Floor,
         Self::S7Truncate,
-        Self::S9GiveUp,
+        Self::S9StepDown,
         Self::L5Judge,
         Self::L10Recycle,
     ];

@@ -84,8 +84,8 @@ fn main() -> ExitCode {
     match result {
         Ok(code) => code,
         Err(error) => {
-            let told = writeln!(io::stderr(), "{error}");
-            drop(told);
+            let written = writeln!(io::stderr(), "{error}");
+            drop(written);
             ExitCode::from(2)
         }
     }

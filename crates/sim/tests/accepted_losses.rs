@@ -233,7 +233,7 @@ fn a_live_primary_steps_down_before_a_loss_is_recorded() {
 /// Without the rule the primary reports a step-down but keeps serving. Its later commits are lost.
 #[test]
 fn serving_after_an_unrecorded_step_down_is_detected() {
-    let mut cluster = partitioned_pair_with_rules(Rules::without(Rule::S9GiveUp), 1);
+    let mut cluster = partitioned_pair_with_rules(Rules::without(Rule::S9StepDown), 1);
     assert!(cluster.request_step_down(1, 500).is_some());
     cluster.run_millis(500);
     assert!(cluster.violation().is_some_and(|text| text.contains("after it stepped down")

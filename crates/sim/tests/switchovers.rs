@@ -386,7 +386,7 @@ fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
 /// once.
 #[test]
 fn serving_after_a_step_down_is_detected() {
-    let mut cluster = replicas_with_rules(Rules::without(Rule::S9GiveUp), 1, 2);
+    let mut cluster = replicas_with_rules(Rules::without(Rule::S9StepDown), 1, 2);
     assert!(cluster.request_switchover(0, 1, 500).is_some());
     cluster.run_millis(100);
     let found = cluster.violation().is_some_and(|text| text.contains("stepped down"));

@@ -185,22 +185,22 @@ impl Journal {
 
     fn finish(&mut self, event: PendingEvent) -> Option<Notice> {
         let PendingEvent { shard, kind, notice, cause, .. } = event;
-        let who = &notice.text;
+        let subject = &notice.text;
         let text = match (&kind, cause.map(|(_, text)| text)) {
             (EventKind::Replaced(by), Some(cause)) => {
-                format!("failover from {who} to {by}: {cause}")
+                format!("failover from {subject} to {by}: {cause}")
             }
-            (EventKind::Replaced(by), None) => format!("switchover from {who} to {by}"),
+            (EventKind::Replaced(by), None) => format!("switchover from {subject} to {by}"),
             (EventKind::Left, cause) => {
                 let cause = cause.as_deref().unwrap_or("it did not answer its primary in time");
-                format!("{who} left the in-sync set: {cause}")
+                format!("{subject} left the in-sync set: {cause}")
             }
-            (EventKind::Joined, _) => format!("{who} is back in the in-sync set"),
+            (EventKind::Joined, _) => format!("{subject} is back in the in-sync set"),
             (EventKind::DoubleFault, cause) => {
                 // While a cluster starts, its shards look like this for a moment.
                 self.incidents.get(&Subject::Shard(shard))?;
                 let cause = cause.as_deref().unwrap_or("it does not serve");
-                format!("no mirror can replace the primary {who}: {cause}")
+                format!("no mirror can replace the primary {subject}: {cause}")
             }
         };
         if let (EventKind::Replaced(_), Some(roles)) =

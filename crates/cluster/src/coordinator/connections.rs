@@ -127,12 +127,12 @@ impl Connections {
         out: &mut Vec<Action>,
     ) {
         let Some(connection) = self.open.get_mut(&link) else { return };
-        let told = match &message {
+        let sent_version = match &message {
             Message::ConfigUpdate { config, .. } => config.as_ref().map(|config| config.version),
             Message::CompareAndSwapResult { current, .. } => Some(current.version),
             _ => None,
         };
-        connection.notified_version = connection.notified_version.max(told);
+        connection.notified_version = connection.notified_version.max(sent_version);
         connection.last_sent = now;
         let envelope = catalog.envelope(connection.peer.shard, connection.peer.session);
         out.push(Action::Send { link, envelope, message });

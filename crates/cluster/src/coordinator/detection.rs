@@ -272,8 +272,8 @@ impl Detection {
         let since = known.1;
         let Some(seen) = self.observation(replica.1) else { return false };
         let later = seen.last_heard.is_some_and(|asked| asked > since);
-        let said = seen.last_heartbeat.and_then(|beat| beat.progress).filter(|_| later);
-        said.is_some_and(|at| at.epoch.number == floor.epoch && at.durable < floor.lsn)
+        let progress = seen.last_heartbeat.and_then(|beat| beat.progress).filter(|_| later);
+        progress.is_some_and(|at| at.epoch.number == floor.epoch && at.durable < floor.lsn)
     }
 
     /// Returns when the detector must run again.

@@ -27,7 +27,7 @@ use crate::register::{Initiator, Register};
 
 impl Coordinator {
     /// Promotes the replica with the most log, even if it lacks data. `stepped_down_at` is the
-    /// commit LSN at which the old primary gave up the present epoch.
+    /// commit LSN at which the old primary ended the present epoch.
     pub(super) fn promote_with_loss(
         &mut self,
         requester: Requester,

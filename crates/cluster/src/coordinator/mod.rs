@@ -43,6 +43,7 @@
 //! - `host_changes`: removal of hosts; votes that are given and taken
 //! - `status`: the state of the cluster for administrators
 
+mod address_changes;
 mod agent_events;
 mod agents;
 mod catalog_writes;
@@ -64,7 +65,6 @@ mod messages;
 mod pending_records;
 mod primary_changes;
 mod random_bits;
-mod readdressing;
 mod rebalance;
 mod recovery_schedule;
 mod registration;

@@ -92,7 +92,7 @@ impl PrimaryChanges {
         self.pending.insert(shard, (epoch, change));
     }
 
-    /// Records that a primary has given up this epoch, as it or its mirror reports.
+    /// Records that a primary has ended this epoch, as it or its mirror reports.
     pub(super) fn stepped_down(&mut self, shard: ShardId, epoch: Epoch) {
         if let Some((started_in, PrimaryChange::Switchover { answer, .. })) =
             self.pending.get_mut(&shard)

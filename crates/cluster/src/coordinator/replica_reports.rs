@@ -147,7 +147,7 @@ impl ReplicaReports {
     /// Returns the epoch and LSN at which the log of a replica ends, from its last report on this
     /// connection.
     pub(super) fn log_end(&self, shard: ShardId, at: InstanceId) -> Option<(u64, Lsn)> {
-        self.latest.get(&(shard, at)).map(|said| (said.epoch, said.durable))
+        self.latest.get(&(shard, at)).map(|report| (report.epoch, report.durable))
     }
 
     /// Forgets where the log of a disconnected replica ends.

@@ -129,7 +129,7 @@ impl Coordinator {
                 return (ShardCondition::Changing, format!("waiting for {}", name(*replica)));
             }
             Some(Decision::DoubleFault { replicas }) => {
-                let said: Vec<_> = replicas
+                let reported: Vec<_> = replicas
                     .iter()
                     .map(|replica| {
                         let row = state.shards.get(&shard);
@@ -139,7 +139,10 @@ impl Coordinator {
                         format!("{} {sync}, durable to {durable}", name(replica.instance))
                     })
                     .collect();
-                return (ShardCondition::DoubleFault, format!("double fault: {}", said.join("; ")));
+                return (
+                    ShardCondition::DoubleFault,
+                    format!("double fault: {}", reported.join("; ")),
+                );
             }
             Some(other) => {
                 let condition = match other {

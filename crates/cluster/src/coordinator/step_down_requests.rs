@@ -18,7 +18,7 @@ pub(super) struct StepDownRequest {
     pub(super) primary: InstanceId,
     pub(super) epoch: Epoch,
     pub(super) deadline: Micros,
-    /// The LSN up to which data may have been committed, set when the primary has durably given up
+    /// The LSN up to which data may have been committed, set when the primary has durably ended
     /// this epoch.
     pub(super) stepped_down_at: Option<Lsn>,
 }
@@ -32,7 +32,7 @@ impl StepDownRequests {
         self.0.contains_key(&shard)
     }
 
-    /// Records that an instance has durably given up an epoch.
+    /// Records that an instance has durably ended an epoch.
     pub(super) fn confirm(
         &mut self,
         shard: ShardId,

@@ -93,7 +93,7 @@ pub enum PrimaryChange {
 pub enum SwitchoverAnswer {
     /// No answer yet.
     Awaited,
-    /// The primary has durably given up its epoch. It can only return with a new one.
+    /// The primary has durably ended its epoch. It can only return with a new one.
     SteppedDown,
 }
 

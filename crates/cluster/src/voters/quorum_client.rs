@@ -223,7 +223,7 @@ impl QuorumClient {
             && new.primary == self.identity.instance;
         let Some(recorded) = self.proposer.recorded().cloned() else {
             // A change within an epoch that has ended has to wait for the new epoch.
-            let over = self.last_notified.as_ref().is_some_and(|told| told.epoch == new.epoch);
+            let over = self.last_notified.as_ref().is_some_and(|last| last.epoch == new.epoch);
             if is_own_start && !over && matches!(self.goal, Goal::Idle | Goal::Read) {
                 self.pursue(Goal::Start(new.epoch), proposer_actions);
             }

@@ -99,19 +99,22 @@ impl fmt::Display for RebuildReason {
                 "the logs have no epoch in common; the replica is too old, or from another \
                  history",
             ),
-            Self::Recycled { divergence: fork, start } => {
-                write!(f, "the logs diverge at {fork}, and the primary's now begins at {start}")
-            }
-            Self::BeforeReplicaStart { divergence: fork, start } => {
+            Self::Recycled { divergence, start } => {
                 write!(
                     f,
-                    "the logs diverge at {fork}, before the start of the replica's log at \
+                    "the logs diverge at {divergence}, and the primary's now begins at {start}"
+                )
+            }
+            Self::BeforeReplicaStart { divergence, start } => {
+                write!(
+                    f,
+                    "the logs diverge at {divergence}, before the start of the replica's log at \
                            {start}"
                 )
             }
-            Self::BelowCommit { divergence: fork, commit } => write!(
+            Self::BelowCommit { divergence, commit } => write!(
                 f,
-                "ALARM: the logs diverge at {fork}, but the replica has commits up to {commit}; \
+                "ALARM: the logs diverge at {divergence}, but the replica has commits up to {commit}; \
                  following would lose them, so nothing was truncated"
             ),
             Self::HashMismatch { at } => {
@@ -171,18 +174,18 @@ pub fn compare(primary: &History, replica: &History) -> Verdict {
     if !is_valid(primary) || !is_valid(replica) {
         return Verdict::NeedsBaseBackup { reason: RebuildReason::MalformedHistory };
     }
-    let Some(fork) = common_prefix_end(primary, replica) else {
+    let Some(divergence) = common_prefix_end(primary, replica) else {
         return Verdict::NeedsBaseBackup { reason: RebuildReason::NoCommonEpoch };
     };
-    if let Some(reason) = rebuild_reason(primary, replica, fork) {
+    if let Some(reason) = rebuild_reason(primary, replica, divergence) {
         return Verdict::NeedsBaseBackup { reason };
     }
-    if replica.end == fork {
-        Verdict::Continue { at: fork }
-    } else if primary.end == fork {
-        Verdict::ReplicaAhead { at: fork }
+    if replica.end == divergence {
+        Verdict::Continue { at: divergence }
+    } else if primary.end == divergence {
+        Verdict::ReplicaAhead { at: divergence }
     } else {
-        Verdict::Truncate { to: fork }
+        Verdict::Truncate { to: divergence }
     }
 }
 
@@ -204,20 +207,21 @@ fn common_prefix_end(primary: &History, replica: &History) -> Option<Lsn> {
     (none || whole(primary) && whole(replica)).then_some(Lsn::ZERO)
 }
 
-fn rebuild_reason(primary: &History, replica: &History, fork: Lsn) -> Option<RebuildReason> {
-    if fork < replica.commit {
-        return Some(RebuildReason::BelowCommit { divergence: fork, commit: replica.commit });
+fn rebuild_reason(primary: &History, replica: &History, divergence: Lsn) -> Option<RebuildReason> {
+    if divergence < replica.commit {
+        return Some(RebuildReason::BelowCommit { divergence, commit: replica.commit });
     }
-    if fork < replica.start {
-        return Some(RebuildReason::BeforeReplicaStart { divergence: fork, start: replica.start });
+    if divergence < replica.start {
+        return Some(RebuildReason::BeforeReplicaStart { divergence, start: replica.start });
     }
-    if fork < primary.start {
-        return Some(RebuildReason::Recycled { divergence: fork, start: primary.start });
+    if divergence < primary.start {
+        return Some(RebuildReason::Recycled { divergence, start: primary.start });
     }
     // At LSN 0 nothing was hashed yet, and a replica without a log knows no hash.
-    let both_end_here = fork == primary.end && fork == replica.end && fork > Lsn::ZERO;
+    let both_end_here =
+        divergence == primary.end && divergence == replica.end && divergence > Lsn::ZERO;
     (both_end_here && primary.hash != replica.hash)
-        .then_some(RebuildReason::HashMismatch { at: fork })
+        .then_some(RebuildReason::HashMismatch { at: divergence })
 }
 
 /// Returns the end of the epoch at `index`: the start of the next one, or the end of the log.

@@ -213,11 +213,11 @@ impl Shared {
     /// Returns whether the client may send this request.
     fn is_allowed(&self, id: ConnectionId, command: &Command<'_>) -> bool {
         let connections = self.connections.lock();
-        let who = connections.get(&id).and_then(|connection| connection.outbox.peer_identity());
+        let peer = connections.get(&id).and_then(|connection| connection.outbox.peer_identity());
         // All other roles are refused at the handshake.
-        let allowed = is_allowed(Principal::identify(who, Role::Operator), command);
-        if let (false, Some(who)) = (allowed, who) {
-            tracing::warn!(%who, "refused a request that this certificate does not permit");
+        let allowed = is_allowed(Principal::identify(peer, Role::Operator), command);
+        if let (false, Some(peer)) = (allowed, peer) {
+            tracing::warn!(%peer, "refused a request that this certificate does not permit");
         }
         allowed
     }

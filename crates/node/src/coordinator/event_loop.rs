@@ -87,9 +87,9 @@ impl ConnectionHandler for NetworkEvents {
 
 /// Returns whether the event loop needs a message. Keepalives count only from instances; without
 /// TLS any peer may be one.
-fn is_relevant(message: &Message, who: Option<&PeerIdentity>) -> bool {
+fn is_relevant(message: &Message, peer: Option<&PeerIdentity>) -> bool {
     !matches!(message, Message::Keepalive)
-        || who.is_none_or(|who| matches!(who, PeerIdentity::Instance { .. }))
+        || peer.is_none_or(|peer| matches!(peer, PeerIdentity::Instance { .. }))
 }
 
 pub(super) struct EventLoop {
@@ -347,11 +347,11 @@ impl EventLoop {
             Principal::identify(connection.peer_identity(), role),
             &Command::Coordinator(&request),
         ) {
-            let who = connection
+            let peer = connection
                 .peer_identity()
                 .map_or_else(|| format!("{role:?}"), PeerIdentity::to_string);
-            tracing::warn!(%who, "refused a request that this certificate or role does not permit");
-            return Some(Answer::Denied((format!("{who} is not permitted to do this")).into()));
+            tracing::warn!(%peer, "refused a request that this certificate or role does not permit");
+            return Some(Answer::Denied((format!("{peer} is not permitted to do this")).into()));
         }
         match (request, connection.peer_identity()) {
             (Request::Diagnostics, _) if self.coordinator.serving().is_some() => {
@@ -559,9 +559,9 @@ mod tests {
             is_relevant(&Message::Keepalive, Some(&instance))
                 && is_relevant(&Message::Keepalive, None)
         );
-        for who in &others {
-            assert!(!is_relevant(&Message::Keepalive, Some(who)), "{who}");
-            assert!(is_relevant(&Message::ReadConfig { op: 1 }, Some(who)), "{who}");
+        for peer in &others {
+            assert!(!is_relevant(&Message::Keepalive, Some(peer)), "{peer}");
+            assert!(is_relevant(&Message::ReadConfig { op: 1 }, Some(peer)), "{peer}");
         }
     }
 }

@@ -72,8 +72,8 @@ fn serve(mut register: FileConfigStore, queue: &mpsc::Receiver<RegisterCommand>)
 }
 
 impl ConfigStore for LocalRegister {
-    fn attach(&self, told: ConfigSink) {
-        self.send(RegisterCommand::Attach(told));
+    fn attach(&self, sink: ConfigSink) {
+        self.send(RegisterCommand::Attach(sink));
     }
 
     fn read(&self) {

@@ -220,7 +220,7 @@ mod tests {
         Subject { kind, name: name.to_owned() }
     }
 
-    fn who(folder: &Path, part: ProcessKind) -> Result<PeerIdentity, Error> {
+    fn identity_in(folder: &Path, part: ProcessKind) -> Result<PeerIdentity, Error> {
         let folder = IdentityFolder::new(folder);
         let credentials = folder.read()?.credentials(part, DAY)?;
         Ok(Tls::new(credentials).map_err(|error| folder.unusable(&error))?.identity())
@@ -236,17 +236,17 @@ mod tests {
         // The existing authority is opened again.
         let app = CertificateAuthority::open(dir.path())?.sign(&subject("client", "app"), 365)?;
         let id = InstanceId(0xA);
-        assert_eq!(who(&host, ProcessKind::Agent)?, PeerIdentity::Host("h1".into()));
+        assert_eq!(identity_in(&host, ProcessKind::Agent)?, PeerIdentity::Host("h1".into()));
         assert_eq!(
-            who(&host, ProcessKind::Instance(id))?,
+            identity_in(&host, ProcessKind::Instance(id))?,
             PeerIdentity::Instance { id, host: "h1".into() }
         );
-        assert_eq!(who(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
-        assert_eq!(who(&app, ProcessKind::Command)?, PeerIdentity::Client("app".into()));
+        assert_eq!(identity_in(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
+        assert_eq!(identity_in(&app, ProcessKind::Command)?, PeerIdentity::Client("app".into()));
         for (folder, part) in
             [(&host, ProcessKind::Command), (&ann, ProcessKind::Agent), (&app, ProcessKind::Agent)]
         {
-            assert!(who(folder, part).is_err(), "{folder:?} as {part:?}");
+            assert!(identity_in(folder, part).is_err(), "{folder:?} as {part:?}");
         }
         assert!(authority.sign(&subject("host", "../h1"), 365).is_err());
         Ok(())
@@ -260,11 +260,11 @@ mod tests {
         let ann = authority.sign(&subject("operator", "ann"), 365)?;
         assert!(authority.revoke("host-h1")?);
         assert!(!authority.revoke("host-h2")?);
-        let error = who(&host, ProcessKind::Agent).unwrap_err();
+        let error = identity_in(&host, ProcessKind::Agent).unwrap_err();
         assert!(error.message().unwrap().contains("was revoked"), "{error:?}");
-        assert_eq!(who(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
+        assert_eq!(identity_in(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
         authority.sign(&subject("host", "h1"), 365)?;
-        assert_eq!(who(&host, ProcessKind::Agent)?, PeerIdentity::Host("h1".into()));
+        assert_eq!(identity_in(&host, ProcessKind::Agent)?, PeerIdentity::Host("h1".into()));
         Ok(())
     }
 
@@ -276,7 +276,7 @@ mod tests {
         let key = ann.join(IDENTITY_FILE);
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(who(&ann, ProcessKind::Command).is_err());
+        assert!(identity_in(&ann, ProcessKind::Command).is_err());
         Ok(())
     }
 }

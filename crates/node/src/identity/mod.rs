@@ -77,7 +77,7 @@ pub fn init(folder: Option<&Path>, kind: ProcessKind) -> Result<(), Error> {
     let credentials = files.credentials(kind, CERTIFICATE_LIFETIME)?;
     let tls = Tls::new(credentials).map_err(|error| folder.unusable(&error))?;
     if kind != ProcessKind::Command {
-        tracing::info!(who = %tls.identity(), folder = %path.display(), "connections use TLS 1.3");
+        tracing::info!(identity = %tls.identity(), folder = %path.display(), "connections use TLS 1.3");
         warn_before_expiry();
         let renewer = CertificateRenewer::new(tls.clone(), folder, kind, stamp);
         thread::Builder::new().name("identity".to_owned()).spawn(|| renewer.run()).map_err(

@@ -33,13 +33,13 @@ fn crash(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
                                                         afterwards"
             );
         }
-        let told = store.state.checkpointed();
+        let reported = store.state.checkpointed();
         store = factory.crash(store)?;
         let found = store.state.applied();
         // It may be newer, because the store may have made another checkpoint on its own.
         ensure!(
-            found >= told,
-            "after a crash the applied LSN is {found}, but {told} was \
+            found >= reported,
+            "after a crash the applied LSN is {found}, but {reported} was \
                                 reported as durable"
         );
         ensure_eq!(store.state.checkpointed(), found, "checkpoint after a crash");
@@ -64,16 +64,16 @@ fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure
     let expected = log.hashes(factory)?;
     let store = factory.create()?;
     let done = AtomicBool::new(false);
-    let told = std::thread::scope(|scope| {
+    let reported = std::thread::scope(|scope| {
         let keeper = scope.spawn(|| {
-            let mut told = Lsn::ZERO;
+            let mut reported = Lsn::ZERO;
             loop {
                 let last = done.load(Ordering::Acquire);
                 let at = store.state.checkpoint()?;
-                ensure!(at >= told, "a checkpoint at {at} follows one at {told}");
-                told = at;
+                ensure!(at >= reported, "a checkpoint at {at} follows one at {reported}");
+                reported = at;
                 if last {
-                    return Ok::<_, Failure>(told);
+                    return Ok::<_, Failure>(reported);
                 }
             }
         });
@@ -83,15 +83,16 @@ fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure
             done.fetch_or(n == 60, Ordering::Release);
             applied = applied.and_then(|()| store.state.apply(run));
         }
-        let told = keeper.join().map_err(|_| Failure("the other thread panicked".to_owned()))?;
+        let reported =
+            keeper.join().map_err(|_| Failure("the other thread panicked".to_owned()))?;
         applied?;
-        told
+        reported
     })?;
     let store = factory.crash(store)?;
     let found = store.state.applied();
     ensure!(
-        found >= told,
-        "after a crash the applied LSN is {found}, but {told} was reported as \
+        found >= reported,
+        "after a crash the applied LSN is {found}, but {reported} was reported as \
                             durable"
     );
     let there = expected.get(&found) == Some(&hash(&store)?);

@@ -65,7 +65,7 @@ impl ReplicaCore {
         self.reads.forget_link(link);
         let roll = self.random.next_u64();
         let (config, end) = (self.config.as_deref(), self.log.end());
-        let may_forget_join = !self.rules.enforces(Rule::S4GiveUp);
+        let may_forget_join = !self.rules.enforces(Rule::S4Abandon);
         let peer = self
             .phase
             .peers_mut()

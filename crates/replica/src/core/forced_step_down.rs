@@ -56,7 +56,7 @@ impl ReplicaCore {
             return Ok(());
         }
         self.check_forced_step_down(request)?;
-        if !self.rules.enforces(Rule::S9GiveUp) {
+        if !self.rules.enforces(Rule::S9StepDown) {
             // Seeded bug: the step-down is announced, but does not happen.
             out.push(Action::SteppedDown { epoch: request.epoch, at: self.commit });
             return Ok(());

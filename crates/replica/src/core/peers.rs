@@ -6,7 +6,7 @@
 //! - `connections`: dialling, timeouts, disconnects; `address_failover`: replicas with several
 //!   addresses
 //! - `handshake`: messages of the replicas up to the start of streaming, and acknowledgements
-//! - `shipping`: the blocks sent to them
+//! - `log_streams`: the blocks sent to them
 //! - `membership`: how replicas join and leave the in-sync set (S2, S4)
 //! - `progress`: what the in-sync replicas hold together: commit LSN (S1), sync levels, reads
 //! - `status`: the state of each stream, for administrators
@@ -14,11 +14,11 @@
 mod address_failover;
 mod connections;
 mod handshake;
+mod log_streams;
 mod membership;
 #[cfg(feature = "model")]
 mod model_check;
 mod progress;
-mod shipping;
 mod status;
 
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 pub(super) use handshake::MostAdvanced;
-pub(super) use shipping::SHIP_BYTES;
+pub(super) use log_streams::SHIP_BYTES;
 pub use status::{StreamState, StreamStatus};
 
 use super::compression_hints::Pace;

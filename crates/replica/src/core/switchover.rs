@@ -295,7 +295,7 @@ impl ReplicaCore {
     fn persist_step_down(&mut self, out: &mut Vec<Action>) {
         let Phase::Primary(primary) = &mut self.phase else { return };
         let Some(switchover) = primary.switchover.as_mut() else { return };
-        if !self.rules.enforces(Rule::S9GiveUp) {
+        if !self.rules.enforces(Rule::S9StepDown) {
             // Seeded bug: the step-down is announced, but does not happen.
             let requesters = switchover.requesters;
             self.announce_step_down(requesters, out);

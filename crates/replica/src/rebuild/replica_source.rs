@@ -82,10 +82,10 @@ impl BackupSource for ReplicaBackupSource {
 
 impl ReplicaReader for ReplicaBackupSource {
     fn summary(&self) -> ReplicaSummary {
-        let (status, who) = (self.replica.status(), self.replica.identity());
+        let (status, identity) = (self.replica.status(), self.replica.identity());
         ReplicaSummary {
-            log: who.log,
-            segment_bytes: who.segment_bytes,
+            log: identity.log,
+            segment_bytes: identity.segment_bytes,
             start: self.replica.log_start(),
             durable: status.durable,
             commit: status.commit,

@@ -19,7 +19,7 @@ use crate::core::{Input, SwitchoverRequest};
 /// and may ask the replica anything.
 pub trait ConfigStore: Send + Sync {
     /// Registers the sink that receives the configurations of this replica's shard from now on.
-    fn attach(&self, told: ConfigSink);
+    fn attach(&self, sink: ConfigSink);
 
     /// Requests the recorded configuration.
     fn read(&self);
@@ -36,7 +36,14 @@ pub trait ConfigStore: Send + Sync {
 
     /// Reports the replica's progress. `epoch` is the one that its log's history belongs to.
     /// `truncated_at` is the divergence point if the log was just truncated.
-    fn report(&self, epoch: Epoch, durable: Lsn, commit: Lsn, applied: Lsn, cut: Option<Lsn>);
+    fn report(
+        &self,
+        epoch: Epoch,
+        durable: Lsn,
+        commit: Lsn,
+        applied: Lsn,
+        truncated_at: Option<Lsn>,
+    );
 
     /// Reports that the primary has durably ended this epoch, and that nothing beyond `at` was
     /// committed in it. Nothing commits until another primary is recorded.

@@ -68,12 +68,12 @@ struct Table {
 
 impl Table {
     /// Records whether a dialled peer had answered when its connection ended.
-    fn on_link_ended(&mut self, line: LinkId, link: &ConnectionEntry) {
-        let Some(peer) = self.peers.get(&line) else { return };
-        if link.is_welcomed {
+    fn on_link_ended(&mut self, link: LinkId, entry: &ConnectionEntry) {
+        let Some(peer) = self.peers.get(&link) else { return };
+        if entry.is_welcomed {
             self.unresponsive.remove(peer);
         } else {
-            self.unresponsive.insert(*peer, link.remote.clone());
+            self.unresponsive.insert(*peer, entry.remote.clone());
         }
     }
 }

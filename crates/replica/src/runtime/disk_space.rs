@@ -43,7 +43,7 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> s
             std::thread::sleep(INTERVAL);
         }
     };
-    std::thread::Builder::new().name("room".to_owned()).spawn(run).map(drop)
+    std::thread::Builder::new().name("disk-space".to_owned()).spawn(run).map(drop)
 }
 
 fn report_status(status: &Status) {

@@ -62,21 +62,21 @@ impl Compare {
                 let (one, other) = (target(&state, primary), target(&state, mirror));
                 let patience = self.client.timeouts.response();
                 let found = compare(Comparison::new(), [&one, &other], patience).await;
-                let said = match &found {
+                let summary = match &found {
                     Ok(ComparisonReport { difference: None, .. }) => None,
                     Ok(ComparisonReport { difference: Some(difference), .. }) => {
                         Some(difference.describe([&names[0], &names[1]]))
                     }
                     Err(error) => error.message(),
                 };
-                wrong |= said.is_some();
-                let result = match (&found, &said) {
+                wrong |= summary.is_some();
+                let result = match (&found, &summary) {
                     (_, None) => "equal",
                     (Ok(_), _) => "different",
                     (Err(_), _) => "not compared",
                 };
                 rows.push(row(pair.shard, &names, found.ok().as_ref(), result));
-                remarks.extend(said.map(|said| format!("content {}: {said}", pair.shard)));
+                remarks.extend(summary.map(|summary| format!("content {}: {summary}", pair.shard)));
             }
         }
         let mut page = Page::default();

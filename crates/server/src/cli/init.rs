@@ -324,8 +324,8 @@ fn takeover_summary(loss: &HostLoss) -> String {
         } else {
             format!("{} to {}", least.after, most.after)
         };
-        let whom = if parts.is_empty() { "all" } else { "others" };
-        parts.push(format!("{whom} {range}"));
+        let rest = if parts.is_empty() { "all" } else { "others" };
+        parts.push(format!("{rest} {range}"));
     }
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }

@@ -464,7 +464,7 @@ async fn stop_coordinators(client: &AdminClient, state: &ClusterState) -> Result
         let host = state.hosts.iter().find(|at| at.host.name == replica.host());
         let Some((host, dbid)) = host.zip(replica.dbid()) else { continue };
         let asked = Instant::now();
-        let mut told = false;
+        let mut has_warned = false;
         loop {
             match catalog_instances(client, &host.host).await {
                 Ok(found) if !found.contains(&(dbid, true)) => break,
@@ -479,8 +479,8 @@ async fn stop_coordinators(client: &AdminClient, state: &ClusterState) -> Result
                                                        state`"
                     )));
                 }
-                Ok(_) if !told && asked.elapsed() >= Duration::from_secs(3) => {
-                    told = true;
+                Ok(_) if !has_warned && asked.elapsed() >= Duration::from_secs(3) => {
+                    has_warned = true;
                     set_running(client, &host.host, dbid, false).await?;
                 }
                 Ok(_) => sleep(POLL_INTERVAL).await,

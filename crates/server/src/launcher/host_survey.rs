@@ -116,12 +116,12 @@ impl HostSurvey {
             });
         };
         let start = format!("`outrigger start --agent {}`", host.agent_addresses.first()?);
-        let who = format!("the coordinator (dbid {} on {})", coordinator.dbid, host.name);
+        let subject = format!("the coordinator (dbid {} on {})", coordinator.dbid, host.name);
         match &coordinator.process {
             ProcessState::Exited { text, .. } => {
-                Some(format!("{who} is down: {text}; remove the cause, then {start}"))
+                Some(format!("{subject} is down: {text}; remove the cause, then {start}"))
             }
-            ProcessState::Stopped => Some(format!("{who} was stopped; start it with {start}")),
+            ProcessState::Stopped => Some(format!("{subject} was stopped; start it with {start}")),
             _ => None,
         }
     }

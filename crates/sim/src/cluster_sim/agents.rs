@@ -552,8 +552,8 @@ impl ClusterSim {
             let seen = *generation;
             self.send_to_agent(at, &name, AgentRequest::Watch { known_generation: seen });
         }
-        let said = coordinator::Input::AgentResponse { host: name, response };
-        self.deliver(at, NodeInput::Coordinator(CoordinatorInput::Coordinator(said)));
+        let input = coordinator::Input::AgentResponse { host: name, response };
+        self.deliver(at, NodeInput::Coordinator(CoordinatorInput::Coordinator(input)));
     }
 
     /// Connects a coordinator to its agents, and reports lost connections to it.

@@ -355,19 +355,20 @@ impl ClusterSim {
         let Some(process) = self.nodes[at].replica.process.as_mut() else { return };
         let control = process.core.control();
         let known = (control.coordinator_epoch, control.version);
-        let told = match &event {
+        let sender_epoch = match &event {
             Input::Config { coordinator_epoch, .. } => Some(*coordinator_epoch),
             _ => None,
         };
         process.core.step(now, event, &mut actions);
         let version = process.core.control().version;
-        let deposed = told.filter(|told| *told < known.0 && version != known.1);
+        let deposed =
+            sender_epoch.filter(|sender_epoch| *sender_epoch < known.0 && version != known.1);
         let (commit, durable) = (process.core.commit(), process.core.log().durable());
         let outs = (actions.len() as u64).rotate_left(50);
         self.mix_into_hash(1, at, commit.0 ^ durable.0.rotate_left(20) ^ outs);
-        if let Some(told) = deposed {
+        if let Some(sender_epoch) = deposed {
             self.record_violation(format!(
-                "p{at} knows coordinator epoch {}, but accepts configuration {} of epoch {told}",
+                "p{at} knows coordinator epoch {}, but accepts configuration {} of epoch {sender_epoch}",
                 known.0, version.0
             ));
         }

@@ -111,8 +111,8 @@ pub fn explore(
         .join();
     let broken = checker.discovery(PROPERTY).map(|path| {
         let text = path.last_state().violation.clone().unwrap_or_default();
-        let told = path.into_vec().into_iter();
-        (text, told.map(|(world, step)| format!("{step:?} <- {world:?}")).collect())
+        let steps = path.into_vec().into_iter();
+        (text, steps.map(|(world, step)| format!("{step:?} <- {world:?}")).collect())
     });
     Exploration {
         unique_states: checker.unique_state_count(),

@@ -115,12 +115,12 @@ pub const fn without_rule(rule: Rule) -> Option<Plan> {
         Rule::S4Wait | Rule::S4Reach => {
             Bounds { delays: Some(1), versions: 6, cuts: 1, failovers: 1, ..NONE }
         }
-        Rule::S4GiveUp => Bounds { delays: Some(1), versions: 6, cuts: 2, failovers: 1, ..NONE },
+        Rule::S4Abandon => Bounds { delays: Some(1), versions: 6, cuts: 2, failovers: 1, ..NONE },
         Rule::S5Drain => {
             Bounds { delays: Some(1), versions: 4, cuts: 1, crashes: 1, failovers: 1, ..NONE }
         }
         Rule::S6Floor => Bounds { crashes: 1, failovers: 1, reports: 1, rollbacks: 1, ..NONE },
-        Rule::S9GiveUp => Bounds { switchovers: 1, ..NONE },
+        Rule::S9StepDown => Bounds { switchovers: 1, ..NONE },
         _ => return None,
     };
     Some(plan("without a rule", bounds, steps))

@@ -123,7 +123,7 @@ impl World {
                 node_of(report.instance).map(from_replica)
             }
             Step::RecordSwitchover(at) => {
-                self.step_downs.get(at).map(|(who, _)| from_replica(*who))
+                self.step_downs.get(at).map(|(sender, _)| from_replica(*sender))
             }
             Step::SendConfig(node) => Some(link_bit(COORDINATOR, node)),
             Step::Connect(node) => Some(link_bit(node, 1 - node)),
@@ -210,8 +210,8 @@ impl World {
                 steps.push(Step::Report(at));
             }
         }
-        for (at, (who, _)) in self.step_downs.iter().enumerate() {
-            if self.config().version.0 < bounds.versions && self.passes(*who, COORDINATOR) {
+        for (at, (sender, _)) in self.step_downs.iter().enumerate() {
+            if self.config().version.0 < bounds.versions && self.passes(*sender, COORDINATOR) {
                 steps.push(Step::RecordSwitchover(at));
             }
         }

@@ -398,10 +398,8 @@ impl ShardSim {
             Event::ConfigStoreRequest { from, request: ask } => {
                 self.handle_config_store_request(from, *ask)
             }
-            Event::RecordedConfig { node, config: told } => {
-                self.deliver_recorded_config(node, *told)
-            }
-            Event::DeposedConfig { node, config: told } => self.deliver_deposed_config(node, *told),
+            Event::RecordedConfig { node, config } => self.deliver_recorded_config(node, *config),
+            Event::DeposedConfig { node, config } => self.deliver_deposed_config(node, *config),
             Event::Group(event) => self.handle_group_event(event),
             Event::Decide { epoch } => self.on_record_durable(epoch),
             Event::CoordinatorStart => self.start_coordinator(),
@@ -507,23 +505,24 @@ impl ShardSim {
         let now = self.nodes[node].clock.node_now(self.now);
         let Some(process) = self.nodes[node].process.as_mut() else { return };
         let known = (process.core.control().coordinator_epoch, process.core.control().version);
-        let told = match &event {
+        let sender_epoch = match &event {
             Input::Config { coordinator_epoch, .. } => Some(*coordinator_epoch),
             _ => None,
         };
         process.core.step(now, event, &mut actions);
         let version = process.core.control().version;
-        let deposed = told.filter(|told| *told < known.0 && version != known.1);
+        let deposed =
+            sender_epoch.filter(|sender_epoch| *sender_epoch < known.0 && version != known.1);
         let (commit, durable) = (process.core.commit(), process.core.log().durable());
         self.mix_into_hash(
             1,
             node,
             commit.0 ^ durable.0.rotate_left(20) ^ (actions.len() as u64).rotate_left(50),
         );
-        if let Some(told) = deposed {
+        if let Some(sender_epoch) = deposed {
             self.record_violation(format!(
                 "node {node} knows coordinator epoch {}, but accepts configuration {} of epoch \
-                 {told}",
+                 {sender_epoch}",
                 known.0, version.0
             ));
         }

@@ -39,7 +39,7 @@ pub fn select_method_cached(dir: &Path, constraints: MethodConstraints) -> Write
 
 fn read(dir: &Path) -> Option<WriteMethod> {
     let text = std::fs::read_to_string(dir.join(METHOD_FILE_NAME)).ok()?;
-    CANDIDATES.into_iter().find(|method| file_text(dir, *method).is_ok_and(|said| said == text))
+    CANDIDATES.into_iter().find(|method| file_text(dir, *method).is_ok_and(|own| own == text))
 }
 
 /// Not synced: at worst, the benchmark runs again after a crash.

@@ -77,7 +77,7 @@ impl DurabilityBounds<'_> {
         let control = "the control file of this replica";
         let mut best = DurableFloor { lsn: Lsn::ZERO, source: "nobody" };
         let mut count = |lsn: Lsn, source| {
-            let lsn = self.truncate_at.map_or(lsn, |cut| lsn.min(cut));
+            let lsn = self.truncate_at.map_or(lsn, |truncate_at| lsn.min(truncate_at));
             if lsn > best.lsn {
                 best = DurableFloor { lsn, source };
             }
@@ -180,7 +180,7 @@ mod tests {
         evidence: &DurabilityEvidence,
         chain: &[EpochEntry],
         tail: &TailScan,
-        cut: Option<Lsn>,
+        truncate_at: Option<Lsn>,
     ) -> Lsn {
         let bounds = DurabilityBounds {
             instance: HERE,
@@ -189,7 +189,7 @@ mod tests {
             chain_watermarks: &WatermarksByEpoch::new(),
             tail,
             clean_end: None,
-            truncate_at: cut,
+            truncate_at,
         };
         bounds.durable_floor().lsn
     }

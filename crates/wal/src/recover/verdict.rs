@@ -51,17 +51,17 @@ impl ChainScan {
         identity: LogIdentity,
         options: &RecoverOptions,
     ) -> Result<Self, Error> {
-        let cut = options.truncate_at;
+        let truncate_at = options.truncate_at;
         let first = bytes.numbers().next().unwrap_or_default();
         let start = Lsn(first.saturating_mul(identity.segment_bytes));
         let mut chain = Chain::new(identity, start);
         let mut index = BlockIndex::default();
         let mut carried = WatermarksByEpoch::new();
         let mut dirty_padding = Vec::new();
-        let mut at_cut = None;
+        let mut hash_at_truncation = None;
         let why = loop {
-            if cut == Some(chain.at) {
-                at_cut = Some(chain.hash.unwrap_or_default());
+            if truncate_at == Some(chain.at) {
+                hash_at_truncation = Some(chain.hash.unwrap_or_default());
             }
             match chain.step(disk, bytes)? {
                 Step::Block(block) => {
@@ -86,7 +86,7 @@ impl ChainScan {
             index,
             watermarks: carried,
             dirty_padding,
-            hash_at_truncation: at_cut,
+            hash_at_truncation,
         })
     }
 
@@ -99,8 +99,8 @@ impl ChainScan {
         options: &RecoverOptions,
     ) -> Result<Verdict, Error> {
         let reached = self.chain.at;
-        let cut = options.truncate_at.filter(|cut| *cut <= reached);
-        let end = cut.unwrap_or(reached);
+        let truncate_at = options.truncate_at.filter(|truncate_at| *truncate_at <= reached);
+        let end = truncate_at.unwrap_or(reached);
         let tail = scan_tail(disk, bytes, end, self.chain.identity.log)?;
         let dirty_padding =
             self.dirty_padding.iter().copied().filter(|(from, _)| *from < end).collect();
@@ -120,12 +120,12 @@ impl ChainScan {
                 end,
                 hash: self
                     .hash_at_truncation
-                    .filter(|_| cut.is_some())
+                    .filter(|_| truncate_at.is_some())
                     .or(self.chain.hash)
                     .unwrap_or_default(),
                 commit: bounds.commit(),
                 durable_floor: floor.lsn.min(end),
-                is_truncation: cut.is_some(),
+                is_truncation: truncate_at.is_some(),
                 tail,
                 dirty_padding,
             });
@@ -134,21 +134,23 @@ impl ChainScan {
             return Err(self.corrupt(bytes, self.break_cause.to_string(), floor));
         }
         if self.start > Lsn::ZERO && reached == self.start {
-            let who = "earlier segments were recycled, which happens only after this one is \
+            let source = "earlier segments were recycled, which happens only after this one is \
                        durable";
             return Err(self.corrupt(
                 bytes,
                 self.break_cause.to_string(),
-                DurableFloor { lsn: end, source: who },
+                DurableFloor { lsn: end, source },
             ));
         }
-        let hash = match cut {
+        let hash = match truncate_at {
             None => self.chain.hash.unwrap_or_default(),
-            Some(cut) => {
-                self.check_truncation(cut, options.truncate_hash, bounds.truncation_limit())?
-            }
+            Some(truncate_at) => self.check_truncation(
+                truncate_at,
+                options.truncate_hash,
+                bounds.truncation_limit(),
+            )?,
         };
-        if cut.is_none() {
+        if truncate_at.is_none() {
             self.check_no_gap(bytes, &tail)?;
             if let Some(mark) = mark {
                 let has_later_blocks = tail.first_live_block.is_some() || mark.end < end;
@@ -158,9 +160,9 @@ impl ChainScan {
                     "the running hash differs from the clean-close mark"
                 };
                 if has_later_blocks || mark.hash != hash {
-                    let who = "the clean-close mark";
-                    let promise = DurableFloor { lsn: mark.end, source: who };
-                    return Err(self.corrupt(bytes, cause.to_owned(), promise));
+                    let source = "the clean-close mark";
+                    let floor = DurableFloor { lsn: mark.end, source };
+                    return Err(self.corrupt(bytes, cause.to_owned(), floor));
                 }
             }
         }
@@ -169,7 +171,7 @@ impl ChainScan {
             hash,
             commit: bounds.commit(),
             durable_floor: floor.lsn.max(self.start),
-            is_truncation: cut.is_some(),
+            is_truncation: truncate_at.is_some(),
             tail,
             dirty_padding,
         })
@@ -178,21 +180,22 @@ impl ChainScan {
     /// Checks whether the log may be truncated at `cut`, and returns the running hash there.
     fn check_truncation(
         &self,
-        cut: Lsn,
+        truncate_at: Lsn,
         expected: Option<RunningHash>,
         commit: Lsn,
     ) -> Result<RunningHash, Error> {
-        if cut < commit {
-            return Err(Error::BelowCommit { to: cut, commit });
+        if truncate_at < commit {
+            return Err(Error::BelowCommit { to: truncate_at, commit });
         }
         // The head of the first segment must stay, because nothing else says what came before it.
-        if self.start > Lsn::ZERO && cut <= self.start {
-            return Err(Error::Recycled { lsn: cut, start: self.start });
+        if self.start > Lsn::ZERO && truncate_at <= self.start {
+            return Err(Error::Recycled { lsn: truncate_at, start: self.start });
         }
-        let found =
-            self.hash_at_truncation.ok_or(Error::NotABoundary { lsn: cut, what: "block" })?;
+        let found = self
+            .hash_at_truncation
+            .ok_or(Error::NotABoundary { lsn: truncate_at, what: "block" })?;
         match expected.filter(|expected| *expected != found) {
-            Some(expected) => Err(Error::DivergedHistory { lsn: cut, found, expected }),
+            Some(expected) => Err(Error::DivergedHistory { lsn: truncate_at, found, expected }),
             None => Ok(found),
         }
     }

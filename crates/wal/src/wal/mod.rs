@@ -367,10 +367,10 @@ impl Wal {
         // Callers that still wait for a higher LSN wait for records that are being truncated.
         self.shared().durable.fail(Error::Closed);
         let finished = core.flush(self.shared().timer());
-        let cut = finished.and_then(|()| {
+        let truncated = finished.and_then(|()| {
             recover(&mut core.disk, &open::recover_options(&self.handle.options, Some(to)))
         });
-        match cut {
+        match truncated {
             Ok(Some(recovered)) => {
                 let (disk, lock) = self.shared().release(core);
                 Self::start(

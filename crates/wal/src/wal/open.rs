@@ -58,12 +58,12 @@ pub(super) fn open(dir: &Path, options: &WalOptions) -> Result<OpenedLog, Error>
     Ok(OpenedLog { disk, lock, recovered })
 }
 
-pub(super) fn recover_options(options: &WalOptions, cut: Option<Lsn>) -> RecoverOptions {
+pub(super) fn recover_options(options: &WalOptions, truncate_at: Option<Lsn>) -> RecoverOptions {
     RecoverOptions {
         shard: Some(options.shard),
         instance: INSTANCE,
         is_standalone: true,
-        truncate_at: cut,
+        truncate_at,
         ..RecoverOptions::default()
     }
 }

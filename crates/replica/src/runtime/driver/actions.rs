@@ -88,7 +88,8 @@ impl Shared {
             shared.state.visit(|state| state.is_truncating = false);
             shared.drive();
         };
-        if let Err(error) = std::thread::Builder::new().name("cut".to_owned()).spawn(truncate) {
+        if let Err(error) = std::thread::Builder::new().name("truncate".to_owned()).spawn(truncate)
+        {
             let fault = DiskError::Failed {
                 file: "thread".to_owned(),
                 operation: "spawn",

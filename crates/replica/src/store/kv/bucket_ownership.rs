@@ -337,8 +337,8 @@ impl BucketOwnership {
     #[must_use]
     pub fn may_read_all(&self, wanted: impl Fn(u16) -> bool) -> Option<OwnershipVersion> {
         let table = self.table.read();
-        let mut told = table.buckets.keys();
-        let all = told.all(|bucket| !wanted(*bucket) || table.owns(*bucket));
+        let mut listed = table.buckets.keys();
+        let all = listed.all(|bucket| !wanted(*bucket) || table.owns(*bucket));
         all.then_some(OwnershipVersion(table.version))
     }
 
@@ -447,11 +447,11 @@ impl BucketOwnership {
         }
         let mut table = self.table.write();
         let changed = std::mem::take(&mut table.changed);
-        let told = changed.into_iter().filter_map(|bucket| {
+        let changes = changed.into_iter().filter_map(|bucket| {
             let held = table.buckets.get(&bucket)?;
             Some((export_key(bucket), held.encode()))
         });
-        told.collect()
+        changes.collect()
     }
 
     /// Imports one exported pair.

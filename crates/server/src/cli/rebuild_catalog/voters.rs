@@ -148,9 +148,9 @@ async fn ask_all(
             }
         });
     }
-    let mut said = Vec::new();
+    let mut answers = Vec::new();
     while let Some(answer) = asked.join_next().await {
-        said.extend(answer.ok().flatten());
+        answers.extend(answer.ok().flatten());
     }
-    said
+    answers
 }

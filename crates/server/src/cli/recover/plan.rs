@@ -249,10 +249,10 @@ impl Plan {
             (None, RecoverMode::Differential) => DIFFERENTIAL,
             (None, RecoverMode::Auto) => INCREMENTAL,
         };
-        let who = |item: &Item| item.target.as_ref().and_then(|(_, id)| *id);
+        let target_id = |item: &Item| item.target.as_ref().and_then(|(_, id)| *id);
         let items = self.items.iter();
         let mut found: Vec<_> =
-            items.map(|item| (who(item).unwrap_or(item.instance), how(item))).collect();
+            items.map(|item| (target_id(item).unwrap_or(item.instance), how(item))).collect();
         found.sort_unstable();
         found.dedup();
         found

@@ -31,13 +31,13 @@ pub(super) async fn rows(state: &ClusterState) -> Vec<Row> {
             instance: replica.id(),
             role: Role::Operator,
         };
-        let who = (replica.shard, replica.host().to_owned(), replica.port());
-        asked.spawn(async move { (who, timeout(STATUS_TIMEOUT, ask(&target)).await) });
+        let place = (replica.shard, replica.host().to_owned(), replica.port());
+        asked.spawn(async move { (place, timeout(STATUS_TIMEOUT, ask(&target)).await) });
     }
     let mut found = Vec::new();
     while let Some(answer) = asked.join_next().await {
-        let Ok((who, Ok(Ok(ranges)))) = answer else { continue };
-        found.extend(ranges.into_iter().map(|range| (who.clone(), range)));
+        let Ok((place, Ok(Ok(ranges)))) = answer else { continue };
+        found.extend(ranges.into_iter().map(|range| (place.clone(), range)));
     }
     found.sort_by_key(|((shard, host, port), range)| (*shard, host.clone(), *port, range.from));
     let row = |((shard, host, port), range): ((_, String, u16), UnrepairedRange)| {

@@ -232,14 +232,14 @@ fn instance(state: &ClusterState, replica: &ReplicaEntry<'_>) -> Option<Finding>
         let is_suspect = replica.condition() == InstanceCondition::Suspect;
         is_suspect.then(|| ("is late with its heartbeats", WAIT.to_owned()))?
     };
-    let who = match (is_standby, replica.is_primary()) {
+    let name = match (is_standby, replica.is_primary()) {
         (true, _) => "the standby coordinator".to_owned(),
         (false, true) => format!("the primary of content {content}"),
         (false, false) => format!("a replica of content {content}"),
     };
     Some(Finding {
         subject: Subject::Instance(replica.dbid()?),
-        what: format!("{who} {what}"),
+        what: format!("{name} {what}"),
         place: format!("{}, {}", replica.label(), replica.data_dir()),
         why: replica.symptom(),
         next,
