@@ -28,6 +28,10 @@ if [[ -w /dev/shm && $(df --output=avail -B1M /dev/shm 2>/dev/null | tail -n 1) 
 fi
 mkdir -p "$tmp"
 
+# The crates for embedders, in the order in which they are published.
+published=(-p outrigger-wal -p outrigger-net -p outrigger-replica -p outrigger-archive
+  -p outrigger-cluster -p outrigger-node -p outrigger)
+
 report=()
 failures=0
 

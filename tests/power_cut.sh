@@ -22,7 +22,8 @@ while [[ $# -gt 0 ]]; do
   esac
 done
 
-cargo build --quiet --locked --example power_cut || exit 2
+# With the features of the whole workspace, so that the crates of the tests are not built again.
+cargo build --quiet --locked --workspace --example power_cut || exit 2
 program=${CARGO_TARGET_DIR:-target}/debug/examples/power_cut
 home=$(mktemp -d)
 
