@@ -16,7 +16,9 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
 use outrigger_replica::rules::Rules;
-use outrigger_replica::runtime::{ClientService, Replica, ReplicaOptions, RequestHandler, Status};
+use outrigger_replica::runtime::{
+    ClientService, ConfigStore, Replica, ReplicaOptions, RequestHandler, Status,
+};
 use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
@@ -208,6 +210,11 @@ impl Member {
         let vote = self.vote.lock();
         let voters = vote.iter().flat_map(|host| host.acceptor().accepted().voters.iter());
         voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect()
+    }
+
+    /// Asks the voters for the recorded configuration, which then reaches the replica.
+    pub(super) fn read_config(&self) {
+        ConfigStore::read(&*self.voters);
     }
 
     /// Makes this node the primary, although no majority answers.

@@ -98,7 +98,7 @@ impl NodeRequests {
 impl ApplicationRequests for NodeRequests {
     fn set_replica(&self, _: &Replica) {}
 
-    /// Only nodes and administrators ask nodes. So the certificate of a client suffices for nothing here.
+    /// Only nodes and administrators ask nodes. So a client's certificate permits nothing here.
     fn moves_rows(&self, _: &[u8]) -> bool {
         true
     }

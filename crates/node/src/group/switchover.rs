@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use outrigger_replica::core::Role;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::member::Member;
 use super::protocol::{NodeRequest, NodeResponse, ask};
@@ -16,31 +16,42 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Time limit of a whole switchover.
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval at which a request or a question is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Makes this node the primary.
 pub(super) async fn take_over(member: &Member) -> NodeResponse {
+    let replica = &member.replica;
+    let serving = replica.until(|status| status.serving_epoch.is_some());
+    tokio::select! {
+        biased;
+        served = serving => served.map_or_else(
+            |error| NodeResponse::Refused(error.to_string()),
+            |_| NodeResponse::Changed,
+        ),
+        failure = request(member) => failure,
+    }
+}
+
+/// Repeats the request, because messages may be lost. Returns when the switchover has failed.
+async fn request(member: &Member) -> NodeResponse {
     let (replica, began) = (&member.replica, Instant::now());
-    let refused = |reason: &str| NodeResponse::Refused(reason.to_owned());
     let me = replica.instance();
-    if !replica.status().config.is_some_and(|config| config.is_in_sync(me)) {
-        return refused("it is no mirror that is in sync");
-    }
-    while began.elapsed() < TIMEOUT {
-        // A later request would begin another pause.
-        if replica.status().role == Role::Mirror
-            && began.elapsed() < MAX_PAUSE
-            && let Err(error) = replica.request_switchover(me, MAX_PAUSE)
-        {
-            return refused(&error.to_string());
+    let mut is_requested = false;
+    // A later request would begin another pause.
+    while member.holds_data() && began.elapsed() < MAX_PAUSE {
+        // A mirror learns a configuration a moment after its primary, which refuses an old one.
+        member.read_config();
+        sleep(RETRY_INTERVAL).await;
+        let status = replica.status();
+        if status.role == Role::Mirror && status.config.is_some_and(|it| it.is_in_sync(me)) {
+            is_requested |= replica.request_switchover(me, MAX_PAUSE).is_ok();
         }
-        let serving = replica.until(|status| status.serving_epoch.is_some());
-        match timeout(RETRY_INTERVAL, serving).await {
-            Ok(Ok(_)) => return NodeResponse::Changed,
-            Ok(Err(error)) => return refused(&error.to_string()),
-            Err(_) => {}
-        }
+        sleep(RETRY_INTERVAL).await;
     }
+    if !is_requested {
+        return NodeResponse::Refused("it is no mirror that is in sync".to_owned());
+    }
+    sleep_until(began + TIMEOUT).await;
     NodeResponse::InDoubt("it has not caught up in time, or no majority answers".to_owned())
 }
 
