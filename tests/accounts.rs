@@ -12,6 +12,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
+use outrigger_node::group::admin::GroupState;
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -138,27 +139,25 @@ fn transfer(
     (done, in_doubt)
 }
 
-/// Waits for transfers. Returns `false` if there are none for a while.
-fn goes_on(acked: &Receiver<()>, patience: Duration) -> bool {
+/// Waits for transfers that are acknowledged from now on.
+fn wait_for_transfers(acked: &Receiver<()>) {
     acked.try_iter().count();
-    (0..SOME_TRANSFERS).all(|_| acked.recv_timeout(patience).is_ok())
+    (0..SOME_TRANSFERS).for_each(|_| acked.recv_timeout(TIMEOUT).expect("no node serves"));
 }
 
-/// Returns whether another node takes over from the primary while it is gone. It can do so once it
-/// is in sync, so this is tried several times.
-fn is_replaced(
-    group: &mut Group,
-    acked: &Receiver<()>,
-    fault: impl Fn(&mut Group),
-    repair: impl Fn(&mut Group),
-) -> bool {
-    (0..10).any(|_| {
-        fault(group);
-        let is_replaced = goes_on(acked, Duration::from_secs(6));
-        repair(group);
-        assert!(is_replaced || goes_on(acked, TIMEOUT), "no node serves, and all of them run");
-        is_replaced
-    })
+/// Waits until a mirror can take over, and returns the position of the primary.
+fn primary_of_a_pair(group: &Group, acked: &Receiver<()>) -> usize {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let until = std::time::Instant::now() + TIMEOUT;
+    loop {
+        wait_for_transfers(acked);
+        let state = runtime.block_on(GroupState::read(&group.peers)).unwrap();
+        let is_pair = state.newest.replicas.values().all(|in_sync| *in_sync);
+        if let Some(primary) = state.primary().filter(|_| is_pair) {
+            return group.peers.iter().position(|peer| peer == primary).unwrap();
+        }
+        assert!(std::time::Instant::now() < until, "{state:?}");
+    }
 }
 
 #[test]
@@ -175,20 +174,15 @@ fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
             thread::spawn(move || transfer(writer, &clients, &stop, &acked))
         })
         .collect();
-    assert!(goes_on(&acked, TIMEOUT), "no transfer before a fault");
-    // Nodes 0 and 1 hold the data, and node 0 is the primary.
     for _ in 0..2 {
-        assert!(is_replaced(
-            &mut group,
-            &acked,
-            |group| group.kill(0),
-            |group| group.start_node(0)
-        ));
-        let (stop, wake) = (
-            |group: &mut Group| group.signal(1, Signal::STOP),
-            |group: &mut Group| group.signal(1, Signal::CONT),
-        );
-        assert!(is_replaced(&mut group, &acked, stop, wake));
+        let primary = primary_of_a_pair(&group, &acked);
+        group.kill(primary);
+        wait_for_transfers(&acked);
+        group.start_node(primary);
+        let primary = primary_of_a_pair(&group, &acked);
+        group.signal(primary, Signal::STOP);
+        wait_for_transfers(&acked);
+        group.signal(primary, Signal::CONT);
     }
     stop.store(true, Ordering::Relaxed);
     let results: Vec<_> = writers.into_iter().map(|writer| writer.join().unwrap()).collect();

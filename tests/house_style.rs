@@ -603,6 +603,26 @@ fn programs_do_not_decide_by_the_wording_of_messages() -> io::Result<()> {
     Ok(())
 }
 
+/// A semicolon or the field `advice` stands between what failed and what to do.
+#[test]
+fn warnings_say_what_to_do() -> io::Result<()> {
+    let mut found = Vec::new();
+    for file in files(".rs")?.iter().filter(|file| file.shipped_in().is_some()) {
+        for level in ["tracing::warn!(", "tracing::error!("] {
+            for call in file.text.split(level).skip(1) {
+                let mut quoted = call.split('"');
+                let (fields, text) = (quoted.next().unwrap_or(""), quoted.next().unwrap_or(""));
+                // A text that was worded elsewhere ends with its placeholder.
+                if !(text.contains(';') || text.ends_with('}') || fields.contains("advice")) {
+                    found.push(format!("{}: {text}", file.name));
+                }
+            }
+        }
+    }
+    none(&found);
+    Ok(())
+}
+
 /// The top modules of a crate that each top module names, without doc links and tests.
 fn module_uses(folder: &str) -> io::Result<BTreeMap<String, BTreeSet<String>>> {
     let start = format!("{folder}/src/");

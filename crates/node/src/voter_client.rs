@@ -347,7 +347,10 @@ impl VoterTask {
             }
             // This is repeated until the change is decided.
             Event::Undecided => tracing::debug!("the voters have not decided a change yet"),
-            event => tracing::info!(?event, "voters"),
+            Event::Recorded { version, epoch } => {
+                tracing::info!(version = version.0, %epoch, "the voters have recorded a change");
+            }
+            event => tracing::info!(?event, "the voters have answered a proposal"),
         }
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp};
 use outrigger_wal::format::Block;
 use outrigger_wal::recover::{RecoverOptions, recover};
-use outrigger_wal::{Error, Lsn, RunningHash, Watermark};
+use outrigger_wal::{Error, Lsn, RunningHash, ShardId, Watermark};
 
 use super::super::Join;
 use super::super::commit::{EpochHandle, LevelMarks};
@@ -140,7 +140,7 @@ impl Shared {
             Event::LeftInSync { replica } => {
                 // Only what it is sent from now on counts towards its return.
                 self.links.take_sent_bytes(*replica);
-                tracing::info!(%shard, ?event, "event");
+                tracing::info!(%shard, %replica, "a replica left the in-sync set");
             }
             Event::LogTruncated(saved) => {
                 tracing::warn!(%shard, ?saved, "truncated the log at the divergence point; the \
@@ -166,7 +166,7 @@ impl Shared {
                 tracing::warn!(%shard, %text, "a replica needs a base backup");
             }
             Event::Refused { .. } => tracing::debug!(%shard, ?event, "refused"),
-            other => tracing::info!(%shard, event = ?other, "event"),
+            other => log_event(shard, other),
         }
     }
 
@@ -181,5 +181,39 @@ impl Shared {
     pub(in crate::runtime) fn notify_listeners(&self, event: Event) {
         self.callbacks.add(Action::Event(event));
         self.callbacks.run();
+    }
+}
+
+/// Logs an event that changes nothing in the runtime.
+fn log_event(shard: ShardId, event: &Event) {
+    match event {
+        Event::Serving { epoch } => tracing::info!(%shard, %epoch, "this primary serves"),
+        Event::SwitchedOver { epoch, at, to } => {
+            tracing::info!(%shard, %epoch, %at, %to, "this primary has switched over to a mirror");
+        }
+        Event::Rerouted { replica } => {
+            tracing::info!(%shard, %replica, "the stream to a replica continues at another address");
+        }
+        Event::ForcedStepDown { epoch, at } => tracing::warn!(
+            %shard, %epoch, %at,
+            "an administrator has promoted another replica by force; commits that it lacks are \
+             lost, see `outrigger state -e`"
+        ),
+        Event::InvalidAck { text } => tracing::warn!(
+            %shard, %text,
+            "a mirror's acknowledgement contradicts its log, and does not count; check that mirror \
+             with `outrigger compare`"
+        ),
+        Event::BelowDurableFloor { end, floor } => tracing::warn!(
+            %shard, %end, %floor,
+            "this replica has lost log that was durable, so it cannot be the primary; start \
+             another replica that was in sync"
+        ),
+        Event::ForeignNonce { ours, theirs } => tracing::warn!(
+            %shard, %ours, %theirs,
+            "two primaries have used one epoch number, so one comes from a copied or older disk; \
+             stop it, and see `outrigger state -e`"
+        ),
+        event => tracing::info!(%shard, ?event, "the state of the log has changed"),
     }
 }
