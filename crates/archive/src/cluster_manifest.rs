@@ -202,7 +202,8 @@ impl Archive {
         self.change_cluster(cluster.0, |manifest| {
             if manifest.epoch > epoch {
                 return Err(ArchiveError::local(
-                    "a newer coordinator writes to the archive; stop this one",
+                    "a newer coordinator writes to the archive. If it is that of a copy of this \
+                     cluster, stop the copy and restart this coordinator; else stop this one",
                 ));
             }
             manifest.epoch = epoch;

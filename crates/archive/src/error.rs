@@ -25,6 +25,12 @@ pub enum ArchiveError {
     /// Another cluster writes to this archive.
     #[error("the archive belongs to another cluster; give each cluster a URL of its own")]
     Foreign,
+    /// The archive has the ids of this shard, and another history.
+    #[error(
+        "the archive has commits that this primary lacks: a copy of the cluster's disks runs, or \
+         they went back in time. Stop the copy; if this error stays, archive to another URL"
+    )]
+    Diverged,
     /// An object is sound, but none of the given keys belongs to it.
     #[error("wrong key: {0}")]
     WrongKey(String),

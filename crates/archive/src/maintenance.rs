@@ -15,6 +15,7 @@ use crate::snapshot::{self, Chunk};
 use crate::source::Source;
 use crate::target::Time;
 use crate::timeline::{Position, Snapshot};
+use crate::uploader::continues;
 
 /// A snapshot that is uploaded, and waits until the log before it is.
 #[derive(Debug)]
@@ -46,6 +47,7 @@ impl Maintenance {
             || self.is_sweep_due(manifest, source.now()) || self.is_snapshot_due(source, manifest);
         self.pending.is_some()
             || (manifest.uploader == source.identity().instance.0
+                && continues(manifest, source)
                 && (self.has_garbage || has_work()))
     }
 

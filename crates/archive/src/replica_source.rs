@@ -44,11 +44,17 @@ impl Source for ReplicaSource {
 
     fn view(&self) -> View {
         let status = self.replica.status();
+        let loss = status.config.as_ref().and_then(|it| it.accepted_loss);
         let preferred = status
             .config
             .map(|it| it.in_sync_set().find(|id| *id != it.primary).unwrap_or(it.primary));
         let is_preferred = preferred == Some(self.replica.instance());
-        View { start: self.replica.log_start(), commit: status.commit, is_preferred }
+        View {
+            start: self.replica.log_start(),
+            commit: status.commit,
+            is_preferred,
+            accepted_loss_epoch: loss.map_or(0, |it| it.epoch),
+        }
     }
 
     fn position(&self, lsn: Lsn) -> Option<Position> {

@@ -18,6 +18,8 @@ pub struct View {
     pub commit: Lsn,
     /// Whether it should upload: it is the first mirror in sync, or a primary without one.
     pub is_preferred: bool,
+    /// The epoch that began with the last accepted loss of data; 0 if there was none.
+    pub accepted_loss_epoch: u64,
 }
 
 /// A replica, with the clock of its host.

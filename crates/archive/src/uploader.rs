@@ -23,12 +23,12 @@ const OBJECTS_PER_ROUND: usize = 8;
 /// The relation of a replica's committed log to the current timeline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Relation {
-    /// The replica has less, or is of an older history.
+    /// The replica has less, or has another history that no administrator has chosen.
     Behind,
     Continues,
     /// The replica has recycled the log that comes next.
     Gap,
-    /// A later epoch of the replica has given up archived commits.
+    /// An administrator has given up archived commits, or the replica is too far ahead to tell.
     Forked,
 }
 
@@ -41,12 +41,20 @@ fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Rela
     }
     let is_newer =
         own(view.commit.0).is_some_and(|own| own.epoch > end.epoch && own.lsn >= origin.lsn);
+    // A copy of the disks starts with a higher epoch too, so that alone proves nothing.
+    let may_fork =
+        view.accepted_loss_epoch > end.epoch || (view.start.0 > end.lsn && own(end.lsn).is_none());
     Ok(match own(end.lsn) == Some(end) {
         true if view.start.0 > end.lsn => Relation::Gap,
         true => Relation::Continues,
-        false if is_newer => Relation::Forked,
+        false if is_newer && may_fork => Relation::Forked,
         false => Relation::Behind,
     })
+}
+
+/// Returns whether a replica has all commits of the current timeline.
+pub(crate) fn continues(manifest: &Manifest, source: &dyn Source) -> bool {
+    matches!(relation(manifest, source.view(), source), Ok(Relation::Continues | Relation::Gap))
 }
 
 /// The uploader of one replica. It has no clock and no thread of its own.
@@ -100,6 +108,9 @@ impl Uploader {
             return confirmed.map_or(Ok(false), |(_, at)| self.begin_timeline(source, None, at));
         };
         let (relation, end) = (relation(&seen, view, source)?, seen.current.tip.lsn);
+        if relation == Relation::Behind && confirmed.is_some() {
+            return Err(ArchiveError::Diverged);
+        }
         self.keep(source, seen.clone());
         let rounds =
             stalled.filter(|(at, _)| *at == end).map_or(0, |(_, rounds)| rounds.saturating_add(1));
@@ -116,12 +127,6 @@ impl Uploader {
             }
             (Relation::Forked, Some((_, at))) => {
                 return self.begin_timeline(source, Some(&seen), at);
-            }
-            (Relation::Behind, Some(_)) => {
-                return Err(ArchiveError::local(
-                    "the archive has commits that this primary lacks; restore them, or give the \
-                     cluster a new archive",
-                ));
             }
             _ => return Ok(false),
         };

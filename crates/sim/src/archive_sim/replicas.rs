@@ -32,6 +32,7 @@ struct Log {
     retained: Lsn,
     is_primary: bool,
     is_preferred: bool,
+    accepted_loss_epoch: u64,
 }
 
 impl Log {
@@ -89,7 +90,12 @@ impl Source for Replica {
 
     fn view(&self) -> View {
         let log = self.log.lock();
-        View { start: log.start, commit: log.end(), is_preferred: log.is_preferred }
+        View {
+            start: log.start,
+            commit: log.end(),
+            is_preferred: log.is_preferred,
+            accepted_loss_epoch: log.accepted_loss_epoch,
+        }
     }
 
     fn position(&self, lsn: Lsn) -> Option<Position> {
@@ -185,7 +191,9 @@ impl Shard {
             None if !is_calm && sim.chance(25) => {
                 self.is_forked = self.accepts_losses;
                 sim.count(if self.is_forked { "accepted losses" } else { "failovers" });
-                if !self.is_forked {
+                if self.is_forked {
+                    self.replicas[other].log.lock().accepted_loss_epoch = self.epoch.number + 1;
+                } else {
                     self.replicas[other].catch_up(&self.primary());
                 }
                 self.replicas[self.primary].log.lock().is_preferred = true;
