@@ -1,6 +1,7 @@
 //! The handle of an archive: immutable objects, and manifests that change by compare-and-swap.
 //!
-//! A manifest has a copy, which takes its place if it is lost or corrupt.
+//! A manifest has a copy, which takes its place if it is lost or corrupt. The copy never goes back,
+//! and lacks only changes whose writer got no answer.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -55,6 +56,8 @@ impl ObjectRef {
 
 /// A manifest and its revision, which grows with each change.
 type Revised<T> = (u64, T);
+/// One copy of a manifest or its corruption, and the condition for replacing it.
+type Stored<T> = (Result<Revised<T>>, Condition);
 
 /// An archive. Clones share its connections.
 #[derive(Clone)]
@@ -125,6 +128,10 @@ impl Archive {
     pub(crate) fn create(&self, name: &str, payload: Vec<u8>) -> Result<bool> {
         let condition =
             if self.enforces(Rule::WriteIfAbsent) { Condition::Absent } else { Condition::Always };
+        self.write(name, payload, condition)
+    }
+
+    fn write(&self, name: &str, payload: Vec<u8>, condition: Condition) -> Result<bool> {
         self.objects.write(name, self.keys()?.seal(name, payload)?, condition)
     }
 
@@ -171,11 +178,7 @@ impl Archive {
         decode(&object.name, &checked(object, self.read_unlisted(&object.name)?)?)
     }
 
-    /// Reads one copy of a manifest, and the condition for replacing it.
-    fn read_copy<T: DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<(Result<Revised<T>>, Condition)> {
+    fn read_copy<T: DeserializeOwned>(&self, name: &str) -> Result<Stored<T>> {
         let (stored, version) = self.objects.read(name)?.unzip();
         let condition = version.map_or(Condition::Absent, Condition::Unchanged);
         match self.payload(name, stored).and_then(|payload| decode(name, &payload)) {
@@ -184,23 +187,12 @@ impl Archive {
         }
     }
 
-    fn read_revised<T: DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<(Option<Revised<T>>, Condition)> {
-        let (error, condition) = match self.read_copy(name)? {
-            (Ok(found), condition) => return Ok((Some(found), condition)),
-            (Err(error), condition) => (error, condition),
-        };
-        match (self.read_copy(&copy_of(name))?, &condition) {
-            ((Ok(found), _), _) => Ok((Some(found), condition)),
-            ((_, Condition::Absent), Condition::Absent) => Ok((None, condition)),
-            _ => Err(error),
-        }
-    }
-
     pub(crate) fn read_manifest<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        Ok(self.read_revised(name)?.0.map(|(_, manifest)| manifest))
+        let found = match self.read_copy(name)? {
+            (Ok(found), _) => Some(found),
+            main => newer(main, self.read_copy(&copy_of(name))?)?,
+        };
+        Ok(found.map(|(_, manifest)| manifest))
     }
 
     /// Reads both copies of a manifest, returns the newer one, and reports what is wrong with them.
@@ -225,20 +217,25 @@ impl Archive {
         name: &str,
         mut change: impl FnMut(Option<T>) -> Result<T>,
     ) -> Result<T> {
+        let copy_name = copy_of(name);
         for _ in 0..MAX_SWAP_ATTEMPTS {
-            let (old, condition) = self.read_revised::<T>(name)?;
-            let (revision, old) = old.unzip();
+            // ORDER: as in `check_manifest`.
+            let (copy, main) = (self.read_copy::<T>(&copy_name)?, self.read_copy::<T>(name)?);
+            let [main_state, copy_state] = [&main, &copy]
+                .map(|(found, condition)| (found.as_ref().ok().map(|it| it.0), condition.clone()));
+            let (revision, old) = newer(main, copy)?.unzip();
             let new = change(old.clone())?;
-            if old.as_ref() == Some(&new) {
-                return Ok(new);
-            }
-            let (keys, payload) =
-                (self.keys()?, encode(&(revision.unwrap_or(0).saturating_add(1), &new))?);
-            let condition =
-                if self.enforces(Rule::CompareAndSwap) { condition } else { Condition::Always };
-            if self.objects.write(name, keys.seal(name, payload.clone())?, condition)? {
-                let copy = copy_of(name);
-                self.objects.write(&copy, keys.seal(&copy, payload)?, Condition::Always)?;
+            let is_changed = old.as_ref() != Some(&new);
+            let next = revision.unwrap_or(0).saturating_add(is_changed.into());
+            let swap = |name: &str, (found, condition): (Option<u64>, Condition)| {
+                if !is_changed && found == revision {
+                    return Ok(true);
+                }
+                let condition =
+                    if self.enforces(Rule::CompareAndSwap) { condition } else { Condition::Always };
+                self.write(name, encode(&(next, &new))?, condition)
+            };
+            if swap(name, main_state)? && swap(&copy_name, copy_state)? {
                 return Ok(new);
             }
         }
@@ -261,6 +258,16 @@ impl Archive {
             return Err(ArchiveError::Config(cause.to_owned()));
         }
         Ok(())
+    }
+}
+
+/// Returns the newer sound copy of a manifest, or `None` if it was never written.
+fn newer<T>(main: Stored<T>, copy: Stored<T>) -> Result<Option<Revised<T>>> {
+    match (main, copy) {
+        ((Ok(main), _), (Ok(copy), _)) => Ok(Some(if copy.0 > main.0 { copy } else { main })),
+        ((Ok(found), _), _) | (_, (Ok(found), _)) => Ok(Some(found)),
+        ((_, Condition::Absent), (_, Condition::Absent)) => Ok(None),
+        ((Err(error), _), _) => Err(error),
     }
 }
 

@@ -90,6 +90,8 @@ pub struct Inventory {
     pub(crate) archive: Archive,
     pub(crate) cluster: ClusterManifest,
     pub(crate) shards: BTreeMap<i32, Manifest>,
+    /// The manifests and copies that are missing or corrupt.
+    lost: Vec<String>,
 }
 
 impl Inventory {
@@ -119,7 +121,11 @@ impl Inventory {
             .ok_or(ArchiveError::NoArchive)?;
         // The manifests above may be older than a point that was created meanwhile.
         cluster.points.retain(|point| before.points.contains(point));
-        Ok(Self { archive: archive.clone(), cluster, shards })
+        let lost = findings.iter().filter_map(|finding| match finding {
+            ArchiveError::Corrupt { object, .. } => Some(object.clone()),
+            _ => None,
+        });
+        Ok(Self { archive: archive.clone(), cluster, shards, lost: lost.collect() })
     }
 
     /// Returns the restore points, the oldest first.
@@ -190,6 +196,23 @@ impl Inventory {
     /// # Errors
     /// [`ArchiveError::NotRestorable`] if the archive lacks it, or the log cannot be read.
     pub fn plan(&self, target: &Target) -> Result<Plan> {
+        let plan = self.plan_listed(target)?;
+        let names = plan.shards.iter().map(|it| Manifest::name(it.shard));
+        let lost =
+            names.chain([cluster_manifest::NAME.to_owned()]).find(|it| self.lost.contains(it));
+        // Only the latest state depends on what a copy may lack.
+        match lost.filter(|_| *target == Target::Latest) {
+            Some(name) => Err(ArchiveError::NotRestorable(format!(
+                "the archive's object {name} is lost or corrupt, and its copy may lack the last \
+                 upload. It reaches {}; give a time, or add --nearest",
+                plan.time
+            ))),
+            None => Ok(plan),
+        }
+    }
+
+    /// Plans with the manifests as they were read, also from copies.
+    fn plan_listed(&self, target: &Target) -> Result<Plan> {
         let periods = self.cluster.timed_periods().rev();
         let plan = match target {
             Target::Name(name) => {
@@ -216,7 +239,7 @@ impl Inventory {
     /// # Errors
     /// The same, if there is none.
     pub fn plan_nearest(&self, target: &Target) -> Result<Plan> {
-        let wanted = match (self.plan(target), target) {
+        let wanted = match (self.plan_listed(target), target) {
             (Err(ArchiveError::NotRestorable(_)), Target::Name(name)) => {
                 self.point(name)?.cut.began
             }
