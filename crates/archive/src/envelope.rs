@@ -4,7 +4,7 @@
 //! |---|---|
 //! | any | payload |
 //! | 16, 32, 8 | only if encrypted: tag of AES-256-GCM, salt, id of the key |
-//! | 1, 1 | whether it is encrypted; format version, 1 |
+//! | 1, 1 | whether it is encrypted; format version, 2 |
 //! | 4 | CRC-32 of the object's name and all bytes before, little-endian |
 //!
 //! The checksum needs no key, so a wrong key is told apart from corruption. Checksum and tag cover
@@ -20,7 +20,7 @@ use ring::{digest, error::Unspecified};
 
 use crate::error::{ArchiveError, Result};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 struct Key(Vec<u8>);
 
@@ -87,7 +87,7 @@ impl Keys {
             return Err(corrupt("fails its checksum: it was changed, truncated or swapped"));
         };
         if *version != VERSION {
-            let cause = format!("the archive has format {version}; use a newer release");
+            let cause = format!("the archive has format {version}; use the release that wrote it");
             return Err(ArchiveError::Config(cause));
         }
         if *is_encrypted == 0 {

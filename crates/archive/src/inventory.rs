@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
+use crate::clock::merged;
 use crate::cluster_manifest::{self, ClusterManifest, Layout, Period, RestorePoint};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Manifest, not_archived};
@@ -181,11 +182,11 @@ impl Inventory {
         let of_period = |(period, times): (&Period, RangeInclusive<Time>)| {
             period.layout.shards.iter().fold(vec![times], |common, shard| {
                 let windows = self.shards.get(shard).into_iter().flat_map(Manifest::windows);
-                let overlaps = |window: Window<'_>| {
-                    let (from, to) = window.times.into_inner();
+                let overlaps = |times: RangeInclusive<Time>| {
+                    let (from, to) = times.into_inner();
                     common.iter().map(move |it| from.max(*it.start())..=to.min(*it.end()))
                 };
-                merged(windows.flat_map(overlaps))
+                merged(windows.flat_map(|it| it.restorable()).flat_map(overlaps))
             })
         };
         merged(self.cluster.timed_periods().flat_map(of_period))
@@ -303,7 +304,8 @@ impl Inventory {
         let mut positions = BTreeMap::new();
         for shard in &period.layout.shards {
             let Some(manifest) = self.shards.get(shard) else { return Ok(None) };
-            let Some(window) = manifest.windows().find(|it| it.times.contains(&time)) else {
+            let has_time = |it: &Window<'_>| it.restorable().iter().any(|it| it.contains(&time));
+            let Some(window) = manifest.windows().find(has_time) else {
                 return Ok(None);
             };
             let lsn = self.archive.lsn_at(manifest, &window, time)?;
@@ -361,18 +363,4 @@ impl Inventory {
         let shards = positions.iter().map(plan).collect::<Option<_>>()?;
         Some(Plan { time, layout: layout.clone(), epoch: self.cluster.epoch, shards })
     }
-}
-
-/// Sorts ranges, and joins those that overlap.
-fn merged(ranges: impl Iterator<Item = RangeInclusive<Time>>) -> Vec<RangeInclusive<Time>> {
-    let mut ranges: Vec<_> = ranges.filter(|it| !it.is_empty()).collect();
-    ranges.sort_by_key(|it| *it.start());
-    ranges.dedup_by(|next, last| {
-        let overlaps = next.start() <= last.end();
-        if overlaps {
-            *last = *last.start()..=*next.end().max(last.end());
-        }
-        overlaps
-    });
-    ranges
 }

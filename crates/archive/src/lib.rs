@@ -8,6 +8,7 @@
 //! - [`Archive`]: sealed objects and manifests; `envelope` checksums and encrypts them
 //! - [`Objects`]: the store below it; `backend` implements it with the crate `object_store`
 //! - `manifest`, `timeline`: the contents for one shard; `retention`: what is removed
+//! - `clock`: what a manifest knows of clocks that jump
 //! - `cluster_manifest`: the distribution of rows over time, and the restore points
 //! - [`Uploader`], [`Maintenance`]: archive the log and the state of a [`Source`]
 //! - [`Archiver`]: their threads beside a replica
@@ -20,6 +21,7 @@ mod archive;
 mod archiver;
 #[cfg(feature = "folder")]
 mod backend;
+mod clock;
 mod cluster_manifest;
 mod envelope;
 mod error;

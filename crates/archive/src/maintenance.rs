@@ -78,7 +78,8 @@ impl Maintenance {
             let (at, chunks) = snapshot::upload(&self.archive, &manifest, source.store())?;
             let index = self.archive.create_index(&manifest, &chunks)?;
             let bytes = chunks.iter().map(|chunk| chunk.object.bytes).sum();
-            let snapshot = Snapshot { at: at.0, sealed: now, taken: source.now(), bytes, index };
+            let (taken, uptime) = (source.now(), manifest.uptime.elapsed);
+            let snapshot = Snapshot { at: at.0, sealed: now, taken, uptime, bytes, index };
             self.pending = source.position(at).map(|position| PendingSnapshot {
                 seen: manifest,
                 position,
@@ -100,7 +101,7 @@ impl Maintenance {
         });
         let is_long =
             shares.sum::<u128>() >= self.options.snapshot_bytes.max(last.bytes / 2).into();
-        let is_old = source.now().since(last.taken) >= self.options.snapshot_interval();
+        let is_old = manifest.uptime.since(last.uptime) >= self.options.snapshot_interval();
         (applied > last.at && (is_long || is_old))
             || (applied >= last.at && manifest.wants_snapshot)
     }
@@ -122,6 +123,7 @@ impl Maintenance {
             if is_valid && !is_waiting && fits && is_newest {
                 timeline.snapshots.push(Snapshot {
                     sealed: timeline.sealed_before(snapshot.at),
+                    uptime: manifest.uptime.elapsed,
                     ..snapshot.clone()
                 });
                 manifest.wants_snapshot = false;
@@ -134,13 +136,13 @@ impl Maintenance {
     fn is_sweep_due(&self, manifest: &Manifest, now: Time) -> bool {
         let mut kept = manifest.clone();
         expire(&mut kept, &self.options, now);
-        kept != *manifest || now.since(manifest.swept) >= self.options.keep
+        kept != *manifest || manifest.uptime.since(manifest.swept) >= self.options.keep
     }
 
     fn raise_floor(&self, manifest: &mut Manifest, now: Time) {
         expire(manifest, &self.options, now);
         manifest.raise_generation();
-        manifest.swept = now;
+        manifest.swept = manifest.uptime.elapsed;
     }
 
     /// Deletes the objects of earlier generations that this manifest does not name.

@@ -6,9 +6,12 @@
 //! Each name ends with the manifest's *generation* at the upload. A deletion first raises the
 //! generation, and touches only older objects. A deleted name never enters a manifest again.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, ObjectRef, Rule};
+use crate::clock::Uptime;
 use crate::error::{ArchiveError, Result};
 use crate::target::Time;
 use crate::timeline::{Position, Timeline, Window};
@@ -22,8 +25,9 @@ pub(crate) struct Manifest {
     /// An early position. Groups with equal peers have equal ids, but do not share this.
     pub(crate) origin: Position,
     pub(crate) generation: u64,
-    /// When the last deletion began.
-    pub(crate) swept: Time,
+    pub(crate) uptime: Uptime,
+    /// The uptime at which the last deletion began.
+    pub(crate) swept: Duration,
     /// The replica that uploaded last, and takes the snapshots; 0 if there is none.
     pub(crate) uploader: u128,
     /// Whether the next snapshot is due, and must not reuse chunks.

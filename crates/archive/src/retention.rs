@@ -1,7 +1,8 @@
 //! Retention: the snapshots and the log that a manifest stops naming.
 //!
 //! Every moment within `keep` stays restorable, and so do the newest snapshots and all restore
-//! points. This file does no I/O.
+//! points. Age counts by the clock and by the uptime, so a clock that jumps ahead deletes nothing.
+//! This file does no I/O.
 
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
@@ -12,7 +13,9 @@ use crate::timeline::Timeline;
 pub(crate) fn expire(manifest: &mut Manifest, options: &ArchiveOptions, now: Time) {
     let all: Vec<_> = manifest.timelines().flat_map(|timeline| &timeline.snapshots).collect();
     // The oldest moment to keep needs the snapshot before it.
-    let by_age = all.iter().rposition(|it| now.since(it.sealed.max(it.taken)) >= options.keep);
+    let by_age = all.iter().rposition(|it| {
+        now.since(it.sealed.max(it.taken)).min(manifest.uptime.since(it.uptime)) >= options.keep
+    });
     let mut expired = by_age.unwrap_or(0).min(all.len().saturating_sub(options.keep_snapshots));
     let pins = manifest.pins.clone();
     for timeline in manifest.timelines_mut().filter(|it| !it.snapshots.is_empty()) {

@@ -12,10 +12,8 @@ use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::ObjectRef;
+use crate::clock::{MAX_SKEW, RepeatedTimes};
 use crate::target::Time;
-
-/// Clocks that differ by more are not skewed: one of them is wrong.
-pub(crate) const MAX_SKEW: Duration = Duration::from_secs(60);
 
 /// An LSN with the epoch of the byte before it. Logs that share a position are equal up to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
@@ -56,6 +54,8 @@ pub(crate) struct Snapshot {
     /// No block before `at` is later than this.
     pub(crate) sealed: Time,
     pub(crate) taken: Time,
+    /// The uptime of the manifest when the snapshot entered it.
+    pub(crate) uptime: Duration,
     pub(crate) bytes: u64,
     /// The list of its chunks.
     pub(crate) index: ObjectRef,
@@ -68,6 +68,7 @@ pub(crate) struct Tip {
     /// The running hash; `None` before the first block.
     pub(crate) hash: Option<u128>,
     pub(crate) sealed: Time,
+    pub(crate) repeated: RepeatedTimes,
     /// The start of the timeline, then that of each later epoch.
     pub(crate) epochs: Vec<Position>,
 }
@@ -86,7 +87,11 @@ impl Tip {
             self.epochs.push(Position::new(epoch, block.lsn()));
         }
         (self.lsn, self.hash) = (block.end().0, Some(block.hash_after().0));
-        self.sealed = self.sealed.max(Time(block.header().sealed_micros));
+        // The head of a segment has no time.
+        if let sealed @ Time(1..) = Time(block.header().sealed_micros) {
+            self.repeated.observe(sealed, self.sealed, Duration::ZERO);
+            self.sealed = self.sealed.max(sealed);
+        }
         true
     }
 
@@ -121,6 +126,11 @@ pub(crate) struct Window<'a> {
 }
 
 impl Window<'_> {
+    /// Returns those of its times that name one state.
+    pub(crate) fn restorable(&self) -> Vec<RangeInclusive<Time>> {
+        self.timeline.tip.repeated.removed_from(&self.times)
+    }
+
     pub(crate) fn contains(&self, position: Position) -> bool {
         (self.snapshot.at..=self.end).contains(&position.lsn) && self.timeline.contains(position)
     }
@@ -133,7 +143,7 @@ impl Timeline {
             number,
             start: start.lsn,
             began,
-            tip: Tip { lsn: start.lsn, hash: None, sealed: began, epochs: vec![start] },
+            tip: Tip { lsn: start.lsn, sealed: began, epochs: vec![start], ..Tip::default() },
             complete: Time::default(),
             skipped: (Time::default(), Time::default()),
             extents: Vec::new(),

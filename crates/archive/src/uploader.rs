@@ -4,16 +4,19 @@
 //! uploads. The primary takes over if the archive stands still, and it alone begins timelines and
 //! testifies that an idle archive is complete. Safety does not depend on these roles.
 
+use std::time::Duration;
+
 use outrigger_wal::{Lsn, PAGE_BYTES};
 
 use crate::archive::{Archive, ObjectRef};
+use crate::clock::{MAX_SKEW, Uptime};
 use crate::error::{ArchiveError, Result};
 use crate::log_reader::for_each_block;
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
 use crate::source::{Source, View};
 use crate::target::Time;
-use crate::timeline::{Extent, MAX_SKEW, Position, Timeline, Tip};
+use crate::timeline::{Extent, Position, Timeline, Tip};
 
 /// Rounds for which a primary leaves a lagging archive to its mirror.
 const PATIENCE_ROUNDS: u32 = 2;
@@ -130,10 +133,10 @@ impl Uploader {
             }
             _ => return Ok(false),
         };
-        let extended =
-            if wants_upload { Some(self.upload(source, &seen, view.commit)?) } else { None };
+        // A store that is too full for log may still take the uptime, which its retention needs.
+        let extended = wants_upload.then(|| self.upload(source, &seen, view.commit)).transpose();
         let record = |manifest: &mut Manifest| {
-            if let Some((tip, extents)) = &extended
+            if let Ok(Some((tip, extents))) = &extended
                 && manifest.accepts_uploads(&seen, &self.archive)
                 && (&manifest.current.tip, &manifest.current.extents)
                     == (&seen.current.tip, &seen.current.extents)
@@ -142,7 +145,11 @@ impl Uploader {
                 manifest.current.extents.clone_from(extents);
                 manifest.uploader = if has_turn { identity.instance.0 } else { manifest.uploader };
             }
-            let timeline = &mut manifest.current;
+            let (timeline, interval) = (&mut manifest.current, self.options.interval);
+            if confirmed.is_some() && timeline.number == seen.current.number {
+                manifest.uptime.advance(now, interval);
+                timeline.tip.repeated.observe(now, seen.current.complete, interval);
+            }
             let proved = proofs.iter().flatten().filter(|(_, at)| timeline.contains(*at));
             // Later blocks are sealed later, so they were not acknowledged by then.
             let by_blocks = (timeline.tip.sealed > timeline.began).then_some(timeline.tip.sealed);
@@ -151,12 +158,15 @@ impl Uploader {
             );
         };
         let manifest = self.archive.change(seen.shard, record)?;
-        let has_more = wants_upload && manifest != seen && manifest.current.tip.lsn < view.commit.0;
+        let has_moved =
+            (&manifest.current, manifest.generation) != (&seen.current, seen.generation);
+        let has_more = wants_upload && has_moved && manifest.current.tip.lsn < view.commit.0;
         self.keep(source, manifest);
+        extended?;
         if seen.current.complete.since(now) > MAX_SKEW && !has_more {
             return Err(ArchiveError::Local(format!(
                 "the archive has reached {}, and this host's clock only {now}; the log is \
-                 uploaded, but restores by time need correct clocks",
+                 uploaded, but times that a clock shows twice cannot be restored; check the clocks",
                 seen.current.complete
             )));
         }
@@ -191,7 +201,8 @@ impl Uploader {
                         segment_bytes: identity.segment_bytes,
                         origin,
                         generation: 1,
-                        swept: now,
+                        uptime: Uptime::new(now),
+                        swept: Duration::ZERO,
                         uploader: 0,
                         wants_snapshot: false,
                         pins: Vec::new(),
@@ -248,7 +259,7 @@ impl Uploader {
                 from: listed.first().map_or(tip.lsn, |first| first.from),
                 to: tip.lsn,
                 sealed: tip.sealed,
-                log_bytes: listed.iter().map(|it| it.log_bytes).sum(),
+                log_bytes: listed.iter().map(|it| it.log_bytes).fold(0, u64::saturating_add),
                 object: self.archive.create_index(seen, &listed)?,
                 is_index: true,
             });
