@@ -43,12 +43,15 @@ impl Maintenance {
 
     /// Returns whether a round would have work under this manifest.
     pub(crate) fn is_due(&self, source: &dyn Source, manifest: &Manifest) -> bool {
-        let has_work =
-            || self.is_sweep_due(manifest, source.now()) || self.is_snapshot_due(source, manifest);
-        self.pending.is_some()
-            || (manifest.uploader == source.identity().instance.0
-                && continues(manifest, source)
-                && (self.has_garbage || has_work()))
+        self.pending.is_some() || self.has_work(source, manifest)
+    }
+
+    fn has_work(&self, source: &dyn Source, manifest: &Manifest) -> bool {
+        manifest.uploader == source.identity().instance.0
+            && continues(manifest, source)
+            && (self.has_garbage
+                || self.is_sweep_due(manifest, source.now())
+                || self.is_snapshot_due(source, manifest))
     }
 
     /// Does what is due. Returns whether it has uploaded or recorded a snapshot.
@@ -56,12 +59,16 @@ impl Maintenance {
     /// # Errors
     /// Any error leaves the archive consistent, and the next round tries again.
     pub fn round(&mut self, source: &dyn Source) -> Result<bool> {
+        if self.record_snapshot()? {
+            return Ok(true);
+        }
         let mut manifest = self.archive.manifest(source.identity().shard.0)?;
-        if self.pending.is_some() || !self.is_due(source, &manifest) {
-            return self.record_snapshot();
+        if !self.has_work(source, &manifest) {
+            return Ok(false);
         }
         let now = source.now();
-        // ORDER: deletion comes first, because a full store accepts no snapshot.
+        // ORDER: deletion comes first, because a full store accepts no snapshot, and no log that a
+        // pending one waits for.
         if self.is_sweep_due(&manifest, now) {
             if !self.archive.enforces(Rule::FloorBeforeDeletion) {
                 self.raise_floor(&mut manifest, now);
@@ -73,7 +80,7 @@ impl Maintenance {
         // ORDER: a durable manifest has given the objects up.
         let deleted = if self.has_garbage { self.delete_garbage(&manifest) } else { Ok(()) };
         self.has_garbage = deleted.is_err();
-        let is_due = self.is_snapshot_due(source, &manifest);
+        let is_due = self.pending.is_none() && self.is_snapshot_due(source, &manifest);
         if is_due {
             let (at, chunks) = snapshot::upload(&self.archive, &manifest, source.store())?;
             let index = self.archive.create_index(&manifest, &chunks)?;
