@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
 use crate::error::{ArchiveError, Result};
+use crate::manifest::Manifest;
 use crate::target::Time;
 use crate::timeline::Position;
 
@@ -92,6 +93,17 @@ impl Period {
             .get(&shard)
             .filter(|_| !self.is_open)
             .map_or(first, |last| first.min(*last))
+    }
+
+    /// Returns whether retention has removed all states that a shard had in this closed period.
+    fn has_expired(&self, manifest: &Manifest) -> bool {
+        let [first, last] = [&self.first, &self.last].map(|it| it.positions.get(&manifest.shard));
+        let Some((first, last)) = first.zip(last).filter(|_| !self.is_open) else { return false };
+        let ends = manifest
+            .windows()
+            .map(|it| [it.snapshot.at, it.end].map(|lsn| it.timeline.tip.position(lsn)));
+        let mut not_before = ends.filter(|[_, end]| end >= first).peekable();
+        not_before.peek().is_some() && not_before.all(|[start, _]| start > *last)
     }
 }
 
@@ -208,6 +220,15 @@ impl Archive {
             }
             manifest.epoch = epoch;
             manifest.observe(layout, is_open, cut);
+            // Each move of rows leaves a period. One shard tells which of them have expired.
+            if is_open
+                && manifest.periods.len() > 1
+                && let Some(Ok(shard)) = layout.shards.first().map(|it| self.manifest(*it))
+            {
+                let newest = manifest.periods.pop();
+                manifest.periods.retain(|period| !period.has_expired(&shard));
+                manifest.periods.extend(newest);
+            }
             Ok(())
         })
     }

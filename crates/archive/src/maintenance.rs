@@ -17,6 +17,9 @@ use crate::target::Time;
 use crate::timeline::{Position, Snapshot};
 use crate::uploader::continues;
 
+/// A sweep reads every index and lists every object, and a busy shard has a snapshot each minute.
+const SWEEPS_PER_SNAPSHOT_INTERVAL: u32 = 8;
+
 /// A snapshot that is uploaded, and waits until the log before it is.
 #[derive(Debug)]
 struct PendingSnapshot {
@@ -141,9 +144,13 @@ impl Maintenance {
 
     /// Returns whether something has expired, or abandoned uploads may have gathered.
     fn is_sweep_due(&self, manifest: &Manifest, now: Time) -> bool {
+        let pause = manifest.uptime.since(manifest.swept);
+        if pause < self.options.snapshot_interval() / SWEEPS_PER_SNAPSHOT_INTERVAL {
+            return false;
+        }
         let mut kept = manifest.clone();
         expire(&mut kept, &self.options, now);
-        kept != *manifest || manifest.uptime.since(manifest.swept) >= self.options.keep
+        kept != *manifest || pause >= self.options.keep
     }
 
     fn raise_floor(&self, manifest: &mut Manifest, now: Time) {
