@@ -114,6 +114,8 @@ pub(crate) struct ClusterManifest {
     pub(crate) epoch: u64,
     pub(crate) periods: Vec<Period>,
     pub(crate) points: Vec<RestorePoint>,
+    /// How often the deletion of a point has begun.
+    pub(crate) deletions: u64,
 }
 
 impl ClusterManifest {
@@ -171,7 +173,7 @@ impl Archive {
         &self,
         cluster: u128,
         mut change: impl FnMut(&mut ClusterManifest) -> Result<()>,
-    ) -> Result<()> {
+    ) -> Result<ClusterManifest> {
         let claim_and_change = |found: Option<ClusterManifest>| {
             if found.is_none() {
                 self.check_conditions(&format!("probe-{cluster:x}-{}", Time::now().0))?;
@@ -183,7 +185,7 @@ impl Archive {
             }
             change(&mut manifest).map(|()| manifest)
         };
-        self.update(NAME, claim_and_change).map(drop)
+        self.update(NAME, claim_and_change)
     }
 
     /// Claims the archive for a shard without a coordinator. Its rows never move.
@@ -197,6 +199,7 @@ impl Archive {
             manifest.periods.push(Period { is_open: true, ..period });
             Ok(())
         })
+        .map(drop)
     }
 
     /// Records the present layout for the coordinator of `epoch`, with a cut if all shards answer.
@@ -231,6 +234,7 @@ impl Archive {
             }
             Ok(())
         })
+        .map(drop)
     }
 }
 

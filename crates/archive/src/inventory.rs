@@ -2,7 +2,7 @@
 //!
 //! A moment that the archive lacks is refused. It is never replaced by another one silently.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -133,6 +133,14 @@ impl Inventory {
     #[must_use]
     pub fn points(&self) -> &[RestorePoint] {
         &self.cluster.points
+    }
+
+    /// Returns the names of points whose creation or deletion has not ended. They cannot be
+    /// restored, and retain log until [`Archive::delete_point`] removes them.
+    #[must_use]
+    pub fn unfinished_points(&self) -> BTreeSet<&str> {
+        let names = self.shards.values().flat_map(|it| &it.pins).map(|pin| pin.name.as_str());
+        names.filter(|name| self.points().iter().all(|point| point.name != *name)).collect()
     }
 
     /// Returns whether the archive is one of the key-value server.

@@ -32,10 +32,18 @@ pub(crate) struct Manifest {
     pub(crate) uploader: u128,
     /// Whether the next snapshot is due, and must not reuse chunks.
     pub(crate) wants_snapshot: bool,
-    /// The positions that restore points need, with their names.
-    pub(crate) pins: Vec<(String, Position)>,
+    pub(crate) pins: Vec<Pin>,
     pub(crate) earlier: Vec<Timeline>,
     pub(crate) current: Timeline,
+}
+
+/// A position that a restore point needs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Pin {
+    pub(crate) name: String,
+    pub(crate) position: Position,
+    /// The deletions of points in the cluster's manifest when this one's creation began.
+    pub(crate) deletions: u64,
 }
 
 impl Manifest {

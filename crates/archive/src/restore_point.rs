@@ -2,6 +2,9 @@
 //!
 //! Each shard's manifest pins its position before the cluster's manifest names the point. So a
 //! listed point can be restored, and retention cannot overtake its creation.
+//!
+//! Deletions are counted. One removes only the pins of creations that began before it, and those
+//! can no longer list their points.
 
 use std::time::{Duration, Instant};
 
@@ -10,6 +13,7 @@ use outrigger_wal::ClusterId;
 use crate::archive::Archive;
 use crate::cluster_manifest::{ClusterManifest, RestorePoint};
 use crate::error::{ArchiveError, Result};
+use crate::manifest::Pin;
 use crate::target::Target;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,7 +25,8 @@ impl Archive {
     /// [`ArchiveError::NotRestorable`] if not, and [`ArchiveError::Config`] if the name is taken.
     pub fn try_create_point(&self, cluster: ClusterId, point: &RestorePoint) -> Result<()> {
         Target::check_name(&point.name)?;
-        check_free(&self.cluster_manifest()?, point)?;
+        let before = self.cluster_manifest()?;
+        check_free(&before, point)?;
         let lags = |shard| {
             ArchiveError::NotRestorable(format!(
                 "no restore point was created, because content {shard} is not archived that far; \
@@ -36,7 +41,8 @@ impl Archive {
                 .ok_or_else(|| lags(shard))?;
         }
         for (shard, position) in &point.cut.positions {
-            let pin = (point.name.clone(), *position);
+            let pin =
+                Pin { name: point.name.clone(), position: *position, deletions: before.deletions };
             let manifest = self.change(*shard, |manifest| {
                 if !manifest.pins.contains(&pin)
                     && manifest.windows().any(|it| it.contains(*position))
@@ -50,11 +56,18 @@ impl Archive {
         }
         self.change_cluster(cluster.0, |manifest| {
             check_free(manifest, point)?;
-            if !manifest.points.contains(point) {
-                manifest.points.push(point.clone());
+            if manifest.points.contains(point) {
+                return Ok(());
             }
+            if manifest.deletions != before.deletions {
+                let cause =
+                    "no restore point was created, because one was deleted meanwhile; try again";
+                return Err(ArchiveError::NotRestorable(cause.to_owned()));
+            }
+            manifest.points.push(point.clone());
             Ok(())
         })
+        .map(drop)
     }
 
     /// As [`Self::try_create_point`], but waits for the uploads.
@@ -78,22 +91,28 @@ impl Archive {
         }
     }
 
-    /// Deletes a restore point, or what an interrupted creation has left. Returns whether it was
-    /// listed. Retention removes its objects later.
+    /// Deletes a restore point, or what an interrupted creation has left. Returns whether there
+    /// was either. Retention removes its objects later.
     ///
     /// # Errors
     /// A manifest cannot be replaced. The call can be repeated.
     pub fn delete_point(&self, name: &str) -> Result<bool> {
         let before = self.cluster_manifest()?;
         // ORDER: the point is gone before its pins are.
-        self.change_cluster(before.cluster, |manifest| {
+        let after = self.change_cluster(before.cluster, |manifest| {
+            manifest.deletions = manifest.deletions.saturating_add(1);
             manifest.points.retain(|point| point.name != name);
             Ok(())
         })?;
-        for shard in before.periods.last().iter().flat_map(|period| &period.layout.shards) {
-            self.change(*shard, |manifest| manifest.pins.retain(|(of, _)| of != name))?;
+        let mut is_found = before.points.iter().any(|point| point.name == name);
+        let is_deleted = |pin: &Pin| pin.name == name && pin.deletions < after.deletions;
+        for shard in after.periods.last().iter().flat_map(|period| &period.layout.shards) {
+            self.change(*shard, |manifest| {
+                is_found |= manifest.pins.iter().any(is_deleted);
+                manifest.pins.retain(|pin| !is_deleted(pin));
+            })?;
         }
-        Ok(before.points.iter().any(|point| point.name == name))
+        Ok(is_found)
     }
 }
 

@@ -21,8 +21,8 @@ pub(crate) fn expire(manifest: &mut Manifest, options: &ArchiveOptions, now: Tim
     for timeline in manifest.timelines_mut().filter(|it| !it.snapshots.is_empty()) {
         let count = expired.min(timeline.snapshots.len());
         expired -= count;
-        let pins = pins.iter().filter(|(_, pin)| timeline.contains(*pin)).map(|(_, pin)| pin.lsn);
-        let pins: Vec<_> = pins.collect();
+        let pins = pins.iter().map(|pin| pin.position).filter(|it| timeline.contains(*it));
+        let pins: Vec<_> = pins.map(|it| it.lsn).collect();
         if count > 0 {
             remove_oldest(timeline, count, &pins);
         }

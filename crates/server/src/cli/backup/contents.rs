@@ -63,6 +63,12 @@ fn describe(page: &mut Page, inventory: &Inventory) {
     page.rows("restorable", "Restorable moments", MOMENTS, moments);
     page.rows("points", "Restore points", POINTS, inventory.points().iter().map(point).collect());
     page.rows("contents", "Contents", SHARDS, inventory.shards().map(shard).collect());
+    for name in inventory.unfinished_points() {
+        page.line(format!(
+            "the restore point {name} is unfinished, and retains log. Unless it is being created, \
+             run `outrigger backup delete {name}`"
+        ));
+    }
     for shard in inventory.missing_shards() {
         page.line(missing_manifest(shard));
     }
