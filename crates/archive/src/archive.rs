@@ -13,15 +13,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::envelope::Keys;
+use crate::envelope::{ENVELOPE_BYTES, Keys};
 use crate::error::{ArchiveError, Result};
-use crate::objects::{Condition, Objects};
+use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects};
 
 /// Limits of the objects that are read at the same time.
 const READ_OBJECTS: usize = 16;
 const READ_BYTES: u64 = 16 << 20;
-/// Limit of a manifest or index without compression.
-const MAX_DOCUMENT_BYTES: u64 = 256 << 20;
+/// Limit of a payload, and of a manifest or index without compression.
+const MAX_PAYLOAD_BYTES: u64 = MAX_OBJECT_BYTES - ENVELOPE_BYTES;
 const MAX_SWAP_ATTEMPTS: usize = 20;
 
 /// A safety rule of the archive. The simulator finds a violation without any one of them.
@@ -132,6 +132,7 @@ impl Archive {
     }
 
     fn write(&self, name: &str, payload: Vec<u8>, condition: Condition) -> Result<bool> {
+        check_size(&payload)?;
         self.objects.write(name, self.keys()?.seal(name, payload)?, condition)
     }
 
@@ -166,7 +167,10 @@ impl Archive {
                 bytes += next.bytes;
                 group.push(next);
             }
-            let names: Vec<_> = group.iter().map(|it| it.name.as_str()).collect();
+            let names: Vec<_> = group
+                .iter()
+                .map(|it| (&*it.name, it.bytes.saturating_add(ENVELOPE_BYTES)))
+                .collect();
             Some(self.objects.read_many(&names).into_iter().zip(group))
         });
         groups
@@ -282,16 +286,27 @@ fn checked(object: &ObjectRef, payload: Bytes) -> Result<Bytes> {
     Err(ArchiveError::corrupt(&object.name, "is not the object that the manifest names"))
 }
 
+/// Refuses to write what no restore would read.
+fn check_size(payload: &[u8]) -> Result<()> {
+    if payload.len() as u64 <= MAX_PAYLOAD_BYTES {
+        return Ok(());
+    }
+    Err(ArchiveError::local(
+        "an object of the archive would exceed 64 MiB; use smaller rows, or more contents",
+    ))
+}
+
 /// Encodes a manifest or an index.
 pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
     let plain = postcard::to_stdvec(value).map_err(ArchiveError::local)?;
+    check_size(&plain)?;
     zstd::bulk::compress(&plain, 1).map_err(ArchiveError::local)
 }
 
 fn decode<T: DeserializeOwned>(name: &str, payload: &[u8]) -> Result<T> {
     let mut plain = Vec::new();
     let read = zstd::Decoder::with_buffer(payload)
-        .and_then(|it| it.take(MAX_DOCUMENT_BYTES).read_to_end(&mut plain));
+        .and_then(|it| it.take(MAX_PAYLOAD_BYTES).read_to_end(&mut plain));
     let value = read.ok().and_then(|_| postcard::from_bytes(&plain).ok());
     value.ok_or_else(|| ArchiveError::corrupt(name, "cannot be decoded"))
 }

@@ -21,6 +21,8 @@ use ring::{digest, error::Unspecified};
 use crate::error::{ArchiveError, Result};
 
 const VERSION: u8 = 2;
+/// An envelope adds at most this to its payload.
+pub(crate) const ENVELOPE_BYTES: u64 = 64;
 
 struct Key(Vec<u8>);
 

@@ -4,6 +4,9 @@ use bytes::Bytes;
 
 use crate::error::Result;
 
+/// No stored object is larger, in bytes.
+pub(crate) const MAX_OBJECT_BYTES: u64 = 64 << 20;
+
 /// The version of an object, as its store names it.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Version {
@@ -31,12 +34,13 @@ pub trait Objects: Send + Sync {
     /// Writes an object atomically and durably. Returns `false` if the condition did not hold.
     fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool>;
 
-    /// Reads a small object with its version.
+    /// Reads an object with its version. One above 64 MiB is corrupt, and may be returned as empty.
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>>;
 
-    /// Reads several objects, at the same time if the store can.
-    fn read_many(&self, names: &[&str]) -> Vec<Result<Option<Bytes>>> {
-        names.iter().map(|name| Ok(self.read(name)?.map(|(bytes, _)| bytes))).collect()
+    /// Reads several objects, at the same time if the store can. Each name has a limit in bytes,
+    /// above which the object may be returned as empty.
+    fn read_many(&self, names: &[(&str, u64)]) -> Vec<Result<Option<Bytes>>> {
+        names.iter().map(|(name, _)| Ok(self.read(name)?.map(|(bytes, _)| bytes))).collect()
     }
 
     /// Passes the names of all objects below a folder to `found`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ArchiveError, Result};
+use crate::objects::MAX_OBJECT_BYTES;
 
 /// The place of an archive, and its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -89,6 +90,8 @@ impl ArchiveOptions {
             "an archive must keep at least 1s and one snapshot"
         } else if self.object_bytes == 0 || self.index_entries == 0 {
             "objects and indexes of an archive cannot be empty"
+        } else if self.object_bytes > MAX_OBJECT_BYTES / 2 {
+            "an object of an archive can have at most 32 MiB of log"
         } else {
             return Ok(());
         };

@@ -10,7 +10,7 @@ use std::path::Path;
 use outrigger_wal::disk::{DiskError, plain};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::objects::Version;
+use crate::objects::{MAX_OBJECT_BYTES, Version};
 
 /// Returns the version of a file with these contents. Times and inodes of files can repeat.
 pub(super) fn version(bytes: &[u8]) -> Version {
@@ -55,7 +55,9 @@ fn stage_and_swap(
                 .or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
         }
     }
-    if version(&fs::read(path)?) != *expected {
+    // LIMIT: as in a read, a file that is too large counts as empty.
+    let is_too_large = fs::metadata(path)?.len() > MAX_OBJECT_BYTES;
+    if version(&if is_too_large { Vec::new() } else { fs::read(path)? }) != *expected {
         return Ok(false);
     }
     match plain::replace(staged, path) {

@@ -21,7 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use crate::error::{ArchiveError, Result};
-use crate::objects::{Condition, Objects, Version};
+use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects, Version};
 
 pub(crate) struct Backend {
     store: PrefixStore<Box<dyn ObjectStore>>,
@@ -76,13 +76,17 @@ impl Backend {
         })
     }
 
-    async fn fetch(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
+    async fn fetch(&self, name: &str, max_bytes: u64) -> Result<Option<(Bytes, Version)>> {
         let found = match self.store.get(&name.into()).await {
             Err(Error::NotFound { .. }) => return Ok(None),
             found => found.map_err(unavailable)?,
         };
         let version =
             Version { tag: found.meta.e_tag.clone(), generation: found.meta.version.clone() };
+        // LIMIT: the empty object fails its checksum, and so counts as corrupt.
+        if found.meta.size > max_bytes.min(MAX_OBJECT_BYTES) {
+            return Ok(Some((Bytes::new(), version)));
+        }
         Ok(Some((found.bytes().await.map_err(unavailable)?, version)))
     }
 }
@@ -115,14 +119,15 @@ impl Objects for Backend {
     }
 
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
-        Ok(self.run(self.fetch(name))?.map(|(bytes, version)| {
+        Ok(self.run(self.fetch(name, MAX_OBJECT_BYTES))?.map(|(bytes, version)| {
             let version = if self.folder.is_some() { folder::version(&bytes) } else { version };
             (bytes, version)
         }))
     }
 
-    fn read_many(&self, names: &[&str]) -> Vec<Result<Option<Bytes>>> {
-        let reads = names.iter().map(|name| async { Ok(self.fetch(name).await?.map(|it| it.0)) });
+    fn read_many(&self, names: &[(&str, u64)]) -> Vec<Result<Option<Bytes>>> {
+        let reads =
+            names.iter().map(|it| async { Ok(self.fetch(it.0, it.1).await?.map(|it| it.0)) });
         let results = self.run(async { Ok(future::join_all(reads).await) });
         results.unwrap_or_else(|error| vec![Err(error); names.len()])
     }

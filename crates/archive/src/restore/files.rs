@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::archive::{Archive, ObjectRef};
 use crate::error::{ArchiveError, Result};
+use crate::objects::MAX_OBJECT_BYTES;
 use crate::snapshot::Chunk;
 
 /// Writes the files into `dir`, durably.
@@ -37,7 +38,7 @@ pub(super) fn download(
         }
         paths.insert(path.clone());
         if existing_hash(&path, *offset, object) == Some(object.hash) {
-            done += object.bytes;
+            done = object.bytes.saturating_add(done);
             progress(done);
         } else {
             missing.push((path, *offset, object));
@@ -52,7 +53,7 @@ pub(super) fn download(
         file.write_all_at(&payload, *offset).map_err(&failed)?;
         // This hint starts the write-back, so the disk works while the next chunks are read.
         fadvise(&file, *offset, NonZeroU64::new(payload.len() as u64), Advice::DontNeed).ok();
-        done += payload.len() as u64;
+        done = done.saturating_add(payload.len() as u64);
         progress(done);
     }
     paths.iter().try_for_each(|path| {
@@ -63,7 +64,7 @@ pub(super) fn download(
 fn existing_hash(path: &Path, offset: u64, object: &ObjectRef) -> Option<u128> {
     let file = File::open(path).ok()?;
     file.metadata().ok()?.len().checked_sub(offset.checked_add(object.bytes)?)?;
-    let mut bytes = vec![0; usize::try_from(object.bytes).ok()?];
+    let mut bytes = vec![0; usize::try_from(object.bytes.min(MAX_OBJECT_BYTES)).ok()?];
     file.read_exact_at(&mut bytes, offset).ok()?;
     Some(xxh3_128(&bytes))
 }

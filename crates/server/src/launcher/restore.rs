@@ -179,7 +179,7 @@ impl<'a> ClusterRestore<'a> {
         }
         let (bar, mut reported) = (WaitProgress::new("restoring", show_progress), Instant::now());
         loop {
-            let (mut done, mut total, mut is_complete) = (0, 0, true);
+            let (mut done, mut total, mut is_complete) = (0_u64, 0_u64, true);
             for (host, job) in &jobs {
                 let found = restore::ask_agent(&host.agent, None, timeout).await?;
                 if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
@@ -203,8 +203,8 @@ impl<'a> ClusterRestore<'a> {
                         ),
                     })?;
                     is_complete &= outcome.is_some();
-                    (done, total) =
-                        (done + outcome.map_or(progress.done_bytes, |()| bytes), total + bytes);
+                    done = done.saturating_add(outcome.map_or(progress.done_bytes, |()| bytes));
+                    total = total.saturating_add(bytes);
                 }
             }
             let [done, total] = [done, total]
