@@ -18,6 +18,8 @@ use crate::timeline::{Position, Snapshot, Window};
 
 /// A new shard is empty. If it has no snapshot after this time, its archive is lost or fails.
 const FIRST_SNAPSHOT_TIME: Duration = Duration::from_secs(20);
+/// An interrupted restore of the latest state begins again if the archive has grown by more.
+const MAX_PLAN_AGE: Duration = Duration::from_secs(3600);
 
 /// The way to one state of a shard: a snapshot, and the log from there to a position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -273,13 +275,17 @@ impl Inventory {
         plans.into_iter().max_by_key(|plan| plan.time).ok_or_else(|| self.lacks(target))
     }
 
-    /// Returns whether the archive still has what an earlier plan needs.
+    /// Returns whether an interrupted restore may keep its plan, although the same target now gives
+    /// `fresh`. Both must have one state; only the latest one may have grown, by up to an hour.
     #[must_use]
-    pub fn has(&self, plan: &Plan) -> bool {
-        plan.shards.iter().all(|plan| {
+    pub fn can_continue(&self, earlier: &Plan, target: &Target, fresh: &Plan) -> bool {
+        let ends = |plan: &Plan| Vec::from_iter(plan.shards.iter().map(|it| it.end));
+        let is_recent = *target == Target::Latest && fresh.time.since(earlier.time) <= MAX_PLAN_AGE;
+        let is_kept = |plan: &ShardPlan| {
             let mut windows = self.shards.get(&plan.shard).into_iter().flat_map(Manifest::windows);
             windows.any(|it| *it.snapshot == plan.snapshot && it.contains(plan.end))
-        })
+        };
+        (is_recent || ends(earlier) == ends(fresh)) && earlier.shards.iter().all(is_kept)
     }
 
     fn point(&self, name: &str) -> Result<&RestorePoint> {

@@ -15,8 +15,8 @@ use serde::Serialize;
 
 use super::admin_client::Timeouts;
 use super::hosts::hosts_from_file;
-use crate::launcher::{ClusterRestore, create_cluster_within, plan_cluster};
-use crate::output::{Lines, confirm, print_json, print_line};
+use crate::launcher::{ClusterRestore, EarlierRestore, create_cluster_within, plan_cluster};
+use crate::output::{Lines, confirm, print_error, print_json, print_line};
 
 /// With fewer voters, the loss of a single one leaves no majority.
 const MIN_VOTERS: usize = 3;
@@ -135,11 +135,23 @@ impl Init {
             });
         }
         let (runtime, request) = (outrigger_node::process::runtime()?, request.or(follow));
-        let max_wait = (!self.dry_run).then(|| self.timeouts.response());
-        let prepare = |request| {
-            runtime.block_on(ClusterRestore::prepare(&config, &layout, request, max_wait))
+        let prepare = |request: RestoreRequest| {
+            let found = EarlierRestore::find(&config, &request, self.timeouts.response());
+            let earlier = match runtime.block_on(found) {
+                // A dry run needs no agents.
+                Err(_) if self.dry_run => EarlierRestore::default(),
+                found => found?,
+            };
+            runtime.block_on(ClusterRestore::prepare(&config, &layout, request, earlier))
         };
         let restore = request.clone().map(prepare).transpose()?;
+        if let Some(ClusterRestore { plan, forgone: Some(later), .. }) = &restore {
+            print_error(format_args!(
+                "warning: this continues an interrupted restore, which ends at {}. The archive has \
+                 grown since; for its later commits, give --to {later}",
+                plan.time
+            ));
+        }
         let impact = failure_impact(&layout);
         if self.json {
             let restored_until = restore.as_ref().map(|it| it.plan.time.to_string());
@@ -280,8 +292,8 @@ fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Resu
         }
         _ if request.accepts_nearest => "with --nearest, this may be earlier than the target",
         Target::Time(_) => {
-            "each content ends by the clock of its own primary. If a clock was 1 s slow, that \
-             content has 1 s of later writes; leave a margin before a mistake"
+            "each content ends by the clock of its own primary. If a clock was 1 s slow or fast, \
+             that content has 1 s of writes more or less; leave a margin before a mistake"
         }
         Target::Latest => {
             "each content gets all of its archived log, so some have later commits too"

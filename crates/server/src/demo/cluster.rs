@@ -26,8 +26,8 @@ use tokio::time::{sleep, timeout};
 
 use super::Mirrors;
 use crate::launcher::{
-    AGENT_PORT, COORDINATOR_PORT, ChildProcess, ClusterRestore, LoopbackNetwork, MIRROR_PORTS,
-    MemorySampler, PRIMARY_PORTS, create_cluster, plan_cluster, write_cluster_file,
+    AGENT_PORT, COORDINATOR_PORT, ChildProcess, ClusterRestore, EarlierRestore, LoopbackNetwork,
+    MIRROR_PORTS, MemorySampler, PRIMARY_PORTS, create_cluster, plan_cluster, write_cluster_file,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -94,7 +94,7 @@ impl Cluster {
     pub(super) async fn restore(&mut self, request: RestoreRequest) -> Result<(), Error> {
         self.start_agents().await?;
         let restore =
-            ClusterRestore::prepare(&self.config, &self.layout, request, Some(REQUEST_TIMEOUT))
+            ClusterRestore::prepare(&self.config, &self.layout, request, EarlierRestore::default())
                 .await?;
         restore.run(false, REQUEST_TIMEOUT * 12).await.map(drop)
     }

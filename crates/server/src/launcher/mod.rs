@@ -18,4 +18,4 @@ pub use local_hosts::{
 };
 pub use loopback_network::LoopbackNetwork;
 pub use memory::MemorySampler;
-pub use restore::{ClusterRestore, plan_restore};
+pub use restore::{ClusterRestore, EarlierRestore, plan_restore};

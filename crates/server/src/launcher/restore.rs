@@ -1,11 +1,14 @@
 //! The creation of a cluster from an archive.
 //!
 //! All hosts restore and verify their instances at the same time. The cluster is created only
-//! afterwards, with new ids. A repeated command continues with the plan that the agents remember.
+//! afterwards, with new ids. A repeated command continues with the plan that the agents remember,
+//! while that still answers the request.
 
 use std::time::Duration;
 
-use outrigger_archive::{Archive, ArchiveError, FollowMode, FollowSource, Inventory, Plan, verify};
+use outrigger_archive::{
+    Archive, ArchiveError, FollowMode, FollowSource, Inventory, Plan, Time, verify,
+};
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
@@ -41,6 +44,10 @@ pub fn plan_restore(
     if let Some(shard) = only_shard {
         inventory.retain_shard(shard);
     }
+    plan_in(&inventory, request)
+}
+
+fn plan_in(inventory: &Inventory, request: &RestoreRequest) -> Result<Plan, ArchiveError> {
     if request.accepts_nearest {
         inventory.plan_nearest(&request.to)
     } else {
@@ -65,25 +72,32 @@ pub struct ClusterRestore<'a> {
     request: RestoreRequest,
     /// The state that it restores.
     pub plan: Plan,
+    /// The later time that the request would reach, if it did not continue an interrupted restore.
+    pub forgone: Option<Time>,
     map: PartitionMap,
     /// Whether an earlier attempt has restored all instances.
     is_staged: bool,
 }
 
-impl<'a> ClusterRestore<'a> {
-    /// Plans a restore, or finds the one that was interrupted. With `max_wait` of `None`, no agent
-    /// is asked. Nothing changes.
+/// What the agents remember of an earlier attempt with the same request.
+#[derive(Default, Debug)]
+pub struct EarlierRestore {
+    plan: Option<Plan>,
+    is_staged: bool,
+}
+
+impl EarlierRestore {
+    /// Asks all agents. Nothing changes.
     ///
     /// # Errors
-    /// The archive lacks the state, the hosts cannot take it, or they run another cluster.
-    pub async fn prepare(
+    /// An agent does not answer within `max_wait`, or its host runs another cluster.
+    pub async fn find(
         config: &ClusterConfig,
-        layout: &'a Layout,
-        request: RestoreRequest,
-        max_wait: Option<Duration>,
+        request: &RestoreRequest,
+        max_wait: Duration,
     ) -> Result<Self, Error> {
-        let (mut remembered, mut is_staged) = (None, false);
-        for (host, max_wait) in config.hosts.iter().filter_map(|host| Some((host, max_wait?))) {
+        let mut earlier = Self::default();
+        for host in &config.hosts {
             let status =
                 ask_agent(&host.agent, &AgentRequest::Watch { known_generation: 0 }, max_wait)
                     .await?;
@@ -92,7 +106,7 @@ impl<'a> ClusterRestore<'a> {
             let job = restore::ask_agent(&host.agent, None, max_wait)
                 .await?
                 .job
-                .filter(|job| job.request == request);
+                .filter(|job| job.request == *request);
             if has_instances && job.is_none() {
                 let text = format!(
                     "host {} belongs to a cluster, and a restore creates a new one; use agents with empty directories",
@@ -100,15 +114,40 @@ impl<'a> ClusterRestore<'a> {
                 );
                 return Err(Error::Denied { text });
             }
-            (remembered, is_staged) =
-                (remembered.or(job.map(|job| job.plan)), is_staged || has_instances);
+            earlier.plan = earlier.plan.or(job.map(|job| job.plan));
+            earlier.is_staged |= has_instances;
         }
-        let wanted = request.clone();
-        let plan = detached(move || match remembered {
-            Some(plan) if is_staged || inventory(&wanted)?.has(&plan) => Ok(plan),
-            _ => plan_restore(&wanted, None),
+        Ok(earlier)
+    }
+}
+
+impl<'a> ClusterRestore<'a> {
+    /// Plans a restore, or continues the one that was interrupted. Nothing changes.
+    ///
+    /// # Errors
+    /// The archive lacks the state, or the hosts cannot take it.
+    pub async fn prepare(
+        config: &ClusterConfig,
+        layout: &'a Layout,
+        request: RestoreRequest,
+        earlier: EarlierRestore,
+    ) -> Result<Self, Error> {
+        let (wanted, is_staged) = (request.clone(), earlier.is_staged);
+        let planned = detached(move || {
+            if let Some(plan) = earlier.plan.clone().filter(|_| is_staged) {
+                return Ok((plan, None));
+            }
+            let inventory = inventory(&wanted)?;
+            let fresh = plan_in(&inventory, &wanted)?;
+            Ok(match earlier.plan.filter(|it| inventory.can_continue(it, &wanted.to, &fresh)) {
+                Some(plan) => {
+                    let forgone = (fresh.time > plan.time && !wanted.follows).then_some(fresh.time);
+                    (plan, forgone)
+                }
+                None => (fresh, None),
+            })
         });
-        let plan = plan.await?;
+        let (plan, forgone) = planned.await?;
         let map =
             check_fit(config, layout, &request, &plan).map_err(|text| Error::Denied { text })?;
         let mut config = config.clone();
@@ -117,7 +156,7 @@ impl<'a> ClusterRestore<'a> {
                 .segment_bytes
                 .max(shard.segment_bytes.saturating_mul(2).min(FOLLOWER_SEGMENT_BYTES));
         }
-        Ok(Self { config, layout, request, plan, map, is_staged })
+        Ok(Self { config, layout, request, plan, forgone, map, is_staged })
     }
 
     /// Restores and starts the cluster, and returns the address of its coordinator.
