@@ -49,6 +49,12 @@ impl PastState {
                 "the nearest sound state has every commit before {}",
                 plan.time
             ));
+        } else if matches!(self.to, Target::Time(time) if plan.time < time) {
+            print_error(format_args!(
+                "warning: rows were moving, so this state is EARLIER than the target; it has every \
+                 commit before {}",
+                plan.time
+            ));
         }
         let map = plan
             .layout
