@@ -1,6 +1,6 @@
-//! The archiver of a replica: one thread for its log, and one for snapshots and retention.
+//! The archiver of a replica: threads for its log, for snapshots and retention, and for its lag.
 //!
-//! No commit waits for either. If the archive hangs, the replica itself keeps the budget of the
+//! No commit waits for them. If the archive hangs, the replica itself keeps the budget of the
 //! slot.
 
 use std::sync::Arc;
@@ -32,6 +32,7 @@ const START_INTERVAL: Duration = Duration::from_millis(250);
 const START_TIME: Duration = Duration::from_secs(10);
 /// The longest pause of maintenance that keeps failing, in rounds of the uploader.
 const MAX_PAUSE_ROUNDS: u64 = 16;
+const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit of the last upload.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -125,10 +126,11 @@ impl Archiver {
             state: Mutex::default(),
             changed: Condvar::new(),
         });
-        let (log, maintenance) = (Arc::clone(&shared), Arc::clone(&shared));
+        let [log, maintenance, gauge] = [(); 3].map(|()| Arc::clone(&shared));
         let mut archiver =
             Self { shared, threads: vec![spawn("archive-log", move || log.upload(claims))?] };
         archiver.threads.push(spawn("archive-state", move || maintenance.maintain())?);
+        archiver.threads.push(spawn("archive-lag", move || gauge.measure())?);
         Ok(archiver)
     }
 
@@ -283,7 +285,18 @@ impl Shared {
             Failure::record(&mut state.log_failure, "archiving the log", error);
             state.rounds += 1;
         });
-        metrics::gauge!("outrigger_archive_lag_bytes").set(self.status().lag_bytes as f64);
+    }
+
+    /// Keeps the gauge of the lag current, also while both other threads hang in requests.
+    fn measure(&self) {
+        loop {
+            metrics::gauge!("outrigger_archive_lag_bytes").set(self.status().lag_bytes as f64);
+            let mut state = self.state.lock();
+            self.changed.wait_while_for(&mut state, |it| !it.is_stopping, GAUGE_INTERVAL);
+            if state.is_stopping {
+                return;
+            }
+        }
     }
 
     /// Looks for work after each round of the uploader.
