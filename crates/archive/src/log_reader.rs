@@ -2,6 +2,9 @@
 //!
 //! Every block is verified, and so is the running hash across objects.
 
+use std::sync::mpsc::sync_channel;
+use std::thread::Builder;
+
 use bytes::{Buf, Bytes};
 use outrigger_wal::format::{Block, Record, RecordFlag};
 use outrigger_wal::{LogId, Lsn};
@@ -66,15 +69,22 @@ impl Archive {
         }
         let mut tip =
             Tip { lsn: extents.first().map_or(from, |it| it.from.min(from)), ..Tip::default() };
-        let payloads = self.read_each(extents.iter().map(|it| it.object.clone()).collect());
-        for (extent, payload) in extents.iter().zip(payloads) {
-            if extent.from != tip.lsn {
-                break;
+        let objects: Vec<_> = extents.iter().map(|it| it.object.clone()).collect();
+        std::thread::scope(|scope| {
+            // LIMIT: the store is read one object ahead, while `take` works on the one before.
+            let (sender, payloads) = sync_channel(0);
+            let read = move || self.read_each(objects).try_for_each(|it| sender.send(it).ok());
+            Builder::new().spawn_scoped(scope, read).map_err(ArchiveError::local)?;
+            for (extent, payload) in extents.iter().zip(payloads) {
+                if extent.from != tip.lsn {
+                    break;
+                }
+                for_each_block((&extent.object.name, payload?), manifest.log, &mut tip, |block| {
+                    if block.end().0 > from && block.lsn().0 < to { take(block) } else { Ok(()) }
+                })?;
             }
-            for_each_block((&extent.object.name, payload?), manifest.log, &mut tip, |block| {
-                if block.end().0 > from && block.lsn().0 < to { take(block) } else { Ok(()) }
-            })?;
-        }
+            Ok::<_, ArchiveError>(())
+        })?;
         if tip.lsn < to { Err(manifest.expired()) } else { Ok(()) }
     }
 
