@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use outrigger_archive::{ArchiveOptions, Archiver, Inventory, Target, restore};
@@ -16,8 +16,13 @@ use outrigger_replica::store::kv::{Op, Write};
 use outrigger_wal::Lsn;
 
 use super::baselines::{self, KEY_BYTES, ROW_BYTES, evict};
-use super::{AddRow, ArchiveBench, MAX_WAIT, Outcome, compared, open, wait_for};
+use super::{
+    AddRow, ArchiveBench, MAX_WAIT, Outcome, compared, more_memory, open, peak_mib, wait_for,
+};
 use crate::suites::InterruptFlag;
+
+/// The memory of the idle replica is sampled for this long.
+const IDLE_TIME: Duration = Duration::from_millis(300);
 
 pub(super) fn run(
     dir: &Path,
@@ -37,11 +42,21 @@ pub(super) fn run(
     let begin = |archive: &Path| wait_for(&start(archive)?, |it| it.restorable_until.is_some());
     let archives: Vec<_> =
         (0..bench.rounds).map(|round| dir.join(format!("archive{round}"))).collect();
-    archives.iter().try_for_each(|archive| begin(archive))?;
+    let spare = dir.join("spare");
+    archives.iter().chain([&spare]).try_for_each(|archive| begin(archive))?;
     let (rows, output, snapshot) = (dir.join("rows"), dir.join("output"), dir.join("snapshot"));
     write_rows(&replica, &rows, bench.rows_mib, interrupts)?;
-    begin(&snapshot)?;
     let expected = store.hash(&KeyRange::all())?.hash;
+    let without_mib = peak_mib(|| {
+        std::thread::sleep(IDLE_TIME);
+        Ok(())
+    })?;
+    let with_mib = peak_mib(|| {
+        begin(&snapshot)?;
+        wait_for(&start(&spare)?, |it| it.lag_bytes == 0)
+    })?;
+    fs::remove_dir_all(&spare)?;
+    add("more memory, snapshot and backlog", more_memory(with_mib, without_mib))?;
 
     // Returns MiB of rows per second.
     let rate = |work: &dyn Fn() -> Outcome<()>| -> Outcome<f64> {

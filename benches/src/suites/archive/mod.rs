@@ -18,6 +18,7 @@ use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_replica::runtime::RetainReason;
 use outrigger_replica::store::memory::MemoryStore;
+use outrigger_server::launcher::MemorySampler;
 
 use super::comparison::median;
 use super::group::{load_replica, open_pair};
@@ -28,6 +29,7 @@ use super::{InterruptFlag, ScratchDir};
 const ROUND: Duration = Duration::from_millis(5500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_WAIT: Duration = Duration::from_secs(600);
+const MAX_MORE_MIB: f64 = 64.0;
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 type AddRow<'a> = &'a mut dyn FnMut(&'static str, Row) -> Outcome<()>;
@@ -99,6 +101,22 @@ fn compared(rounds: &[(f64, f64)], baseline: &str, unit: &'static str, aim: f64)
     row.with_aim(unit, Aim::RatioAtLeast(aim))
 }
 
+/// Returns the peak of this process's memory during some work, in MiB.
+fn peak_mib(work: impl FnOnce() -> Outcome<()>) -> Outcome<f64> {
+    let sampler = MemorySampler::start();
+    sampler.watch("bench", std::process::id());
+    work()?;
+    let peak = sampler.peaks().into_values().find(|bytes| *bytes > 0);
+    Ok(peak.ok_or("the memory was not sampled; use more rows")? as f64 / f64::from(1 << 20))
+}
+
+/// Returns the row of the memory that archiving adds to a process.
+fn more_memory(with_mib: f64, without_mib: f64) -> Row {
+    let note = Some(format!("peak of {with_mib:.0} MiB; {without_mib:.0} MiB without archiving"));
+    Row { ours: (with_mib - without_mib).max(0.0), note, ..Row::default() }
+        .with_aim("MiB", Aim::AtMost(MAX_MORE_MIB))
+}
+
 fn commits(dir: &Path, rounds: u32, interrupts: &InterruptFlag, add: AddRow<'_>) -> Outcome<()> {
     let (runtime, stores) = (process::runtime()?, <[Arc<MemoryStore>; 2]>::default());
     let pair = open_pair(dir, &stores)?;
@@ -137,15 +155,20 @@ fn commits(dir: &Path, rounds: u32, interrupts: &InterruptFlag, add: AddRow<'_>)
         pair.iter().for_each(|it| _ = it.retain_log(RetainReason::Archive, None));
         Ok((stats.rate_per_s, age.as_secs_f64()))
     };
-    measure(None)?;
+    // The allocator keeps freed memory, so only the first round is free of archiving.
+    let without_mib = peak_mib(|| measure(None).map(drop))?;
     let (mut rates, mut oldest) = (Vec::new(), 0.0_f64);
-    for _ in 0..rounds {
-        let (rate, age) = measure(Some(ArchiveOptions::default().interval))?;
-        rates.push((rate, measure(None)?.0));
-        oldest = oldest.max(age);
-    }
+    let with_mib = peak_mib(|| {
+        for _ in 0..rounds {
+            let (rate, age) = measure(Some(ArchiveOptions::default().interval))?;
+            rates.push((rate, measure(None)?.0));
+            oldest = oldest.max(age);
+        }
+        Ok(())
+    })?;
     let age = |ours, aim| Row { ours, ..Row::default() }.with_aim("s", Aim::AtMost(aim));
     add("commits, 64 in flight", compared(&rates, "no archive", "per s", 0.95))?;
+    add("more memory, commits", more_memory(with_mib, without_mib))?;
     add("greatest age, interval 5 s", age(oldest, 10.0))?;
     add("greatest age, interval 1 s", age(measure(Some(Duration::from_secs(1)))?.1, 2.0))?;
     pair.iter().try_for_each(|replica| replica.close())?;
