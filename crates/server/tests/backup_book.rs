@@ -165,7 +165,7 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
 
 #[test]
 fn an_encrypted_archive_needs_its_key() {
-    let (_shared, mut cluster) = source(2, "");
+    let (shared, mut cluster) = source(2, "");
     let mut book = situation("Encrypt it");
     for command in ["urandom", "configure", "list"] {
         book.run(&mut cluster, command);
@@ -174,11 +174,21 @@ fn an_encrypted_archive_needs_its_key() {
     cluster.expect_refusal("backup verify --key-file other.key", "wrong key");
     cluster.expect_refusal("backup list --from file:///backups/secret", "wrong key");
     cluster.shell("mv /backups/both /etc/outrigger/archive.key").ok();
+    let follow =
+        "follow = 'file:///backups/secret'\nfollow_key_file = '/etc/outrigger/archive.key'";
+    let mut second = site(&shared, (2, 2), follow);
+    second.ask("init site2.toml -a").ok();
     cluster.write(50);
     cluster.ask("stop -a").ok();
-    cluster.assert_rows_of(
-        "backup export --from file:///backups/secret --key-file /etc/outrigger/archive.key",
-    );
+    second.ask("backup promote -a").ok();
+    let from = "--from file:///backups/secret --key-file /etc/outrigger/archive.key";
+    cluster.assert_rows_of(&format!("backup export {from}"));
+    let mut new = site(&shared, (2, 2), "");
+    new.ask(&format!("restore {from} --to latest new.toml -a")).ok();
+    for restored in [&mut second, &mut new] {
+        restored.rows.clone_from(&cluster.rows);
+        restored.assert_all_rows();
+    }
     assert_eq!(cluster.shell("grep -r xxxxxxxx /backups/secret").code, Some(1));
 }
 

@@ -1,10 +1,12 @@
 //! Real processes: archives and restores under faults.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use outrigger_archive::{Archive, ArchiveError, Inventory, Location, Target, verify};
+use outrigger_archive::{Archive, ArchiveError, Inventory, Location, Target, Time, verify};
+use outrigger_wal::disk::FileId;
 
 use crate::backup_book::{ARCHIVED, PATIENT, fail_over, site, source, wait_archived};
 use crate::support::hosts::Hosts;
@@ -54,7 +56,57 @@ fn every_changed_object_is_found() {
     std::fs::write(root.join("shards/0/manifest"), older).unwrap();
     assert!(is_found("shards/0/manifest"));
     cluster.shell("rm /backups/prod/cluster /backups/prod/shards/1/manifest").ok();
-    cluster.assert_rows_of("backup export --from file:///backups/prod");
+    cluster.expect_refusal("backup export --from file:///backups/prod", "its copy may lack");
+    cluster.assert_rows_of("backup export --from file:///backups/prod --nearest");
+}
+
+/// Returns the gauge of the archive's lag in the primary of content 0.
+fn lag_bytes(cluster: &Hosts) -> Option<f64> {
+    let mut connection = TcpStream::connect(cluster.localize("sdw1:16000")).ok()?;
+    connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;
+    let mut page = String::new();
+    connection.read_to_string(&mut page).ok()?;
+    let line = page.lines().find(|line| line.starts_with("outrigger_archive_lag_bytes"))?;
+    line.rsplit(' ').next()?.parse().ok()
+}
+
+#[test]
+fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
+    let shared = tempfile::tempdir().unwrap();
+    let mut cluster = site(&shared, (2, 2), ARCHIVED);
+    cluster.shell("echo metrics_port_offset = 10000 >> data/sdw1/etc/agent.toml").ok();
+    cluster.kill_host(1);
+    cluster.start_agent(1);
+    cluster.ask("init cluster.toml -a").ok();
+    for setting in ["slot_max_bytes=2097152", "retain_bytes=0", "checkpoint_bytes=1048576"] {
+        cluster.ask(&format!("config --set {setting}")).ok();
+    }
+    cluster.ask("restart --cluster cluster.toml -a").ok();
+    cluster.wait_in_sync();
+    wait_archived(&cluster);
+    wait_until(|| lag_bytes(&cluster) == Some(0.0));
+    let inventory = || Inventory::read(&open(&shared.path().join("prod"))).unwrap();
+    let needed = FileId::Segment(inventory().shards().next().unwrap().end.lsn >> 20).name();
+    let needed = ["sdw1/primary", "sdw2/mirror"]
+        .map(|replica| cluster.path(&format!("data/{replica}/gpseg0/wal/{needed}")));
+    assert!(needed.iter().all(|segment| segment.exists()));
+    // The archivers of content 0 hang at a pipe in the place of their manifest.
+    let shards = "cd /backups/prod/shards";
+    cluster
+        .shell(&format!(
+            "{shards} && mkdir pipe && mkfifo pipe/manifest && mv 0 saved && mv -T pipe 0"
+        ))
+        .ok();
+    wait_until(|| {
+        cluster.write(5000);
+        !needed.iter().any(|segment| segment.exists())
+    });
+    wait_until(|| lag_bytes(&cluster) > Some(f64::from(1 << 20)));
+    cluster.shell(&format!("{shards} && mv 0 pipe && mv -T saved 0 && : <> pipe/manifest")).ok();
+    wait_archived(&cluster);
+    cluster.assert_rows_of("backup export");
+    assert_eq!(inventory().restorable().len(), 2, "a gap");
+    assert!(cluster.ask("state").ok().contains("recycled before it was archived"));
 }
 
 #[test]
@@ -78,6 +130,8 @@ fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
     old.write(50);
     wait_archived(&old);
     (1..=3).for_each(|host| new.start_agent(host));
+    let warning = new.ask(&format!("{RESTORE} --dry-run")).err;
+    assert!(warning.contains("continues an interrupted restore"), "{warning}");
     new.ask(RESTORE).ok();
     new.assert_all_rows();
     wait_expanded(&new);
@@ -101,20 +155,31 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     second.ask("init site2.toml -a").ok();
     second.rows.clone_from(&old.rows);
     // The restart also gives the moves a higher epoch than a new coordinator has.
-    old.ask("config --set expand_rate_bytes=3000").ok();
+    old.ask("config --set expand_rate_bytes=300").ok();
     old.ask("restart --cluster cluster.toml -a").ok();
     old.write_cluster_file("four.toml", 4, PATIENT);
     let expand = old.shell("outrigger expand four.toml -a > out 2>&1 & echo $!").ok();
-    let is_moving = || {
-        let plan =
-            Inventory::read(&open(&shared.path().join("prod"))).unwrap().plan(&Target::Latest);
-        plan.unwrap().layout.map.unwrap().moves.is_some_and(|(moved, _)| moved > 0)
+    let inventory = || Inventory::read(&open(&shared.path().join("prod"))).unwrap();
+    let is_moving = |target: Target| {
+        let map = inventory().plan(&target).unwrap().layout.map.unwrap();
+        map.moves.is_some_and(|(moved, _)| moved > 0)
     };
-    wait_until(is_moving);
+    wait_until(|| is_moving(Target::Latest));
+    old.ask("backup create moving").ok();
     old.shell(&format!("kill -9 {expand}"));
     (1..=4).for_each(|host| old.kill_host(host));
-    let was_moving = is_moving();
-    old.assert_rows_of("backup export --from file:///backups/prod");
+    assert!(is_moving(Target::Latest) && is_moving(Target::Name("moving".to_owned())));
+    let export = "backup export --from file:///backups/prod";
+    old.assert_rows_of(export);
+    old.assert_rows_of(&format!("{export} --to moving"));
+    let inventory = inventory();
+    let ranges = inventory.restorable().into_iter().rev();
+    let mut times =
+        ranges.flat_map(|it| (it.start().0..=it.end().0).rev().step_by(20_000)).map(Time);
+    let is_between_cuts =
+        |at: &Time| inventory.plan(&Target::Time(*at)).is_ok_and(|it| it.time < *at);
+    let between = format!("{export} --to {}", times.find(is_between_cuts).unwrap());
+    assert!(old.ask(&between).err.contains("EARLIER"));
 
     second.wait_for_state("-e", "the source was expanded");
     second.expect_refusal("backup promote -a", "--force");
@@ -126,9 +191,7 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     new.rows.clone_from(&old.rows);
     new.ask(RESTORE).ok();
     new.write(50);
-    if was_moving {
-        wait_expanded(&new);
-    }
+    wait_expanded(&new);
     new.assert_all_rows();
 }
 

@@ -1,0 +1,265 @@
+//! The archive of one shard under clocks that jump, copies of its disks, races and lost objects.
+//!
+//! Several of these faults once lost data: a copy of the disks took the archive over, a clock that
+//! jumped ahead expired the history, and a deletion took the pins of a listed restore point.
+
+mod forgery;
+mod site;
+
+use bytes::Bytes;
+use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::{StateStore, kv};
+use outrigger_wal::{ClusterId, Lsn};
+
+use self::site::{Site, time};
+use crate::*;
+
+const DAY: u64 = 86_400;
+const CLUSTER: ClusterId = ClusterId(0);
+
+#[test]
+fn the_mirror_uploads_until_it_falls_silent() {
+    let mut primary = Site::new();
+    let mut mirror = primary.copy();
+    (primary.replica.has_mirror, mirror.replica.is_mirror) = (true, true);
+    mirror.round(1006).unwrap();
+    let before = primary.latest();
+    primary.write([1010]);
+    assert_eq!(primary.latest(), before);
+    mirror.replica.catch_up(&primary.replica);
+    mirror.round(1011).unwrap();
+    assert_eq!(primary.latest(), primary.replica.end());
+    primary.write([1015, 1020, 1025]);
+    assert_eq!(primary.latest(), primary.replica.end());
+}
+
+#[test]
+fn a_copy_of_the_disks_forks_the_archive_only_after_an_accepted_loss() {
+    let mut original = Site::new();
+    let mut copy = original.copy();
+    original.write([1010]);
+    original.archive.request_snapshot(0).unwrap();
+    let before = original.bucket.objects.lock().clone();
+    copy.replica.commit(2, 1011);
+    assert!(matches!(copy.round(1011), Err(ArchiveError::Diverged)));
+    assert!(*original.bucket.objects.lock() == before, "the copy has written");
+    original.write([1015]);
+    assert_eq!(original.latest(), original.replica.end());
+    copy.replica.accepted_loss_epoch = 2;
+    copy.round(1020).unwrap();
+    assert_eq!(original.latest(), copy.replica.end());
+    assert!(matches!(original.round(1025), Err(ArchiveError::Diverged)));
+}
+
+#[test]
+fn a_clock_that_was_ahead_does_not_vouch_for_the_future() {
+    let mut site = Site::new();
+    [DAY, DAY + 5, 1020, 1025].into_iter().for_each(|at| site.round(at).unwrap());
+    assert_eq!(site.restorable(), [time(1000)..=time(1005), time(1020)..=time(1025)]);
+}
+
+#[test]
+fn a_clock_that_falls_behind_is_reported_and_takes_no_moment_away() {
+    let mut site = Site::new();
+    site.round(5).unwrap_err();
+    site.round(1010).unwrap();
+    assert_eq!(site.restorable(), [time(1000)..=time(1010)]);
+}
+
+#[test]
+fn a_time_that_a_clock_shows_twice_is_refused() {
+    let by_a_round: fn(&mut Site) = |site| drop(site.round(1500).unwrap_err());
+    for step_back in [by_a_round, |site| site.replica.commit(1, 1500)] {
+        let mut site = Site::new();
+        site.write((1050..=2000).step_by(50));
+        step_back(&mut site);
+        site.write([2010]);
+        let plan = |at| site.inventory().plan(&Target::Time(time(at)));
+        assert_eq!([1400, 1510, 2005].map(|at| plan(at).is_ok()), [true, false, true]);
+        assert_eq!((site.restorable().len(), site.latest()), (2, site.replica.end()));
+    }
+}
+
+#[test]
+fn a_clock_that_jumps_ahead_expires_nothing() {
+    let mut site = Site::brief();
+    site.write((1050..=1400).step_by(50).chain([DAY, DAY + 5]));
+    assert_eq!(*site.restorable()[0].start(), time(1000));
+    (DAY + 50..DAY + 800).step_by(50).for_each(|at| site.round(at).unwrap());
+    let kept = site.archive.manifest(0).unwrap().current.snapshots.len();
+    assert_eq!(kept, ArchiveOptions::default().keep_snapshots, "time that passes still counts");
+}
+
+#[test]
+fn retention_works_in_a_store_that_takes_no_more_log() {
+    let mut site = Site::brief();
+    site.write([1050, 1100, 1150]);
+    site.bucket.refuse("/log/");
+    site.replica.commit(1, 1200);
+    (1200..2000).step_by(50).for_each(|at| drop(site.round(at).unwrap_err()));
+    assert_eq!(site.bucket.names("/log/").len(), 1);
+}
+
+#[test]
+fn sweeps_are_rarer_than_snapshots_and_expired_periods_go_too() {
+    let mut site = Site::brief();
+    let record = |site: &Site, version: u8, is_open| {
+        let RestorePoint { layout, cut, .. } = site.point("");
+        let map = Some(RowMap { version: version.into(), moves: None, value: vec![version] });
+        let layout = Layout { map, ..layout };
+        site.archive.record_layout((CLUSTER, 1), &layout, is_open, Some(&cut)).unwrap();
+        let periods = site.archive.cluster_manifest().unwrap().periods;
+        Vec::from_iter(periods.into_iter().filter_map(|it| Some(it.layout.map?.version)))
+    };
+    record(&site, 1, false);
+    site.write((1010..1500).step_by(10));
+    record(&site, 2, false);
+    assert_eq!(record(&site, 3, true), [1, 2, 3]);
+    site.write((1500..2000).step_by(10));
+    assert_eq!(record(&site, 3, true), [2, 3]);
+    let sweeps = site.archive.manifest(0).unwrap().generation - 1;
+    assert!((1..=10).contains(&sweeps), "{sweeps} for 39 snapshots that have expired");
+}
+
+#[test]
+fn an_archive_that_has_vanished_is_not_started_again() {
+    let mut site = Site::new();
+    site.bucket.delete(site.bucket.names("shards")).unwrap();
+    for at in [1010, 1015] {
+        assert!(matches!(site.round(at), Err(ArchiveError::Vanished)));
+    }
+}
+
+#[test]
+fn the_copy_of_a_manifest_never_goes_back_and_is_not_taken_for_the_latest_state() {
+    let mut site = Site::new();
+    site.write([1010, 1020]);
+    let late = site.bucket.writes.lock().clone();
+    for (name, bytes, condition) in late.into_iter().rev() {
+        site.bucket.write(&name, bytes, condition).unwrap();
+    }
+    site.bucket.delete(vec!["shards/0/manifest".to_owned()]).unwrap();
+    site.inventory().plan(&Target::Latest).unwrap_err();
+    site.inventory().plan(&Target::Time(time(1020))).unwrap();
+    let nearest = site.inventory().plan_nearest(&Target::Latest).unwrap();
+    assert_eq!(nearest.shards[0].end, site.replica.end());
+    site.round(1020).unwrap();
+    assert_eq!(site.latest(), site.replica.end(), "a round without news repairs it");
+}
+
+#[test]
+fn a_listed_point_has_its_pin_whenever_a_deletion_runs() {
+    for second_step in ["cluster", "shards/0/manifest"] {
+        let site = Site::new();
+        let (archive, point) = (site.archive.clone(), site.point("point"));
+        let create = move || drop(archive.try_create_point(CLUSTER, &point));
+        let archive = site.archive.clone();
+        let delete = move || assert!(archive.delete_point("point").is_ok());
+        let [outer, inner]: [Box<dyn Fn() + Send>; 2] = if second_step == "cluster" {
+            [Box::new(create), Box::new(delete)]
+        } else {
+            create();
+            [Box::new(delete), Box::new(create)]
+        };
+        let mut inner = Some(inner);
+        site.bucket.set_hook(move |name| {
+            inner.take_if(|_| name == second_step).inspect(|inner| inner());
+            Ok(())
+        });
+        outer();
+        let pins = site.archive.manifest(0).unwrap().pins;
+        assert_eq!(site.inventory().points().len(), pins.len(), "{second_step}");
+    }
+}
+
+#[test]
+fn what_a_failed_creation_has_pinned_is_shown_and_can_be_deleted() {
+    let site = Site::new();
+    site.bucket.refuse("cluster");
+    site.archive.try_create_point(CLUSTER, &site.point("point")).unwrap_err();
+    assert_eq!(site.inventory().unfinished_points(), ["point"].into());
+    site.bucket.set_hook(|_| Ok(()));
+    assert!(site.archive.delete_point("point").unwrap());
+    assert!(site.inventory().unfinished_points().is_empty());
+}
+
+#[test]
+fn an_interrupted_restore_keeps_its_plan_only_while_that_answers_the_target() {
+    let mut site = Site::new();
+    site.archive.try_create_point(CLUSTER, &site.point("nightly")).unwrap();
+    let earlier = site.inventory().plan(&Target::Latest).unwrap();
+    let continues = |site: &Site| {
+        [Target::Latest, Target::Name("nightly".to_owned())].map(|target| {
+            let inventory = site.inventory();
+            inventory.can_continue(&earlier, &target, &inventory.plan(&target).unwrap())
+        })
+    };
+    site.write([1010]);
+    assert_eq!(continues(&site), [true, true]);
+    site.archive.delete_point("nightly").unwrap();
+    site.archive.try_create_point(CLUSTER, &site.point("nightly")).unwrap();
+    assert_eq!(continues(&site), [true, false]);
+    site.write([DAY]);
+    assert_eq!(continues(&site), [false, false]);
+}
+
+#[test]
+fn verification_names_the_moments_around_a_lost_object() {
+    let mut site = Site::new();
+    site.write([1010, 1020, 1030, 1040]);
+    site.archive.request_snapshot(0).unwrap();
+    site.write([1050, 1060]);
+    site.bucket.delete(vec![site.bucket.names("/log/").remove(2)]).unwrap();
+    let Verification { findings, sound } = verify(&site.archive, &mut |_| {}).unwrap();
+    assert_eq!(findings.len(), 1);
+    assert_eq!(sound.restorable(), [time(1000)..=time(1020), time(1050)..=time(1060)]);
+    assert_eq!(sound.plan_nearest(&Target::Time(time(1040))).unwrap().time, time(1020));
+}
+
+/// Returns a store with 8 MiB of rows. `changed` has another length than the others.
+fn rows(at: Position, changed: u32) -> MemoryStore {
+    let (store, value) = (MemoryStore::default(), Bytes::from(vec![7; 16 << 10]));
+    let row = |key: u32| {
+        Ok((kv::row_key(&key.to_be_bytes()), value.slice(usize::from(key == changed)..)))
+    };
+    store.restore(Lsn(at.lsn), &mut (0..512).map(row)).unwrap();
+    store
+}
+
+#[test]
+fn a_snapshot_sends_only_the_chunks_that_changed() {
+    let mut site = Site::new();
+    site.replica.store = rows(site.replica.end(), 0);
+    site.archive.request_snapshot(0).unwrap();
+    site.round(1010).unwrap();
+    let chunks = || site.bucket.names("/state/").len();
+    let (before, mut manifest) = (chunks(), site.archive.manifest(0).unwrap());
+    manifest.raise_generation();
+    snapshot::upload(&site.archive, &manifest, &rows(site.replica.end(), u32::MAX)).unwrap();
+    assert!(before > 4 && chunks() == before + 1, "{before}, then {}", chunks());
+}
+
+#[test]
+fn a_corrupt_index_neither_stops_retention_nor_loses_its_objects() {
+    let mut site = Site::brief();
+    let before = site.bucket.names("/state/");
+    site.bucket.delete(site.bucket.names("/index/")).unwrap();
+    (1050..=1650).step_by(50).for_each(|at| site.round(at).unwrap());
+    let generation = site.archive.manifest(0).unwrap().generation;
+    assert_eq!((generation, site.bucket.names("/state/")), (2, before));
+}
+
+#[test]
+fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
+    let mut site = Site::new();
+    let map = Some(RowMap { version: 2, moves: None, value: vec![2] });
+    let cut = Cut { began: time(1004), ended: time(1004), ..Cut::default() };
+    let record =
+        |layout| site.archive.record_layout((ClusterId(0), 1), &layout, true, Some(&cut)).unwrap();
+    record(Layout::default());
+    record(Layout { shards: [0, 1].into(), map, is_key_value: true });
+    assert_eq!(site.inventory().plan(&Target::Latest).unwrap().time, time(1004), "it may be new");
+    site.round(1030).unwrap();
+    site.inventory().plan(&Target::Latest).unwrap_err();
+    assert_eq!(site.inventory().plan_nearest(&Target::Latest).unwrap().time, time(1004));
+}

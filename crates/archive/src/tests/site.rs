@@ -1,0 +1,246 @@
+//! A replica with a clock that the test sets, and its archive in memory.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_replica::control::Identity;
+use outrigger_replica::store::kv::{Op, Write};
+use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::{Replay, StateStore};
+use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, RecordFlag, Seal};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
+use parking_lot::Mutex;
+
+use crate::error::Result;
+use crate::*;
+
+pub(super) const fn time(seconds: u64) -> Time {
+    Time(seconds * 1_000_000)
+}
+
+type Hook = Box<dyn FnMut(&str) -> Result<()> + Send>;
+
+#[derive(Default)]
+pub(super) struct Bucket {
+    pub(super) objects: Mutex<BTreeMap<String, Bytes>>,
+    pub(super) writes: Mutex<Vec<(String, Bytes, Condition)>>,
+    before_write: Mutex<Option<Hook>>,
+}
+
+impl Bucket {
+    /// Runs `hook` before each write, except those of the hook itself.
+    pub(super) fn set_hook(&self, hook: impl FnMut(&str) -> Result<()> + Send + 'static) {
+        *self.before_write.lock() = Some(Box::new(hook));
+    }
+
+    pub(super) fn refuse(&self, part: &'static str) {
+        let full = || ArchiveError::Unavailable("full".to_owned());
+        self.set_hook(move |name| if name.contains(part) { Err(full()) } else { Ok(()) });
+    }
+
+    pub(super) fn names(&self, part: &str) -> Vec<String> {
+        self.objects.lock().keys().filter(|name| name.contains(part)).cloned().collect()
+    }
+}
+
+fn version(bytes: &Bytes) -> Version {
+    Version { tag: Some(xxhash_rust::xxh3::xxh3_64(bytes).to_string()), generation: None }
+}
+
+impl Objects for Bucket {
+    fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
+        let mut hook = self.before_write.lock().take();
+        let allowed = hook.as_mut().map_or(Ok(()), |hook| hook(name));
+        *self.before_write.lock() = hook;
+        allowed?;
+        let mut objects = self.objects.lock();
+        let found = objects.get(name).map(version).map_or(Condition::Absent, Condition::Unchanged);
+        let holds = condition == Condition::Always || condition == found;
+        objects.extend(holds.then(|| (name.to_owned(), bytes.clone())));
+        self.writes.lock().push((name.to_owned(), bytes, condition));
+        Ok(holds)
+    }
+
+    fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
+        Ok(self.objects.lock().get(name).map(|bytes| (bytes.clone(), version(bytes))))
+    }
+
+    fn list(&self, folder: &str, found: &mut dyn FnMut(String)) -> Result<()> {
+        self.names(folder).into_iter().for_each(found);
+        Ok(())
+    }
+
+    fn delete(&self, names: Vec<String>) -> Result<()> {
+        self.objects.lock().retain(|name, _| !names.contains(name));
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Replica {
+    pub(super) is_mirror: bool,
+    pub(super) has_mirror: bool,
+    pub(super) accepted_loss_epoch: u64,
+    pub(super) store: MemoryStore,
+    now: Time,
+    blocks: Vec<(Epoch, Block)>,
+}
+
+impl Replica {
+    /// Commits a row, or the first block of this epoch.
+    pub(super) fn commit(&mut self, number: u64, seconds: u64) {
+        let (epoch, log) = (Epoch { number, nonce: 7 }, self.identity().log);
+        let last = self.blocks.last().map(|(epoch, it)| (*epoch, it.end(), it.hash_after()));
+        let (previous, lsn, hash_before) = last.unwrap_or_default();
+        let sealed_micros = time(seconds).0;
+        let seal =
+            Seal { log, lsn, epoch: number, hash_before, durable: lsn, commit: lsn, sealed_micros };
+        let block = if previous == epoch {
+            let op = Op::Put { key: "key".into(), value: seconds.to_string().into() };
+            let mut builder = BlockBuilder::new();
+            builder.push(&Write::unnamed(op).encode().unwrap(), RecordFlag::Record);
+            builder.seal(&seal)
+        } else {
+            let begin = EpochBegin { epoch, instance: InstanceId(1), from: lsn, previous };
+            Block::epoch_begin(&begin, &seal)
+        };
+        self.push((epoch, block));
+    }
+
+    pub(super) fn catch_up(&mut self, other: &Self) {
+        other.blocks[self.blocks.len()..].iter().for_each(|block| self.push(block.clone()));
+    }
+
+    fn push(&mut self, (epoch, block): (Epoch, Block)) {
+        assert!(Replay::new(1).apply(&self.store, std::slice::from_ref(&block)).is_ok());
+        self.blocks.push((epoch, block));
+    }
+
+    pub(super) fn end(&self) -> Position {
+        self.position(self.view().commit).unwrap()
+    }
+}
+
+impl Source for Replica {
+    fn identity(&self) -> Identity {
+        Identity { instance: InstanceId(1 + u128::from(self.is_mirror)), ..Identity::default() }
+    }
+
+    fn now(&self) -> Time {
+        self.now
+    }
+
+    fn view(&self) -> View {
+        View {
+            start: Lsn::ZERO,
+            commit: self.blocks.last().map_or(Lsn::ZERO, |(_, block)| block.end()),
+            is_preferred: !self.has_mirror,
+            accepted_loss_epoch: self.accepted_loss_epoch,
+        }
+    }
+
+    fn position(&self, lsn: Lsn) -> Option<Position> {
+        self.blocks.iter().rfind(|(_, it)| it.lsn() < lsn).map(|it| Position::new(it.0, lsn))
+    }
+
+    fn confirm(&self) -> Option<Position> {
+        (!self.is_mirror).then(|| self.end())
+    }
+
+    fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>> {
+        let all = self.blocks.iter().map(|(_, block)| block);
+        Ok(all.filter(|it| it.lsn() >= from && it.end() <= to).cloned().collect())
+    }
+
+    fn retain(&self, _: Lsn) {}
+
+    fn store(&self) -> &dyn StateStore {
+        &self.store
+    }
+}
+
+pub(super) struct Site {
+    pub(super) bucket: Arc<Bucket>,
+    pub(super) archive: Archive,
+    pub(super) replica: Replica,
+    pub(super) uploader: Uploader,
+    pub(super) maintenance: Maintenance,
+}
+
+impl Site {
+    /// Returns a primary whose archive is restorable from second 1,000 to second 1,005.
+    pub(super) fn new() -> Self {
+        Self::with_options(ArchiveOptions::default())
+    }
+
+    /// As [`Self::new`]. It takes a snapshot behind each commit, and keeps 600 s.
+    pub(super) fn brief() -> Self {
+        let keep = Duration::from_secs(600);
+        Self::with_options(ArchiveOptions { keep, snapshot_bytes: 1, ..ArchiveOptions::default() })
+    }
+
+    pub(super) fn with_options(options: ArchiveOptions) -> Self {
+        let mut site = Self::open(Arc::default(), options);
+        site.archive.claim(ClusterId(0), 0).unwrap();
+        site.write([1000]);
+        site.round(1005).unwrap();
+        site
+    }
+
+    fn open(bucket: Arc<Bucket>, options: ArchiveOptions) -> Self {
+        let archive = Archive::new(Arc::<Bucket>::clone(&bucket), None);
+        let uploader = Uploader::new(archive.clone(), options.clone());
+        let maintenance = Maintenance::new(archive.clone(), options);
+        Self { bucket, archive, replica: Replica::default(), uploader, maintenance }
+    }
+
+    /// Commits and archives a row at each of these seconds.
+    pub(super) fn write(&mut self, seconds: impl IntoIterator<Item = u64>) {
+        for at in seconds {
+            self.replica.commit(1, at);
+            self.round(at).unwrap();
+        }
+    }
+
+    pub(super) fn round(&mut self, seconds: u64) -> Result<()> {
+        self.replica.now = time(seconds);
+        let mut uploaded = Ok(true);
+        while matches!(uploaded, Ok(true)) {
+            uploaded = self.uploader.round(&self.replica, false);
+        }
+        uploaded.and(self.maintenance.round(&self.replica)).map(drop)
+    }
+
+    /// Returns a process on a copy of the disks, with the same archive.
+    pub(super) fn copy(&self) -> Self {
+        let mut copy = Self::open(Arc::clone(&self.bucket), ArchiveOptions::default());
+        copy.replica.catch_up(&self.replica);
+        copy
+    }
+
+    pub(super) fn inventory(&self) -> Inventory {
+        Inventory::read(&self.archive).unwrap()
+    }
+
+    pub(super) fn restorable(&self) -> Vec<RangeInclusive<Time>> {
+        self.inventory().restorable()
+    }
+
+    pub(super) fn latest(&self) -> Position {
+        self.inventory().plan(&Target::Latest).unwrap().shards[0].end
+    }
+
+    /// Returns a restore point at the end of the log.
+    pub(super) fn point(&self, name: &str) -> RestorePoint {
+        let (now, positions) = (self.replica.now, [(0, self.replica.end())].into());
+        let layout = Layout { shards: [0].into(), ..Layout::default() };
+        RestorePoint {
+            name: name.to_owned(),
+            layout,
+            cut: Cut { began: now, ended: now, positions },
+        }
+    }
+}
