@@ -9,11 +9,14 @@ use bytes::{Buf, Bytes};
 use outrigger_wal::format::{Block, Record, RecordFlag};
 use outrigger_wal::{LogId, Lsn};
 
-use crate::archive::Archive;
+use crate::archive::{Archive, ObjectRef};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
 use crate::target::Time;
 use crate::timeline::{Extent, Timeline, Tip, Window};
+
+/// Smaller objects are not worth a thread that reads ahead.
+const READ_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Passes the blocks of an object to `take`, and moves `tip` behind them.
 pub(crate) fn for_each_block(
@@ -69,12 +72,7 @@ impl Archive {
         }
         let mut tip =
             Tip { lsn: extents.first().map_or(from, |it| it.from.min(from)), ..Tip::default() };
-        let objects: Vec<_> = extents.iter().map(|it| it.object.clone()).collect();
-        std::thread::scope(|scope| {
-            // LIMIT: the store is read one object ahead, while `take` works on the one before.
-            let (sender, payloads) = sync_channel(0);
-            let read = move || self.read_each(objects).try_for_each(|it| sender.send(it).ok());
-            Builder::new().spawn_scoped(scope, read).map_err(ArchiveError::local)?;
+        self.read_ahead(extents.iter().map(|it| it.object.clone()).collect(), |payloads| {
             for (extent, payload) in extents.iter().zip(payloads) {
                 if extent.from != tip.lsn {
                     break;
@@ -83,9 +81,26 @@ impl Archive {
                     if block.end().0 > from && block.lsn().0 < to { take(block) } else { Ok(()) }
                 })?;
             }
-            Ok::<_, ArchiveError>(())
+            Ok(())
         })?;
         if tip.lsn < to { Err(manifest.expired()) } else { Ok(()) }
+    }
+
+    /// Passes the payloads of objects to `take`, and reads the next while it works on one.
+    fn read_ahead(
+        &self,
+        objects: Vec<ObjectRef>,
+        take: impl FnOnce(&mut dyn Iterator<Item = Result<Bytes>>) -> Result<()>,
+    ) -> Result<()> {
+        if objects.iter().all(|it| it.bytes < READ_AHEAD_BYTES) {
+            return take(&mut self.read_each(objects));
+        }
+        std::thread::scope(|scope| {
+            let (sender, payloads) = sync_channel(0);
+            let read = move || self.read_each(objects).try_for_each(|it| sender.send(it).ok());
+            Builder::new().spawn_scoped(scope, read).map_err(ArchiveError::local)?;
+            take(&mut payloads.into_iter())
+        })
     }
 
     /// Returns the start of the first block in a window that was sealed after `time`, or its end.

@@ -8,7 +8,7 @@ mod site;
 
 use bytes::Bytes;
 use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{StateStore, kv};
+use outrigger_replica::store::{KeyRange, StateStore, kv};
 use outrigger_wal::{ClusterId, Lsn};
 
 use self::site::{Site, time};
@@ -214,6 +214,23 @@ fn verification_names_the_moments_around_a_lost_object() {
     assert_eq!(findings.len(), 1);
     assert_eq!(sound.restorable(), [time(1000)..=time(1020), time(1050)..=time(1060)]);
     assert_eq!(sound.plan_nearest(&Target::Time(time(1040))).unwrap().time, time(1020));
+}
+
+#[test]
+fn a_restore_that_reads_ahead_has_every_row_or_stops_at_a_lost_object() {
+    let mut site = Site::new();
+    site.replica.padding_bytes = 400_000;
+    for at in [1010, 1020, 1030] {
+        (at - 3..at).for_each(|at| site.replica.commit(1, at));
+        site.round(at).unwrap();
+    }
+    let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
+    let hash = |store: &MemoryStore| store.hash(&KeyRange::all()).unwrap().hash;
+    let store = MemoryStore::default();
+    restore::into_store(&site.archive, &plan, &store).unwrap();
+    assert_eq!(hash(&store), hash(&site.replica.store));
+    site.bucket.delete(vec![site.bucket.names("/log/").remove(0)]).unwrap();
+    restore::into_store(&site.archive, &plan, &MemoryStore::default()).unwrap_err();
 }
 
 /// Returns a store with 8 MiB of rows. `changed` has another length than the others.

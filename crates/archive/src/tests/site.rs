@@ -85,6 +85,7 @@ pub(super) struct Replica {
     pub(super) has_mirror: bool,
     pub(super) accepted_loss_epoch: u64,
     pub(super) store: MemoryStore,
+    pub(super) padding_bytes: usize,
     now: Time,
     blocks: Vec<(Epoch, Block)>,
 }
@@ -99,7 +100,8 @@ impl Replica {
         let seal =
             Seal { log, lsn, epoch: number, hash_before, durable: lsn, commit: lsn, sealed_micros };
         let block = if previous == epoch {
-            let op = Op::Put { key: "key".into(), value: seconds.to_string().into() };
+            let value = seconds.to_string() + &" ".repeat(self.padding_bytes);
+            let op = Op::Put { key: "key".into(), value: value.into() };
             let mut builder = BlockBuilder::new();
             builder.push(&Write::unnamed(op).encode().unwrap(), RecordFlag::Record);
             builder.seal(&seal)
