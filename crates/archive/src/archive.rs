@@ -1,6 +1,7 @@
 //! The handle of an archive: immutable objects, and manifests that change by compare-and-swap.
 //!
-//! A manifest has a copy, which takes its place if it is lost or corrupt.
+//! A manifest has a copy, which takes its place if it is lost or corrupt. The copy never goes back,
+//! and lacks only changes whose writer got no answer.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -12,15 +13,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::envelope::Keys;
+use crate::envelope::{ENVELOPE_BYTES, Keys};
 use crate::error::{ArchiveError, Result};
-use crate::objects::{Condition, Objects};
+use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects};
 
 /// Limits of the objects that are read at the same time.
 const READ_OBJECTS: usize = 16;
 const READ_BYTES: u64 = 16 << 20;
-/// Limit of a manifest or index without compression.
-const MAX_DOCUMENT_BYTES: u64 = 256 << 20;
+/// Limit of a payload, and of a manifest or index without compression.
+const MAX_PAYLOAD_BYTES: u64 = MAX_OBJECT_BYTES - ENVELOPE_BYTES;
 const MAX_SWAP_ATTEMPTS: usize = 20;
 
 /// A safety rule of the archive. The simulator finds a violation without any one of them.
@@ -55,6 +56,8 @@ impl ObjectRef {
 
 /// A manifest and its revision, which grows with each change.
 type Revised<T> = (u64, T);
+/// One copy of a manifest or its corruption, and the condition for replacing it.
+type Stored<T> = (Result<Revised<T>>, Condition);
 
 /// An archive. Clones share its connections.
 #[derive(Clone)]
@@ -125,6 +128,11 @@ impl Archive {
     pub(crate) fn create(&self, name: &str, payload: Vec<u8>) -> Result<bool> {
         let condition =
             if self.enforces(Rule::WriteIfAbsent) { Condition::Absent } else { Condition::Always };
+        self.write(name, payload, condition)
+    }
+
+    fn write(&self, name: &str, payload: Vec<u8>, condition: Condition) -> Result<bool> {
+        check_size(&payload)?;
         self.objects.write(name, self.keys()?.seal(name, payload)?, condition)
     }
 
@@ -159,7 +167,10 @@ impl Archive {
                 bytes += next.bytes;
                 group.push(next);
             }
-            let names: Vec<_> = group.iter().map(|it| it.name.as_str()).collect();
+            let names: Vec<_> = group
+                .iter()
+                .map(|it| (&*it.name, it.bytes.saturating_add(ENVELOPE_BYTES)))
+                .collect();
             Some(self.objects.read_many(&names).into_iter().zip(group))
         });
         groups
@@ -171,11 +182,7 @@ impl Archive {
         decode(&object.name, &checked(object, self.read_unlisted(&object.name)?)?)
     }
 
-    /// Reads one copy of a manifest, and the condition for replacing it.
-    fn read_copy<T: DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<(Result<Revised<T>>, Condition)> {
+    fn read_copy<T: DeserializeOwned>(&self, name: &str) -> Result<Stored<T>> {
         let (stored, version) = self.objects.read(name)?.unzip();
         let condition = version.map_or(Condition::Absent, Condition::Unchanged);
         match self.payload(name, stored).and_then(|payload| decode(name, &payload)) {
@@ -184,23 +191,12 @@ impl Archive {
         }
     }
 
-    fn read_revised<T: DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<(Option<Revised<T>>, Condition)> {
-        let (error, condition) = match self.read_copy(name)? {
-            (Ok(found), condition) => return Ok((Some(found), condition)),
-            (Err(error), condition) => (error, condition),
-        };
-        match (self.read_copy(&copy_of(name))?, &condition) {
-            ((Ok(found), _), _) => Ok((Some(found), condition)),
-            ((_, Condition::Absent), Condition::Absent) => Ok((None, condition)),
-            _ => Err(error),
-        }
-    }
-
     pub(crate) fn read_manifest<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        Ok(self.read_revised(name)?.0.map(|(_, manifest)| manifest))
+        let found = match self.read_copy(name)? {
+            (Ok(found), _) => Some(found),
+            main => newer(main, self.read_copy(&copy_of(name))?)?,
+        };
+        Ok(found.map(|(_, manifest)| manifest))
     }
 
     /// Reads both copies of a manifest, returns the newer one, and reports what is wrong with them.
@@ -225,20 +221,25 @@ impl Archive {
         name: &str,
         mut change: impl FnMut(Option<T>) -> Result<T>,
     ) -> Result<T> {
+        let copy_name = copy_of(name);
         for _ in 0..MAX_SWAP_ATTEMPTS {
-            let (old, condition) = self.read_revised::<T>(name)?;
-            let (revision, old) = old.unzip();
+            // ORDER: as in `check_manifest`.
+            let (copy, main) = (self.read_copy::<T>(&copy_name)?, self.read_copy::<T>(name)?);
+            let [main_state, copy_state] = [&main, &copy]
+                .map(|(found, condition)| (found.as_ref().ok().map(|it| it.0), condition.clone()));
+            let (revision, old) = newer(main, copy)?.unzip();
             let new = change(old.clone())?;
-            if old.as_ref() == Some(&new) {
-                return Ok(new);
-            }
-            let (keys, payload) =
-                (self.keys()?, encode(&(revision.unwrap_or(0).saturating_add(1), &new))?);
-            let condition =
-                if self.enforces(Rule::CompareAndSwap) { condition } else { Condition::Always };
-            if self.objects.write(name, keys.seal(name, payload.clone())?, condition)? {
-                let copy = copy_of(name);
-                self.objects.write(&copy, keys.seal(&copy, payload)?, Condition::Always)?;
+            let is_changed = old.as_ref() != Some(&new);
+            let next = revision.unwrap_or(0).saturating_add(is_changed.into());
+            let swap = |name: &str, (found, condition): (Option<u64>, Condition)| {
+                if !is_changed && found == revision {
+                    return Ok(true);
+                }
+                let condition =
+                    if self.enforces(Rule::CompareAndSwap) { condition } else { Condition::Always };
+                self.write(name, encode(&(next, &new))?, condition)
+            };
+            if swap(name, main_state)? && swap(&copy_name, copy_state)? {
                 return Ok(new);
             }
         }
@@ -264,6 +265,16 @@ impl Archive {
     }
 }
 
+/// Returns the newer sound copy of a manifest, or `None` if it was never written.
+fn newer<T>(main: Stored<T>, copy: Stored<T>) -> Result<Option<Revised<T>>> {
+    match (main, copy) {
+        ((Ok(main), _), (Ok(copy), _)) => Ok(Some(if copy.0 > main.0 { copy } else { main })),
+        ((Ok(found), _), _) | (_, (Ok(found), _)) => Ok(Some(found)),
+        ((_, Condition::Absent), (_, Condition::Absent)) => Ok(None),
+        ((Err(error), _), _) => Err(error),
+    }
+}
+
 fn copy_of(name: &str) -> String {
     format!("{name}-copy")
 }
@@ -275,16 +286,27 @@ fn checked(object: &ObjectRef, payload: Bytes) -> Result<Bytes> {
     Err(ArchiveError::corrupt(&object.name, "is not the object that the manifest names"))
 }
 
+/// Refuses to write what no restore would read.
+fn check_size(payload: &[u8]) -> Result<()> {
+    if payload.len() as u64 <= MAX_PAYLOAD_BYTES {
+        return Ok(());
+    }
+    Err(ArchiveError::local(
+        "an object of the archive would exceed 64 MiB; use smaller rows, or more contents",
+    ))
+}
+
 /// Encodes a manifest or an index.
 pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
     let plain = postcard::to_stdvec(value).map_err(ArchiveError::local)?;
+    check_size(&plain)?;
     zstd::bulk::compress(&plain, 1).map_err(ArchiveError::local)
 }
 
 fn decode<T: DeserializeOwned>(name: &str, payload: &[u8]) -> Result<T> {
     let mut plain = Vec::new();
     let read = zstd::Decoder::with_buffer(payload)
-        .and_then(|it| it.take(MAX_DOCUMENT_BYTES).read_to_end(&mut plain));
+        .and_then(|it| it.take(MAX_PAYLOAD_BYTES).read_to_end(&mut plain));
     let value = read.ok().and_then(|_| postcard::from_bytes(&plain).ok());
     value.ok_or_else(|| ArchiveError::corrupt(name, "cannot be decoded"))
 }

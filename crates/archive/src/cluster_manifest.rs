@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
 use crate::error::{ArchiveError, Result};
+use crate::manifest::Manifest;
 use crate::target::Time;
 use crate::timeline::Position;
 
@@ -93,6 +94,17 @@ impl Period {
             .filter(|_| !self.is_open)
             .map_or(first, |last| first.min(*last))
     }
+
+    /// Returns whether retention has removed all states that a shard had in this closed period.
+    fn has_expired(&self, manifest: &Manifest) -> bool {
+        let [first, last] = [&self.first, &self.last].map(|it| it.positions.get(&manifest.shard));
+        let Some((first, last)) = first.zip(last).filter(|_| !self.is_open) else { return false };
+        let ends = manifest
+            .windows()
+            .map(|it| [it.snapshot.at, it.end].map(|lsn| it.timeline.tip.position(lsn)));
+        let mut not_before = ends.filter(|[_, end]| end >= first).peekable();
+        not_before.peek().is_some() && not_before.all(|[start, _]| start > *last)
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -102,6 +114,8 @@ pub(crate) struct ClusterManifest {
     pub(crate) epoch: u64,
     pub(crate) periods: Vec<Period>,
     pub(crate) points: Vec<RestorePoint>,
+    /// How often the deletion of a point has begun.
+    pub(crate) deletions: u64,
 }
 
 impl ClusterManifest {
@@ -159,7 +173,7 @@ impl Archive {
         &self,
         cluster: u128,
         mut change: impl FnMut(&mut ClusterManifest) -> Result<()>,
-    ) -> Result<()> {
+    ) -> Result<ClusterManifest> {
         let claim_and_change = |found: Option<ClusterManifest>| {
             if found.is_none() {
                 self.check_conditions(&format!("probe-{cluster:x}-{}", Time::now().0))?;
@@ -171,7 +185,7 @@ impl Archive {
             }
             change(&mut manifest).map(|()| manifest)
         };
-        self.update(NAME, claim_and_change).map(drop)
+        self.update(NAME, claim_and_change)
     }
 
     /// Claims the archive for a shard without a coordinator. Its rows never move.
@@ -185,6 +199,7 @@ impl Archive {
             manifest.periods.push(Period { is_open: true, ..period });
             Ok(())
         })
+        .map(drop)
     }
 
     /// Records the present layout for the coordinator of `epoch`, with a cut if all shards answer.
@@ -202,13 +217,24 @@ impl Archive {
         self.change_cluster(cluster.0, |manifest| {
             if manifest.epoch > epoch {
                 return Err(ArchiveError::local(
-                    "a newer coordinator writes to the archive; stop this one",
+                    "a newer coordinator writes to the archive. If it is that of a copy of this \
+                     cluster, stop the copy and restart this coordinator; else stop this one",
                 ));
             }
             manifest.epoch = epoch;
             manifest.observe(layout, is_open, cut);
+            // Each move of rows leaves a period. One shard tells which of them have expired.
+            if is_open
+                && manifest.periods.len() > 1
+                && let Some(Ok(shard)) = layout.shards.first().map(|it| self.manifest(*it))
+            {
+                let newest = manifest.periods.pop();
+                manifest.periods.retain(|period| !period.has_expired(&shard));
+                manifest.periods.extend(newest);
+            }
             Ok(())
         })
+        .map(drop)
     }
 }
 

@@ -2,13 +2,14 @@
 //!
 //! A moment that the archive lacks is refused. It is never replaced by another one silently.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
+use crate::clock::merged;
 use crate::cluster_manifest::{self, ClusterManifest, Layout, Period, RestorePoint};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Manifest, not_archived};
@@ -17,6 +18,8 @@ use crate::timeline::{Position, Snapshot, Window};
 
 /// A new shard is empty. If it has no snapshot after this time, its archive is lost or fails.
 const FIRST_SNAPSHOT_TIME: Duration = Duration::from_secs(20);
+/// An interrupted restore of the latest state begins again if the archive has grown by more.
+const MAX_PLAN_AGE: Duration = Duration::from_secs(3600);
 
 /// The way to one state of a shard: a snapshot, and the log from there to a position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -90,6 +93,8 @@ pub struct Inventory {
     pub(crate) archive: Archive,
     pub(crate) cluster: ClusterManifest,
     pub(crate) shards: BTreeMap<i32, Manifest>,
+    /// The manifests and copies that are missing or corrupt.
+    lost: Vec<String>,
 }
 
 impl Inventory {
@@ -119,13 +124,25 @@ impl Inventory {
             .ok_or(ArchiveError::NoArchive)?;
         // The manifests above may be older than a point that was created meanwhile.
         cluster.points.retain(|point| before.points.contains(point));
-        Ok(Self { archive: archive.clone(), cluster, shards })
+        let lost = findings.iter().filter_map(|finding| match finding {
+            ArchiveError::Corrupt { object, .. } => Some(object.clone()),
+            _ => None,
+        });
+        Ok(Self { archive: archive.clone(), cluster, shards, lost: lost.collect() })
     }
 
     /// Returns the restore points, the oldest first.
     #[must_use]
     pub fn points(&self) -> &[RestorePoint] {
         &self.cluster.points
+    }
+
+    /// Returns the names of points whose creation or deletion has not ended. They cannot be
+    /// restored, and retain log until [`Archive::delete_point`] removes them.
+    #[must_use]
+    pub fn unfinished_points(&self) -> BTreeSet<&str> {
+        let names = self.shards.values().flat_map(|it| &it.pins).map(|pin| pin.name.as_str());
+        names.filter(|name| self.points().iter().all(|point| point.name != *name)).collect()
     }
 
     /// Returns whether the archive is one of the key-value server.
@@ -175,11 +192,11 @@ impl Inventory {
         let of_period = |(period, times): (&Period, RangeInclusive<Time>)| {
             period.layout.shards.iter().fold(vec![times], |common, shard| {
                 let windows = self.shards.get(shard).into_iter().flat_map(Manifest::windows);
-                let overlaps = |window: Window<'_>| {
-                    let (from, to) = window.times.into_inner();
+                let overlaps = |times: RangeInclusive<Time>| {
+                    let (from, to) = times.into_inner();
                     common.iter().map(move |it| from.max(*it.start())..=to.min(*it.end()))
                 };
-                merged(windows.flat_map(overlaps))
+                merged(windows.flat_map(|it| it.restorable()).flat_map(overlaps))
             })
         };
         merged(self.cluster.timed_periods().flat_map(of_period))
@@ -190,6 +207,23 @@ impl Inventory {
     /// # Errors
     /// [`ArchiveError::NotRestorable`] if the archive lacks it, or the log cannot be read.
     pub fn plan(&self, target: &Target) -> Result<Plan> {
+        let plan = self.plan_listed(target)?;
+        let names = plan.shards.iter().map(|it| Manifest::name(it.shard));
+        let lost =
+            names.chain([cluster_manifest::NAME.to_owned()]).find(|it| self.lost.contains(it));
+        // Only the latest state depends on what a copy may lack.
+        match lost.filter(|_| *target == Target::Latest) {
+            Some(name) => Err(ArchiveError::NotRestorable(format!(
+                "the archive's object {name} is lost or corrupt, and its copy may lack the last \
+                 upload. It reaches {}; give a time, or add --nearest",
+                plan.time
+            ))),
+            None => Ok(plan),
+        }
+    }
+
+    /// Plans with the manifests as they were read, also from copies.
+    fn plan_listed(&self, target: &Target) -> Result<Plan> {
         let periods = self.cluster.timed_periods().rev();
         let plan = match target {
             Target::Name(name) => {
@@ -216,7 +250,7 @@ impl Inventory {
     /// # Errors
     /// The same, if there is none.
     pub fn plan_nearest(&self, target: &Target) -> Result<Plan> {
-        let wanted = match (self.plan(target), target) {
+        let wanted = match (self.plan_listed(target), target) {
             (Err(ArchiveError::NotRestorable(_)), Target::Name(name)) => {
                 self.point(name)?.cut.began
             }
@@ -241,13 +275,17 @@ impl Inventory {
         plans.into_iter().max_by_key(|plan| plan.time).ok_or_else(|| self.lacks(target))
     }
 
-    /// Returns whether the archive still has what an earlier plan needs.
+    /// Returns whether an interrupted restore may keep its plan, although the same target now gives
+    /// `fresh`. Both must have one state; only the latest one may have grown, by up to an hour.
     #[must_use]
-    pub fn has(&self, plan: &Plan) -> bool {
-        plan.shards.iter().all(|plan| {
+    pub fn can_continue(&self, earlier: &Plan, target: &Target, fresh: &Plan) -> bool {
+        let ends = |plan: &Plan| Vec::from_iter(plan.shards.iter().map(|it| it.end));
+        let is_recent = *target == Target::Latest && fresh.time.since(earlier.time) <= MAX_PLAN_AGE;
+        let is_kept = |plan: &ShardPlan| {
             let mut windows = self.shards.get(&plan.shard).into_iter().flat_map(Manifest::windows);
             windows.any(|it| *it.snapshot == plan.snapshot && it.contains(plan.end))
-        })
+        };
+        (is_recent || ends(earlier) == ends(fresh)) && earlier.shards.iter().all(is_kept)
     }
 
     fn point(&self, name: &str) -> Result<&RestorePoint> {
@@ -280,7 +318,8 @@ impl Inventory {
         let mut positions = BTreeMap::new();
         for shard in &period.layout.shards {
             let Some(manifest) = self.shards.get(shard) else { return Ok(None) };
-            let Some(window) = manifest.windows().find(|it| it.times.contains(&time)) else {
+            let has_time = |it: &Window<'_>| it.restorable().iter().any(|it| it.contains(&time));
+            let Some(window) = manifest.windows().find(has_time) else {
                 return Ok(None);
             };
             let lsn = self.archive.lsn_at(manifest, &window, time)?;
@@ -338,18 +377,4 @@ impl Inventory {
         let shards = positions.iter().map(plan).collect::<Option<_>>()?;
         Some(Plan { time, layout: layout.clone(), epoch: self.cluster.epoch, shards })
     }
-}
-
-/// Sorts ranges, and joins those that overlap.
-fn merged(ranges: impl Iterator<Item = RangeInclusive<Time>>) -> Vec<RangeInclusive<Time>> {
-    let mut ranges: Vec<_> = ranges.filter(|it| !it.is_empty()).collect();
-    ranges.sort_by_key(|it| *it.start());
-    ranges.dedup_by(|next, last| {
-        let overlaps = next.start() <= last.end();
-        if overlaps {
-            *last = *last.start()..=*next.end().max(last.end());
-        }
-        overlaps
-    });
-    ranges
 }

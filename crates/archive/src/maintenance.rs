@@ -15,6 +15,10 @@ use crate::snapshot::{self, Chunk};
 use crate::source::Source;
 use crate::target::Time;
 use crate::timeline::{Position, Snapshot};
+use crate::uploader::continues;
+
+/// A sweep reads every index and lists every object, and a busy shard has a snapshot each minute.
+const SWEEPS_PER_SNAPSHOT_INTERVAL: u32 = 8;
 
 /// A snapshot that is uploaded, and waits until the log before it is.
 #[derive(Debug)]
@@ -42,11 +46,15 @@ impl Maintenance {
 
     /// Returns whether a round would have work under this manifest.
     pub(crate) fn is_due(&self, source: &dyn Source, manifest: &Manifest) -> bool {
-        let has_work =
-            || self.is_sweep_due(manifest, source.now()) || self.is_snapshot_due(source, manifest);
-        self.pending.is_some()
-            || (manifest.uploader == source.identity().instance.0
-                && (self.has_garbage || has_work()))
+        self.pending.is_some() || self.has_work(source, manifest)
+    }
+
+    fn has_work(&self, source: &dyn Source, manifest: &Manifest) -> bool {
+        manifest.uploader == source.identity().instance.0
+            && continues(manifest, source)
+            && (self.has_garbage
+                || self.is_sweep_due(manifest, source.now())
+                || self.is_snapshot_due(source, manifest))
     }
 
     /// Does what is due. Returns whether it has uploaded or recorded a snapshot.
@@ -54,12 +62,16 @@ impl Maintenance {
     /// # Errors
     /// Any error leaves the archive consistent, and the next round tries again.
     pub fn round(&mut self, source: &dyn Source) -> Result<bool> {
+        if self.record_snapshot()? {
+            return Ok(true);
+        }
         let mut manifest = self.archive.manifest(source.identity().shard.0)?;
-        if self.pending.is_some() || !self.is_due(source, &manifest) {
-            return self.record_snapshot();
+        if !self.has_work(source, &manifest) {
+            return Ok(false);
         }
         let now = source.now();
-        // ORDER: deletion comes first, because a full store accepts no snapshot.
+        // ORDER: deletion comes first, because a full store accepts no snapshot, and no log that a
+        // pending one waits for.
         if self.is_sweep_due(&manifest, now) {
             if !self.archive.enforces(Rule::FloorBeforeDeletion) {
                 self.raise_floor(&mut manifest, now);
@@ -71,12 +83,13 @@ impl Maintenance {
         // ORDER: a durable manifest has given the objects up.
         let deleted = if self.has_garbage { self.delete_garbage(&manifest) } else { Ok(()) };
         self.has_garbage = deleted.is_err();
-        let is_due = self.is_snapshot_due(source, &manifest);
+        let is_due = self.pending.is_none() && self.is_snapshot_due(source, &manifest);
         if is_due {
             let (at, chunks) = snapshot::upload(&self.archive, &manifest, source.store())?;
             let index = self.archive.create_index(&manifest, &chunks)?;
             let bytes = chunks.iter().map(|chunk| chunk.object.bytes).sum();
-            let snapshot = Snapshot { at: at.0, sealed: now, taken: source.now(), bytes, index };
+            let (taken, uptime) = (source.now(), manifest.uptime.elapsed);
+            let snapshot = Snapshot { at: at.0, sealed: now, taken, uptime, bytes, index };
             self.pending = source.position(at).map(|position| PendingSnapshot {
                 seen: manifest,
                 position,
@@ -98,7 +111,7 @@ impl Maintenance {
         });
         let is_long =
             shares.sum::<u128>() >= self.options.snapshot_bytes.max(last.bytes / 2).into();
-        let is_old = source.now().since(last.taken) >= self.options.snapshot_interval();
+        let is_old = manifest.uptime.since(last.uptime) >= self.options.snapshot_interval();
         (applied > last.at && (is_long || is_old))
             || (applied >= last.at && manifest.wants_snapshot)
     }
@@ -120,6 +133,7 @@ impl Maintenance {
             if is_valid && !is_waiting && fits && is_newest {
                 timeline.snapshots.push(Snapshot {
                     sealed: timeline.sealed_before(snapshot.at),
+                    uptime: manifest.uptime.elapsed,
                     ..snapshot.clone()
                 });
                 manifest.wants_snapshot = false;
@@ -130,15 +144,19 @@ impl Maintenance {
 
     /// Returns whether something has expired, or abandoned uploads may have gathered.
     fn is_sweep_due(&self, manifest: &Manifest, now: Time) -> bool {
+        let pause = manifest.uptime.since(manifest.swept);
+        if pause < self.options.snapshot_interval() / SWEEPS_PER_SNAPSHOT_INTERVAL {
+            return false;
+        }
         let mut kept = manifest.clone();
         expire(&mut kept, &self.options, now);
-        kept != *manifest || now.since(manifest.swept) >= self.options.keep
+        kept != *manifest || pause >= self.options.keep
     }
 
     fn raise_floor(&self, manifest: &mut Manifest, now: Time) {
         expire(manifest, &self.options, now);
         manifest.raise_generation();
-        manifest.swept = now;
+        manifest.swept = manifest.uptime.elapsed;
     }
 
     /// Deletes the objects of earlier generations that this manifest does not name.
