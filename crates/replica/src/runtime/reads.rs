@@ -119,6 +119,9 @@ impl Replica {
             // ORDER: read before the commit status, so that no epoch begins unnoticed between the
             // two.
             let (epoch_changes, last_epoch_start) = self.shared.last_epoch();
+            // ORDER: so is this. A write that is applied between the two must not look like one
+            // whose status only a later epoch can decide.
+            let reached = applied.reached();
             match self.commit_status(epoch, end) {
                 CommitStatus::Committed => return self.applied(end).await,
                 CommitStatus::Lost => return Err(ReplicaError::LostWrite { epoch, end }),
@@ -129,9 +132,8 @@ impl Replica {
             // epoch. Nothing less needs to wake this reader.
             let (after_epoch_start, next) =
                 (last_epoch_start.saturating_add(1), Lsn(epoch_changes).saturating_add(1));
-            let target =
-                if applied.reached() < after_epoch_start { after_epoch_start } else { end };
-            let moved = if applied.reached() >= target {
+            let target = if reached < after_epoch_start { after_epoch_start } else { end };
+            let moved = if reached >= target {
                 history.wait(next).await
             } else {
                 // A truncation can remove epochs. The awaited LSN may then never be reached.
