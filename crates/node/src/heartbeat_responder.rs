@@ -29,6 +29,7 @@ use crate::datagram;
 use crate::disk_probe::ProbeAge;
 use crate::error::Error;
 use crate::heartbeat_auth::{Direction, HeartbeatKeyring, SIGNED_BYTES};
+use crate::port_holder::{self, Protocol};
 
 /// How often a thread checks whether it has to stop, in case the datagram that wakes it is lost.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -254,7 +255,7 @@ fn bind(listen: &str) -> std::io::Result<UdpSocket> {
     for address in listen.to_socket_addrs()? {
         match datagram::bind_shared(address) {
             Ok(socket) => return Ok(socket),
-            Err(error) => last = error,
+            Err(error) => last = port_holder::explain(error, Protocol::Udp, address),
         }
     }
     Err(last)

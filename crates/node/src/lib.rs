@@ -31,6 +31,7 @@
 //! - [`routing_table`]: where the primary of each shard is; [`partition_map_writer`]: records which
 //!   shards hold which rows
 //! - [`data_dir`]: creates data directories; `reserved_ports`: keeps ports reserved during startup
+//! - `port_holder`: names the process that holds a port
 //! - `known_addresses`: the addresses of hosts, for starts while the name service is down
 //! - `set_aside`: keeps the old data of a rebuilt replica until it is in sync
 //! - [`exit_report`]: how a child process reports its error to the agent
@@ -64,6 +65,7 @@ mod instance_program;
 mod known_addresses;
 pub mod monitoring;
 pub mod partition_map_writer;
+mod port_holder;
 pub mod process;
 pub mod rebuild;
 pub mod release;

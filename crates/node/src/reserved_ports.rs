@@ -12,6 +12,7 @@ use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with};
 
 use crate::error::Error;
+use crate::port_holder::{self, Protocol};
 
 /// Bound sockets that do not listen. A listener that shares the address (`SO_REUSEADDR`) can still
 /// use it.
@@ -62,7 +63,9 @@ fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
         match bind_shared(at) {
             Ok(socket) if at.port() == 0 => return Ok(vec![socket]),
             Ok(socket) => found.push(socket),
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                return Err(port_holder::explain(error, Protocol::Tcp, at));
+            }
             Err(error) => why = error,
         }
     }
@@ -111,11 +114,12 @@ mod tests {
     }
 
     #[test]
-    fn a_port_in_use_is_an_error_that_names_it() {
+    fn a_port_in_use_is_an_error_that_names_it_and_its_holder() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap().to_string();
         let error = ReservedPorts::reserve(std::slice::from_ref(&address)).unwrap_err().to_string();
         assert!(error.contains(&address), "{error}");
+        assert!(error.contains(&format!("(PID {})", std::process::id())), "{error}");
     }
 
     #[test]

@@ -1,0 +1,103 @@
+//! The process that holds a port, as far as `/proc` tells. It is for messages only.
+
+use std::fs;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Protocol {
+    Tcp,
+    Udp,
+}
+
+/// Adds the holder to the error of a port that is in use.
+pub(crate) fn explain(error: io::Error, protocol: Protocol, address: SocketAddr) -> io::Error {
+    let is_taken = error.kind() == io::ErrorKind::AddrInUse;
+    match is_taken.then(|| holder(protocol, address)).flatten() {
+        Some(holder) => io::Error::new(error.kind(), format!("the port is taken by {holder}")),
+        None => error,
+    }
+}
+
+fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> {
+    let tables = match protocol {
+        Protocol::Tcp => ["/proc/net/tcp", "/proc/net/tcp6"],
+        Protocol::Udp => ["/proc/net/udp", "/proc/net/udp6"],
+    };
+    let text = tables.map(|table| fs::read_to_string(table).unwrap_or_default()).concat();
+    let socket = text.lines().filter_map(Socket::parse).find(|socket| socket.blocks(address))?;
+    // Only root sees the sockets of other users' processes.
+    Some(socket.process().unwrap_or_else(|| format!("a process of user {}", socket.user)))
+}
+
+/// A line of the kernel's table of sockets.
+struct Socket {
+    address: SocketAddr,
+    user: u32,
+    /// 0 for a connection that has ended.
+    inode: u64,
+}
+
+impl Socket {
+    fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let (ip, port) = fields.get(1)?.split_once(':')?;
+        // The kernel prints an address as 32-bit words in the machine's byte order.
+        let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok();
+        let words = (0..ip.len()).step_by(8).filter_map(word);
+        let bytes: Vec<_> = words.flat_map(u32::to_ne_bytes).collect();
+        let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
+            Ok(bytes) => IpAddr::from(bytes),
+            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
+        };
+        Some(Self {
+            address: SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?),
+            user: fields.get(7)?.parse().ok()?,
+            inode: fields.get(9)?.parse().ok()?,
+        })
+    }
+
+    fn blocks(&self, wanted: SocketAddr) -> bool {
+        let covers = |one: IpAddr, other: IpAddr| {
+            one == other || (one.is_unspecified() && (one.is_ipv6() || other.is_ipv4()))
+        };
+        let (own, other) = (self.address.ip(), wanted.ip());
+        self.inode != 0
+            && self.address.port() == wanted.port()
+            && (covers(own, other) || covers(other, own))
+    }
+
+    fn process(&self) -> Option<String> {
+        let target = format!("socket:[{}]", self.inode);
+        fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+            let pid: u32 = process.file_name().to_str()?.parse().ok()?;
+            let mut files = fs::read_dir(process.path().join("fd")).ok()?.flatten();
+            files
+                .find(|file| fs::read_link(file.path()).is_ok_and(|to| to == Path::new(&target)))?;
+            let name = fs::read_to_string(process.path().join("comm")).ok()?;
+            Some(format!("{} (PID {pid})", name.trim_end().escape_debug()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, UdpSocket};
+
+    use super::*;
+
+    #[test]
+    fn the_holder_of_a_port_is_named_only_for_its_address_and_protocol() {
+        let own = format!("(PID {})", std::process::id());
+        let is_own = |protocol, at| holder(protocol, at).is_some_and(|text| text.ends_with(&own));
+        let tcp = TcpListener::bind("127.0.9.1:0").unwrap();
+        let at = tcp.local_addr().unwrap();
+        assert!(is_own(Protocol::Tcp, at));
+        assert!(!is_own(Protocol::Udp, at));
+        assert!(!is_own(Protocol::Tcp, ([127, 0, 9, 2], at.port()).into()));
+        // Some containers have no IPv6.
+        let udp = UdpSocket::bind("[::1]:0").or_else(|_| UdpSocket::bind("127.0.9.3:0")).unwrap();
+        assert!(is_own(Protocol::Udp, udp.local_addr().unwrap()));
+    }
+}
