@@ -30,7 +30,8 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
         let line = format!("recover --content 0 -a --timeout 2 {way}");
         std::thread::scope(|scope| {
             let recovery = scope.spawn(|| {
-                wait_until(|| cluster.ask(&line).out.contains("8000: cannot be listened on"));
+                let says = "8000: cannot be listened on: the port is taken by";
+                wait_until(|| cluster.ask(&line).out.contains(says));
             });
             wait_until(|| {
                 cluster.shell("for key in a b c d e f; do outrigger kv delete $key; done").ok();
@@ -136,8 +137,14 @@ fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() 
 
     cluster.shell("rm data/sdw2/agent/instances/*.pid data/sdw2/*/*/lock").ok();
     agent.end(Signal::HUP);
-    let _agent = Service::start(&cluster, &program);
+    let mut agent = Service::start(&cluster, &program);
     wait_until(|| processes(&cluster) == before);
+
+    // Without its state, an agent once started second processes and could not stop the first ones.
+    agent.end(Signal::HUP);
+    cluster.shell("rm data/sdw2/agent/agent-?").ok();
+    let _agent = Service::start(&cluster, &program);
+    wait_until(|| cluster.ask("recover -a").code == Some(0) && processes(&cluster) == before);
 
     // An upgrade. Meanwhile no new file can be written, as on a full disk.
     let script = "#!/bin/sh\necho $1 >> /data/upgraded\n";

@@ -5,7 +5,7 @@
 //! thread waits for each process, even if an earlier agent started it. A process that does not stop
 //! in time is killed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -46,6 +46,8 @@ pub(super) struct ChildProcesses {
     /// The specifications for which the configuration files were written.
     configured: BTreeMap<Dbid, InstanceSpec>,
     starts: BTreeMap<Dbid, Starts>,
+    /// The instances for which a process of an earlier agent was looked for.
+    searched: BTreeSet<Dbid>,
 }
 
 /// The starts of an instance that ends by itself.
@@ -54,6 +56,17 @@ struct Starts {
     pause: Duration,
     /// When the next one is due.
     due: Option<Instant>,
+}
+
+impl Starts {
+    /// Plans the next start, and doubles the pause after it.
+    fn plan(&mut self, now: Instant) {
+        if now.duration_since(self.last) > MAX_START_PAUSE {
+            self.pause = MIN_START_PAUSE;
+        }
+        self.due = Some(now + self.pause);
+        self.pause = MAX_START_PAUSE.min(self.pause * 2);
+    }
 }
 
 struct RunningChild {
@@ -98,6 +111,7 @@ impl ChildProcesses {
             running: BTreeMap::new(),
             configured: BTreeMap::new(),
             starts: BTreeMap::new(),
+            searched: BTreeSet::new(),
         }
     }
 
@@ -107,14 +121,19 @@ impl ChildProcesses {
     }
 
     /// Finds the instances that an earlier agent started and that still run, and watches them.
-    /// Returns their process ids.
+    /// Returns their process ids. It looks for each instance only once.
     pub(super) fn adopt_running(
         &mut self,
         specs: &BTreeMap<Dbid, InstanceSpec>,
     ) -> Vec<(Dbid, u32)> {
         let mut found = Vec::new();
-        for dbid in specs.keys() {
-            let Some(pid) = self.find_process(*dbid) else { continue };
+        for (dbid, spec) in specs {
+            if !self.searched.insert(*dbid) {
+                continue;
+            }
+            let Some(pid) = self.find_process(*dbid).filter(|_| !is_foreign(spec)) else {
+                continue;
+            };
             match pidfd_open(pid, PidfdFlags::empty()) {
                 // Checked again once the handle is open: the number may have gone to another
                 // process meanwhile.
@@ -159,12 +178,7 @@ impl ChildProcesses {
     pub(super) fn start_later(&mut self, dbid: Dbid) {
         let now = Instant::now();
         let first = Starts { last: now, pause: MIN_START_PAUSE, due: None };
-        let starts = self.starts.entry(dbid).or_insert(first);
-        if starts.last.elapsed() > MAX_START_PAUSE {
-            starts.pause = MIN_START_PAUSE;
-        }
-        starts.due = Some(now + starts.pause);
-        starts.pause = MAX_START_PAUSE.min(starts.pause * 2);
+        self.starts.entry(dbid).or_insert(first).plan(now);
     }
 
     /// Returns the time until the next start.
@@ -181,13 +195,6 @@ impl ChildProcesses {
             starts.due = None;
             *dbid
         })
-    }
-
-    /// Keeps the log files of the instances small.
-    pub(super) fn limit_logs(&self) {
-        for dbid in self.running.keys().chain(self.starts.keys()) {
-            log_files::limit(&self.log_path(*dbid));
-        }
     }
 
     fn log_path(&self, dbid: Dbid) -> PathBuf {
@@ -428,6 +435,12 @@ pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
     specs.iter().filter_map(bad).collect()
 }
 
+/// Returns whether the data directory holds another instance, as of an earlier cluster.
+fn is_foreign(spec: &InstanceSpec) -> bool {
+    let found = outrigger_replica::runtime::Replica::read_identity(Path::new(&spec.data_dir));
+    found.is_ok_and(|found| found.instance != spec.instance)
+}
+
 fn remove(dir: &Path, spec: &InstanceSpec) -> Result<(), Error> {
     if !dir.exists() {
         return Ok(());
@@ -543,6 +556,18 @@ mod tests {
             assert_eq!(cause, expected);
             assert!(how.ends_with(&error.to_string()), "{how}");
         }
+    }
+
+    #[test]
+    fn the_pause_before_a_start_doubles_until_the_instance_has_run_for_a_while() {
+        let mut starts = Starts { last: Instant::now(), pause: MIN_START_PAUSE, due: None };
+        let pauses = [0, 0, 5, 0, 0, 0, 0, 0, 61, 0].map(|ran_seconds| {
+            let ended = starts.last + Duration::from_secs(ran_seconds);
+            starts.plan(ended);
+            starts.last = starts.due.unwrap();
+            (starts.last - ended).as_secs()
+        });
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60, 1, 2]);
     }
 
     #[test]

@@ -28,6 +28,7 @@ mod voter;
 use std::time::{Duration, Instant};
 
 use outrigger_cluster::agent::{Action, Agent, AgentRequest, AgentState, Input};
+use outrigger_cluster::catalog::tables::DesiredState;
 use outrigger_cluster::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
 use outrigger_cluster::voters::Acceptor;
 use outrigger_wal::disk::lock::DirLock;
@@ -36,6 +37,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use self::children::ChildProcesses;
 use self::listener::AgentListener;
+use self::log_files::LogLimiter;
 use self::voter::AgentVoter;
 use crate::application::OnListening;
 use crate::config::AgentConfig;
@@ -94,7 +96,8 @@ pub fn run(
     let voter = AgentVoter::open(dir, events.clone());
     memory.coordinator_epoch = inspection::followed_epoch(&memory);
     let agent = Agent::new(memory);
-    let mut agent_loop = AgentLoop { agent, memory_file, children, listener: None, voter };
+    let logs = LogLimiter::start(dir.join("instances"))?;
+    let mut agent_loop = AgentLoop { agent, memory_file, children, logs, listener: None, voter };
     runtime.block_on(async {
         let listener = AgentListener::open(config, events).await?;
         on_listening(listener.local_addr());
@@ -114,6 +117,7 @@ struct AgentLoop {
     agent: Agent,
     memory_file: DualSlotFile,
     children: ChildProcesses,
+    logs: LogLimiter,
     listener: Option<AgentListener>,
     voter: AgentVoter,
 }
@@ -170,7 +174,7 @@ impl AgentLoop {
             }
             if last_watch.elapsed() >= WATCH_INTERVAL {
                 last_watch = Instant::now();
-                self.children.limit_logs();
+                self.limit_logs();
                 addresses.update(self.agent.state());
                 report_agent(&self.agent);
                 self.agent.notify_all_watchers(&mut out);
@@ -186,6 +190,12 @@ impl AgentLoop {
             match action {
                 Action::Save { number, state: memory } => {
                     self.save(&memory)?;
+                    // An agent that has lost its state learns only now which processes it has.
+                    // ORDER: they are adopted before `Saved` lets the agent start a second one.
+                    for (dbid, pid) in self.children.adopt_running(&memory.specs) {
+                        self.agent.step(Input::Started { dbid, pid }, &mut more);
+                    }
+                    self.children.configure(&memory.specs);
                     self.agent.step(Input::Saved { number }, &mut more);
                 }
                 Action::Start { dbid, spec: order } => {
@@ -230,8 +240,12 @@ impl AgentLoop {
             failed(outrigger_cluster::Error::Malformed { place: place.clone(), cause })
         })?;
         self.children.set_cluster(memory.cluster);
-        self.memory_file.save(&body).map_err(failed)?;
-        self.children.configure(&memory.specs);
-        Ok(())
+        self.memory_file.save(&body).map_err(failed)
+    }
+
+    fn limit_logs(&self) {
+        let specs = self.agent.state().specs.iter();
+        let present = specs.filter(|(_, spec)| spec.desired_state != DesiredState::Removed);
+        self.logs.request(present.map(|(dbid, _)| *dbid).collect());
     }
 }
