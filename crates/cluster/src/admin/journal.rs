@@ -17,6 +17,8 @@ use crate::placement::CATALOG;
 
 /// How long an event waits for its cause. A failover is often faster than the agent's report.
 const CAUSE_MICROS: u64 = 300_000;
+/// How long after the death of a primary its replacement counts as a failover.
+const DEATH_MICROS: u64 = 2_000_000;
 
 /// An event for the logs and the history.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,11 +38,14 @@ pub struct Journal {
     incidents: BTreeMap<Subject, Incident>,
     causes: BTreeMap<Dbid, Cause>,
     pending: Vec<PendingEvent>,
+    /// When primaries were declared dead, if that was recently.
+    deaths: BTreeMap<InstanceId, u64>,
 }
 
 /// Where a cause comes from. A later variant says more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Source {
+    PastSymptom,
     Symptom,
     Host,
     Order,
@@ -83,6 +88,7 @@ impl Journal {
             });
             self.incidents.insert(subject, incident);
         }
+        self.deaths.retain(|_, at| utc_micros.saturating_sub(*at) < DEATH_MICROS);
         let before = previous.as_ref().map(Index::new);
         self.find_causes(&state, &now, before.as_ref());
         if let Some(before) = &before {
@@ -112,6 +118,15 @@ impl Journal {
     /// Records why an instance is not in sync, if the state does not show it.
     pub fn set_cause(&mut self, dbid: Dbid, cause: String) {
         self.causes.insert(dbid, (Source::Process, cause));
+    }
+
+    /// Records that an instance was declared dead. It may answer again before a state shows that.
+    pub fn record_death(&mut self, instance: InstanceId, utc_micros: u64) {
+        // A mirror may be restarted, serve as primary and step down, all within a second.
+        let mut shards = self.previous.iter().flat_map(|state| &state.shards);
+        if shards.any(|shard| shard.primary == instance) {
+            self.deaths.insert(instance, utc_micros);
+        }
     }
 
     /// Returns the open incidents.
@@ -160,7 +175,12 @@ impl Journal {
             let hosts = rows.map(|at| at.row.host.clone()).collect();
             let notice = Notice { dbid: instance.dbid, hosts, text: instance.label() };
             let shard = shard.shard;
-            self.pending.push(PendingEvent { due_micros, shard, kind, notice, cause: None });
+            let has_failed = matches!(kind, EventKind::Replaced(_))
+                && self.deaths.remove(&id).is_some()
+                && instance.row.desired_state.should_run();
+            let text = "it counted as dead for a moment";
+            let cause = has_failed.then(|| (Source::PastSymptom, text.to_owned()));
+            self.pending.push(PendingEvent { due_micros, shard, kind, notice, cause });
         };
         if let Some(new) =
             now.instances.get(&shard.primary).filter(|_| old.primary != shard.primary)

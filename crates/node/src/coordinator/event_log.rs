@@ -61,9 +61,12 @@ impl EventLog {
     /// Takes the present state, and returns the events to report.
     pub(super) fn observe(&mut self, state: ClusterState) -> Vec<Notice> {
         let mut notices = Vec::from_iter(self.take_activation(&state));
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        notices.extend(self.journal.observe(state, now.as_micros().try_into().unwrap_or(0)));
+        notices.extend(self.journal.observe(state, utc_micros()));
         notices
+    }
+
+    pub(super) fn record_death(&mut self, instance: InstanceId) {
+        self.journal.record_death(instance, utc_micros());
     }
 
     fn take_activation(&mut self, state: &ClusterState) -> Option<Notice> {
@@ -136,4 +139,9 @@ impl EventLog {
             None => "it does not serve before a majority of the agents has answered it".to_owned(),
         }
     }
+}
+
+fn utc_micros() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    now.as_micros().try_into().unwrap_or(0)
 }

@@ -16,6 +16,7 @@ use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
     Action, Coordinator, CoordinatorIdentity, Event as CoreEvent, Input,
 };
+use outrigger_cluster::detect::Health;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::transport::ConnectionId;
@@ -477,6 +478,11 @@ impl EventLoop {
                     event,
                     CoreEvent::ConfigRecorded { .. } | CoreEvent::FailoverStarted { .. }
                 );
+                if let CoreEvent::HealthChanged { instance, health: Health::Dead { .. }, .. } =
+                    &event
+                {
+                    self.event_log.record_death(*instance);
+                }
                 log_event(&event);
             }
             Action::SwapCatalogConfig { seen, new } => {

@@ -38,6 +38,24 @@ fn a_primary_that_is_stopped_after_its_switchover_has_not_failed() {
 }
 
 #[test]
+fn a_primary_that_answers_again_right_after_its_replacement_has_still_failed() {
+    let (before, mut after) = (healthy(), healthy());
+    let [old, new] = [2, 4].map(|dbid| instance(&mut after, dbid).row.instance);
+    after.shards.iter_mut().filter(|at| at.primary == old).for_each(|at| at.primary = new);
+    for (replaced_at, expected) in [(100_000, "failover from"), (60_000_000, "switchover from")] {
+        let mut journal = Journal::default();
+        journal.observe(before.clone(), 0);
+        journal.record_death(old, 0);
+        journal.record_death(new, 0);
+        journal.observe(after.clone(), replaced_at);
+        journal.observe(before.clone(), replaced_at + 1);
+        let notices = journal.observe(before.clone(), replaced_at + 1_000_000);
+        assert!(notices[0].text.contains(expected), "{notices:?}");
+        assert!(notices[1].text.contains("switchover from"), "{notices:?}");
+    }
+}
+
+#[test]
 fn a_new_coordinator_reports_no_old_event_and_no_cause_outlives_a_readmission() {
     let (journal, lines) = observe(&[&failed_over(), &failed_over(), &catching_up()]);
     let found = Diagnostics { incidents: journal.incidents(), ..Diagnostics::default() };
