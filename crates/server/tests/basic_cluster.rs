@@ -61,6 +61,12 @@ fn every_acknowledged_row_is_in_both_logs() {
     std::fs::write(&file, "id,name\nz,1\nw\n").unwrap();
     assert!(kv(&["load", &file, "--key", "id"]).error(2).contains("line 3"));
     assert_eq!(kv(&["get", "z"]).code, Some(1), "a malformed file stores nothing");
+    std::fs::write(&file, "id,name\nw\nz,1\n").unwrap();
+    let skipped = kv(&["load", &file, "--key", "id", "--skip-malformed"]);
+    assert!(skipped.out.contains("line 2: column 2 (\"name\") is missing"), "{}", skipped.out);
+    assert!(skipped.error(1).contains("1 malformed line"));
+    assert_eq!(kv(&["get", "z"]).ok(), "{\"id\":\"z\",\"name\":\"1\"}\n");
+    kv(&["delete", "z"]).ok();
 
     let state = cluster.ask(&["state", "--json"]).json();
     let replicas = state[0]["contents"][0]["copies"].as_array().unwrap();
@@ -114,7 +120,7 @@ fn a_failed_load_still_records_every_acknowledged_row() {
     let mut bad = std::fs::File::options().append(true).open(&file).unwrap();
     bad.write_all(b"no second field\n").unwrap();
     let error = load.end().error(2);
-    assert!(error.contains("line 42: has 1 fields"), "{error}");
+    assert!(error.contains("line 42: column 2"), "{error}");
     // Every row before the bad line is committed, and so is in the acknowledgement log.
     let acked = std::fs::read_to_string(&acks).unwrap().lines().count();
     let stored: usize = cluster.ask(&["kv", "count"]).ok().trim().parse().unwrap();

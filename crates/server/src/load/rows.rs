@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::Read;
+use std::io::{BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -41,6 +41,9 @@ pub(crate) struct Input {
 
 /// Malformed rows that are reported one by one.
 const MAX_REPORTED: usize = 20;
+/// Empty lines that the reader gets behind the file. A quote that is never closed includes them;
+/// the reader itself would accept it, with the rest of the file as one value.
+const END_MARK: &str = "\n\r\r\r\n\n\r\n\r\r\n\n\n\r\r\n";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Row {
@@ -105,7 +108,8 @@ impl Input {
         let label = |column| format!(",{}:", serde_json::Value::from(column));
         input.labels = input.columns.iter().map(|column| label(column.as_str())).collect();
         input.frame_bytes = input.labels.iter().map(|label| label.len() + 2).sum::<usize>() + 1;
-        let (mut keys, mut rows, mut malformed) = (HashSet::new(), 0, Vec::new());
+        let (mut keys, mut rows) = (HashSet::new(), 0);
+        let (mut malformed, mut first_malformed) = (0, Vec::new());
         let mut reader = input.rows()?;
         while let Some(row) = reader.read(Rows::checked_key) {
             match row {
@@ -113,15 +117,18 @@ impl Input {
                     keys.insert(key);
                     rows += 1;
                 }
-                Err(RowError::Malformed(error)) if skips_malformed => malformed.push(error),
+                Err(RowError::Malformed(error)) if skips_malformed => {
+                    malformed += 1;
+                    if first_malformed.len() < MAX_REPORTED {
+                        first_malformed.push(error.to_string());
+                    }
+                }
                 Err(error) => return Err(error.into()),
             }
         }
         input.rows = rows;
         input.duplicates = rows - keys.len() as u64;
-        input.malformed = malformed.len() as u64;
-        input.first_malformed =
-            malformed.iter().take(MAX_REPORTED).map(ToString::to_string).collect();
+        (input.malformed, input.first_malformed) = (malformed, first_malformed);
         Ok(input)
     }
 
@@ -131,11 +138,20 @@ impl Input {
     }
 
     fn reader(&self) -> Result<csv::Reader<Box<dyn Read + Send>>, Error> {
-        let source: Box<dyn Read + Send> = match &self.source {
-            Source::Text(text) => Box::new(text.as_bytes()),
+        let source = self.bytes_from(0)?.chain(END_MARK.as_bytes());
+        Ok(csv::Reader::from_reader(Box::new(source)))
+    }
+
+    fn bytes_from(&self, offset: u64) -> Result<Box<dyn Read + Send>, Error> {
+        Ok(match &self.source {
+            Source::Text(text) => {
+                let mut bytes = Cursor::new(*text);
+                bytes.set_position(offset);
+                Box::new(bytes)
+            }
             Source::File(path) => {
                 let unreadable = |cause| Error::file("cannot be read", path, cause);
-                let file = File::open(path).map_err(unreadable)?;
+                let mut file = File::open(path).map_err(unreadable)?;
                 if !file.metadata().map_err(unreadable)?.is_file() {
                     return Err(Error::Path {
                         path: path.clone(),
@@ -143,10 +159,10 @@ impl Input {
                         advice: "it has to be read twice, so put the rows into a file",
                     });
                 }
+                file.seek(SeekFrom::Start(offset)).map_err(unreadable)?;
                 Box::new(file)
             }
-        };
-        Ok(csv::Reader::from_reader(source))
+        })
     }
 
     fn row_error(&self, error: &csv::Error) -> RowError {
@@ -156,19 +172,41 @@ impl Input {
     }
 
     fn malformed(&self, error: &csv::Error) -> Error {
-        let line = error.position().map_or(0, |at| usize::try_from(at.line()).unwrap_or(0));
         let cause = match error.kind() {
             csv::ErrorKind::UnequalLengths { expected_len, len, .. } => {
-                format!("has {len} fields, the first line {expected_len}; is a quote missing?")
+                let column = self.column(usize::try_from(*len.min(expected_len)).unwrap_or(0));
+                let (fault, advice) = if len < expected_len {
+                    ("is missing", "is a comma or a quote missing?")
+                } else {
+                    ("is one too many", "put values with commas in quotes")
+                };
+                format!("{column} {fault}: the first line has {expected_len}, this {len}; {advice}")
             }
-            csv::ErrorKind::Utf8 { err, .. } => match self.columns.get(err.field()) {
-                Some(column) => format!("column {column:?} is not UTF-8; convert the file"),
-                None => "is not UTF-8; convert the file".to_owned(),
-            },
+            csv::ErrorKind::Utf8 { err, .. } => {
+                format!("{} is not UTF-8; convert the file", self.column(err.field()))
+            }
             csv::ErrorKind::Io(cause) => format!("cannot be read: {cause}"),
             _ => format!("{error}; is it a CSV file?"),
         };
+        self.error_at(error.position(), cause)
+    }
+
+    /// Returns the error of the row at this position.
+    fn error_at(&self, position: Option<&csv::Position>, cause: String) -> Error {
+        // The position lies before empty lines, and between the two bytes of a CRLF.
+        let line = position.map_or(0, |at| {
+            let bytes = self.bytes_from(at.byte()).into_iter();
+            let bytes = bytes.flat_map(|bytes| BufReader::new(bytes).bytes().map_while(Result::ok));
+            let line_ends = bytes.take_while(|byte| matches!(byte, b'\r' | b'\n'));
+            usize::try_from(at.line()).unwrap_or(0) + line_ends.filter(|end| *end == b'\n').count()
+        });
         Error::Rows { input: self.name.clone(), line, cause }
+    }
+
+    /// Describes a column by its number from 1, and by its name if it has one.
+    fn column(&self, index: usize) -> String {
+        let name = self.columns.get(index).map(|name| format!(" ({name:?})"));
+        format!("column {}{}", index + 1, name.unwrap_or_default())
     }
 }
 
@@ -197,9 +235,18 @@ impl Rows<'_> {
     fn read<T>(&mut self, convert: fn(&Self) -> Result<T, Error>) -> Option<Result<T, RowError>> {
         match self.reader.read_record(&mut self.record) {
             Ok(false) => None,
+            Ok(true) if self.record.as_slice().ends_with(END_MARK) => {
+                let cause = "has a quote that is never closed, and so includes all further lines";
+                Some(Err(RowError::Malformed(self.error_in(self.record.len() - 1, cause))))
+            }
             Ok(true) => Some(convert(self).map_err(RowError::Malformed)),
             Err(error) => Some(Err(self.input.row_error(&error))),
         }
+    }
+
+    fn error_in(&self, column: usize, cause: &str) -> Error {
+        let cause = format!("{} {cause}", self.input.column(column));
+        self.input.error_at(self.record.position(), cause)
     }
 
     /// Checks the sizes of the row, and returns the hash of its key. Only a large row is encoded.
@@ -214,12 +261,10 @@ impl Rows<'_> {
     }
 
     fn row(&self) -> Result<Row, Error> {
-        let line = self.record.position().map_or(0, |at| usize::try_from(at.line()).unwrap_or(0));
-        let rows_error = |cause| Error::Rows { input: self.input.name.clone(), line, cause };
         let key = self.record.get(self.input.key).unwrap_or_default();
         if key.len() > MAX_KEY_BYTES {
-            let cause = format!("the key has {} bytes, {MAX_KEY_BYTES} at most", key.len());
-            return Err(rows_error(cause));
+            let cause = format!("has {} bytes, a key {MAX_KEY_BYTES} at most", key.len());
+            return Err(self.error_in(self.input.key, &cause));
         }
         let text = self.record.as_slice();
         let has_escapes = text.bytes().any(|byte| matches!(byte, ..b' ' | b'"' | b'\\'));
@@ -227,8 +272,9 @@ impl Rows<'_> {
         for (label, value) in self.input.labels.iter().zip(&self.record) {
             object.extend_from_slice(label.as_bytes());
             if has_escapes {
-                serde_json::to_writer(&mut object, value)
-                    .map_err(|error| rows_error(error.to_string()))?;
+                serde_json::to_writer(&mut object, value).map_err(|error| {
+                    self.input.error_at(self.record.position(), error.to_string())
+                })?;
             } else {
                 object.push(b'"');
                 object.extend_from_slice(value.as_bytes());
@@ -241,8 +287,11 @@ impl Rows<'_> {
         }
         object.push(b'}');
         if object.len() > MAX_VALUE_BYTES {
-            let cause = format!("the row has {} bytes, {MAX_VALUE_BYTES} at most", object.len());
-            return Err(rows_error(cause));
+            let largest = self.record.iter().enumerate().max_by_key(|(_, value)| value.len());
+            let bytes = object.len();
+            let cause =
+                format!("is too large: the row has {bytes} bytes, {MAX_VALUE_BYTES} at most");
+            return Err(self.error_in(largest.map_or(0, |(column, _)| column), &cause));
         }
         Ok(Row { key: Bytes::copy_from_slice(key.as_bytes()), value: object.into() })
     }
@@ -302,13 +351,21 @@ mod tests {
     }
 
     #[test]
-    fn malformed_files_are_reported_with_the_line() {
+    fn malformed_files_are_reported_with_line_and_column() {
+        let long_key = format!("v,k\n1,{}\n", "x".repeat(MAX_KEY_BYTES + 1));
+        let long_row = format!("k,v,w\n1,{},2\n", "x".repeat(MAX_VALUE_BYTES));
         for (text, expected) in [
             (&b""[..], "is empty"),
             (b"a,b\n1,2\n", "line 1: no column \"k\" for --key; the columns are a, b"),
             (b"k,k\n1,2\n", "line 1: two columns are called \"k\""),
-            (b"k,v\n1,2\n3\n", "line 3: has 1 fields, the first line 2"),
-            (b"k,v\n1,2\n3,\xFF\n", "line 3: column \"v\" is not UTF-8"),
+            (b"k,v\n1,2\n3\n", "line 3: column 2 (\"v\") is missing"),
+            (b"k,v\r\n1,2\r\n3\r\n", "line 3: column 2"),
+            (b"k,v\n1,\"2\n2\"\n\n\n3\n", "line 6: column 2"),
+            (b"k,v\n1,2,3,4", "line 2: column 3 is one too many"),
+            (b"k,v\n1,\"2\n3,4\n", "line 2: column 2 (\"v\") has a quote that is never closed"),
+            (long_key.as_bytes(), "line 2: column 2 (\"k\") has"),
+            (long_row.as_bytes(), "line 2: column 2 (\"v\") is too large"),
+            (b"k,v\n1,2\n3,\xFF\n", "line 3: column 2 (\"v\") is not UTF-8"),
         ] {
             let error = open(text, "k").unwrap_err();
             assert!(error.contains(expected), "{error}");
@@ -319,7 +376,7 @@ mod tests {
     fn malformed_rows_can_be_left_out() {
         let input = open_with(b"k,v\n1,2\n3\n4,\xFF\n5,6\n", "k", true).unwrap();
         assert_eq!((input.rows, input.malformed), (2, 2));
-        assert!(input.first_malformed[0].contains("line 3: has 1 fields"));
+        assert!(input.first_malformed[0].contains("line 3: column 2"));
         assert!(open_with(b"v\n1\n", "k", true).is_err(), "there is no key");
     }
 
