@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::support::{BINARY, Running, begin, run, wait_until};
@@ -44,8 +45,14 @@ fn assert_interrupt_cleans_up(demo: Running, dir: &Path, at_least: usize) {
 
 /// Runs a small demo to its end, and returns its report.
 fn run_demo(more: &[&str]) -> Value {
+    run_disturbed_demo(more, |_| {})
+}
+
+/// Runs a small demo, and meanwhile a function that gets the demo's folder.
+fn run_disturbed_demo(more: &[&str], disturb: impl FnOnce(&Path)) -> Value {
     let home = tempfile::tempdir().unwrap();
     let (demo, dir) = demo(home.path(), &[&SMALL[..], &["--json"], more].concat());
+    disturb(&dir);
     let ran = demo.end();
     assert_eq!(ran.code, Some(0), "{}{}", ran.out, ran.err);
     assert_eq!(processes(&dir), [0_u32; 0]);
@@ -187,9 +194,15 @@ fn a_lost_coordinator_is_replaced_by_its_standby_and_comes_back_as_one() {
     assert!(found["failover_ms"].is_u64(), "{found}");
 }
 
+/// The demo once waited in vain for a mirror that a busy machine had delayed.
 #[test]
-fn a_lost_standby_blocks_nothing_and_returns() {
-    let found = run_demo(&["--kill", "standby"]);
+fn a_lost_standby_blocks_nothing_and_returns_like_a_mirror_that_fails_meanwhile() {
+    let found = run_disturbed_demo(&["--kill", "standby"], |dir| {
+        wait_until(|| fs::metadata(dir.join("acks.jsonl")).is_ok_and(|acks| acks.len() > 0));
+        let text = fs::read_to_string(dir.join("h3/agent/instances/6.pid")).unwrap();
+        let mirror = Pid::from_raw(text.split(' ').next().unwrap().parse().unwrap()).unwrap();
+        kill_process(mirror, Signal::KILL).unwrap();
+    });
     assert_eq!(number(&found, "requests_failed"), 0, "{found}");
 }
 

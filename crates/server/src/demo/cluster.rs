@@ -168,6 +168,14 @@ impl Cluster {
         }
     }
 
+    /// Lets failed replicas return by themselves. On a busy machine, a mirror that the demo has not
+    /// killed may leave the in-sync set, too.
+    pub(super) async fn enable_auto_rejoin(&self, max_wait: Duration) -> Result<(), Error> {
+        let request = AdminRequest::Set { key: "auto_rejoin_ms".to_owned(), value: 0 };
+        let is_set = async || self.command(&request).await.map(|_| true);
+        self.wait("a setting was not changed", max_wait, is_set).await
+    }
+
     /// Sends a request to the coordinator, on any of its hosts.
     pub(super) async fn ask(&self, request: &AdminRequest) -> Result<Answer, Error> {
         admin_rpc::ask(&self.coordinators().join(","), request, REQUEST_TIMEOUT).await

@@ -228,6 +228,7 @@ impl DemoRun<'_> {
             Kill::Primary | Kill::Mirror => {}
         }
         if !self.victim.kill.affects_data() {
+            cluster.enable_auto_rejoin(MAX_WAIT).await?;
             cluster.wait_healthy(MAX_WAIT).await?;
             return Ok(Recovery::default());
         }
@@ -238,6 +239,7 @@ impl DemoRun<'_> {
         };
         let answer = cluster.command(&request).await?;
         self.print(format!("recover: {answer}"))?;
+        cluster.enable_auto_rejoin(MAX_WAIT).await?;
         let max_copied = std::sync::atomic::AtomicU64::new(0);
         cluster
             .wait("not all replicas are in sync", MAX_WAIT * 2, async || {
