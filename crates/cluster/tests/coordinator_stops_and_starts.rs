@@ -93,6 +93,18 @@ fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
 }
 
 #[test]
+fn a_start_of_a_running_cluster_starts_the_instances_that_are_missing() {
+    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mirror = dbid_of(0, true);
+    fleet.kill(mirror);
+    fleet.run(2_000);
+    assert!(!fleet.running(mirror));
+    assert!(fleet.done(&Request::Start).starts_with("1 instance"));
+    fleet.settle();
+    assert!(fleet.running(mirror));
+}
+
+#[test]
 fn a_start_is_refused_while_instances_are_still_stopping() {
     // An unmirrored cluster was started right after its shutdown. An instance that was still
     // stopping reported in its heartbeats that it was down, which shut the cluster down again.

@@ -12,6 +12,7 @@ use outrigger_node::error::Error;
 use serde::Serialize;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::{FilterExt, Targets};
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -115,17 +116,20 @@ pub fn log_to_stderr(filter: &str) -> Result<(), Error> {
         option: "log",
         cause: format!("{error}; use error, warn, info, debug or trace"),
     })?;
-    let logs = tracing_subscriber::fmt::layer().with_writer(io::stderr);
+    // Only a second call fails, and then the first filter remains.
+    drop(subscriber(filter, io::stderr).try_init());
+    Ok(())
+}
+
+fn subscriber(
+    filter: Targets,
+    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+) -> impl tracing::Subscriber + Send + Sync + 'static {
+    let logs = tracing_subscriber::fmt::layer().with_writer(writer);
     // A log line that cannot be written is dropped. Reporting the failure would go to the same
     // place, and end the thread.
     let logs = logs.log_internal_errors(false).with_ansi(Colours::of_stderr() == Colours::On);
-    // Only a second call fails, and then the first filter remains.
-    drop(
-        tracing_subscriber::registry()
-            .with(logs.with_filter(filter.and(RepeatLimit::new(print_error))))
-            .try_init(),
-    );
-    Ok(())
+    tracing_subscriber::registry().with(logs.with_filter(filter.and(RepeatLimit::new(print_error))))
 }
 
 fn closed(error: io::Error) -> Error {
@@ -133,5 +137,25 @@ fn closed(error: io::Error) -> Error {
         Error::OutputClosed
     } else {
         Error::Output(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_leaves_repeated_lines_out_but_no_event_of_the_cluster() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = subscriber("info".parse().unwrap(), log.reopen().unwrap());
+        tracing::subscriber::with_default(subscriber, || {
+            for _ in 0..100 {
+                tracing::info!("refused");
+                tracing::warn!(target: outrigger_node::EVENT_TARGET, "failover");
+            }
+        });
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        assert!((20..100).contains(&text.matches("refused").count()), "{text}");
+        assert_eq!(text.matches("failover").count(), 100);
     }
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod add_mirrors;
+mod addresses;
 mod backup_book;
 mod backup_faults;
 mod basic_cluster;

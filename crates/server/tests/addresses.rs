@@ -1,0 +1,66 @@
+//! Real processes on other addresses than one IPv4 address for each host.
+
+use std::fs;
+use std::net::TcpListener;
+
+use crate::support::hosts::Hosts;
+use crate::support::wait_until;
+
+const KEYS: &str = "fts_probe_timeout_ms = 10000\nmirroring = \"none\"";
+
+fn edit(cluster: &Hosts, name: &str, changes: &[(&str, &str)]) {
+    let text = fs::read_to_string(cluster.path(name)).unwrap();
+    let text = changes.iter().fold(text, |text, (from, to)| text.replace(from, to));
+    fs::write(cluster.path(name), text).unwrap();
+}
+
+fn ip_of(cluster: &Hosts, host: &str) -> String {
+    cluster.localize(&format!("{host}:")).replace(':', "")
+}
+
+#[test]
+fn a_cluster_works_with_ipv6_alone() {
+    if TcpListener::bind("[::1]:0").is_err() {
+        // Some containers have no IPv6.
+        return;
+    }
+    let mut cluster = Hosts::new((1, 1), KEYS);
+    // All tests share `::1`, so the ports follow from the IPv4 network that this one has reserved.
+    let ip = ip_of(&cluster, "sdw1");
+    let network: u16 = ip.split('.').nth(2).unwrap().parse().unwrap();
+    let [agent, coordinator, primary] = [0, 1, 2].map(|at| 24_000 + 3 * network + at);
+    let (old_agent, agent) = (format!("{ip}:7070"), format!("[::1]:{agent}"));
+    edit(&cluster, "data/sdw1/etc/agent.toml", &[(&old_agent, &agent)]);
+    let ports = [coordinator, primary].map(|port| format!("= {port}"));
+    let changes =
+        [(&*old_agent, &*agent), (&*ip, "::1"), ("= 7000", &*ports[0]), ("= 6000", &*ports[1])];
+    edit(&cluster, "cluster.toml", &changes);
+    cluster.start_agent(1);
+    let created = cluster.ask("init cluster.toml -a").ok();
+    assert!(created.contains(&format!("connect to [::1]:{coordinator}")), "{created}");
+    let ask = |line| cluster.ask(&format!("{line} --coordinator '[::1]:{coordinator}'"));
+    ask("kv put a 1").ok();
+    assert_eq!(ask("kv get a --direct --content 0").ok(), "1\n");
+    // Heartbeats that arrive only over TCP would be a finding.
+    wait_until(|| ask("state -e").code == Some(0));
+}
+
+#[test]
+fn init_waits_for_heartbeats_and_warns_of_an_address_that_sends_none() {
+    let mut cluster = Hosts::new((2, 2), KEYS);
+    let [ip, own, silent] = ["sdw2", "sdw3", "sdw4"].map(|host| ip_of(&cluster, host));
+    let both = format!("[\"{ip}\", \"second.invalid\"]");
+    edit(&cluster, "cluster.toml", &[(&format!("[\"{ip}\"]"), &both)]);
+    // The coordinator's host looks for the second address where nobody listens.
+    for (host, second) in [(1, silent), (2, own)] {
+        let dir = cluster.path(&format!("data/sdw{host}/agent"));
+        fs::create_dir(&dir).unwrap();
+        let known = format!("{{\"second.invalid\": [\"{second}\"]}}");
+        fs::write(dir.join("addresses.json"), known).unwrap();
+        cluster.start_agent(host);
+    }
+    let created = cluster.ask("init cluster.toml -a");
+    let warning = "warning: no heartbeats from second.invalid:6000";
+    assert!(created.err.contains(warning), "{}{}", created.out, created.err);
+    assert!(created.ok().contains("up and in sync"));
+}
