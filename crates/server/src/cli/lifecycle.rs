@@ -373,6 +373,15 @@ fn running_instances(state: &ClusterState, host: Option<&str>) -> Vec<String> {
     replicas.filter(here).filter(runs).map(ReplicaEntry::name).collect()
 }
 
+/// Returns the replicas that answer, but have no agent that could stop them.
+fn instances_without_agent(state: &ClusterState) -> Vec<String> {
+    let pairs = data_pairs(state);
+    let replicas = pairs.iter().flat_map(|pair| &pair.replicas).filter(|at| at.is_alive());
+    let is_silent =
+        |name: &str| state.hosts.iter().any(|at| at.host.name == name && !at.agent_connected);
+    replicas.filter(|at| is_silent(at.host())).map(ReplicaEntry::label).collect()
+}
+
 impl Stop {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         process::runtime()?.block_on(async {
@@ -407,6 +416,14 @@ async fn stop(client: &AdminClient, host: Option<&str>) -> Result<Verdict, Error
     if !client.json {
         client.print_done(&text)?;
     }
+    let unattended = if host.is_none() { instances_without_agent(&before) } else { Vec::new() };
+    if !unattended.is_empty() {
+        print_error(format_args!(
+            "warning: {} cannot be stopped without an agent; start the agent there, and end it \
+             with SIGTERM",
+            unattended.join(", ")
+        ));
+    }
     let left = wait_until_down(client, host).await?;
     if !left.is_empty() {
         return Err(Error::Partial(format!(
@@ -419,7 +436,8 @@ async fn stop(client: &AdminClient, host: Option<&str>) -> Result<Verdict, Error
     }
     client.print_done(match host {
         Some(_) => "the instances of the host are stopped",
-        None => "the cluster is stopped",
+        None if unattended.is_empty() => "the cluster is stopped",
+        None => "the cluster is stopped, except on hosts without an agent",
     })?;
     Ok(Verdict::Good)
 }
@@ -533,6 +551,14 @@ mod tests {
         assert_eq!(instances_not_up(&sample_clusters::double_fault()), ["dbid 4"]);
         let out = instances_not_up(&sample_clusters::failed_over());
         assert_eq!(out, Vec::<String>::new(), "an excluded replica is not waited for");
+    }
+
+    #[test]
+    fn a_stop_knows_the_instances_that_run_without_their_agent() {
+        let mut state = sample_clusters::healthy();
+        assert_eq!(instances_without_agent(&state), Vec::<String>::new());
+        state.hosts.iter_mut().for_each(|at| at.agent_connected = at.host.name != "sdw2");
+        assert_eq!(instances_without_agent(&state), ["dbid 4 (sdw2:8000)", "dbid 3 (sdw2:6000)"]);
     }
 
     #[test]
