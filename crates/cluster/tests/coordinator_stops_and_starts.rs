@@ -1,7 +1,7 @@
 //! Tests of stopping, starting and rebalancing a cluster, as a whole or host by host.
 
 use outrigger_cluster::Denial;
-use outrigger_cluster::admin::{Answer, LossPolicy, Request};
+use outrigger_cluster::admin::{Answer, LossPolicy, Request, ShardCondition};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState};
 use outrigger_cluster::coordinator::{Action, Input};
@@ -284,6 +284,19 @@ fn a_stop_that_has_failed_does_not_come_true_later() {
     fleet.settle();
     assert!(fleet.up().is_running());
     assert!(fleet.running(dbid_of(0, false)) && fleet.running(Dbid(1)));
+}
+
+/// With a hanging disk under the catalog, `state -e` once found nothing wrong while writes stood.
+#[test]
+fn a_failover_that_the_catalog_does_not_commit_stays_visible() {
+    let mut fleet = Fleet::with_cluster(2, 2, true);
+    fleet.applies = false;
+    fleet.kill(dbid_of(0, false));
+    for _ in 0..30 {
+        fleet.run(100);
+        let shard = fleet.state().shards.into_iter().find(|at| at.shard == ShardId(0)).unwrap();
+        assert_eq!(shard.condition, ShardCondition::Changing, "{}", shard.note);
+    }
 }
 
 // Rebalance.

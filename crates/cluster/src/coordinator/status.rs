@@ -113,6 +113,10 @@ impl Coordinator {
                 {
                     return (ShardCondition::Changing, format!("switching over to {}", name(to)));
                 }
+                if self.records.has_failover(shard) {
+                    let text = "a failover waits for the catalog's commit".to_owned();
+                    return (ShardCondition::Changing, text);
+                }
             }
             Some(Decision::MirrorDown { mirrors }) => {
                 let waited_for = mirrors.iter().filter(|mirror| config.is_in_sync(**mirror));

@@ -193,7 +193,8 @@ fn shard(pair: &Pair<'_>) -> Option<Finding> {
             format!("`outrigger recover`; only if no in-sync replica will return: {last}"),
         )
     } else {
-        pair.is_changing().then(|| ("has a change in progress", WAIT.to_owned()))?
+        let next = format!("{WAIT}; if it lasts, check the votes and the coordinator's disk");
+        pair.is_changing().then_some(("has a change in progress", next))?
     };
     Some(Finding {
         subject: Subject::Shard(shard),
