@@ -558,7 +558,7 @@ mod tests {
         let mut state = sample_clusters::healthy();
         assert_eq!(instances_without_agent(&state), Vec::<String>::new());
         state.hosts.iter_mut().for_each(|at| at.agent_connected = at.host.name != "sdw2");
-        assert_eq!(instances_without_agent(&state), ["dbid 4 (sdw2:8000)", "dbid 3 (sdw2:6000)"]);
+        assert_eq!(instances_without_agent(&state), ["dbid 4 (sdw2:8000)", "dbid 3 (sdw2:6001)"]);
     }
 
     #[test]
