@@ -1,7 +1,7 @@
 //! Tests of stopping, starting and rebalancing a cluster, as a whole or host by host.
 
 use outrigger_cluster::Denial;
-use outrigger_cluster::admin::{Answer, LossPolicy, Request};
+use outrigger_cluster::admin::{Answer, LossPolicy, Request, ShardCondition};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState};
 use outrigger_cluster::coordinator::{Action, Input};
@@ -90,6 +90,18 @@ fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
     assert_eq!(fleet.up(), ClusterRunState::Running);
     assert!((0..2).all(|shard| fleet.running(dbid_of(shard, false))));
     assert!(fleet.done(&Request::Start).contains("was not stopped"));
+}
+
+#[test]
+fn a_start_of_a_running_cluster_starts_the_instances_that_are_missing() {
+    let mut fleet = Fleet::with_cluster(2, 2, true);
+    let mirror = dbid_of(0, true);
+    fleet.kill(mirror);
+    fleet.run(2_000);
+    assert!(!fleet.running(mirror));
+    assert!(fleet.done(&Request::Start).starts_with("1 instance"));
+    fleet.settle();
+    assert!(fleet.running(mirror));
 }
 
 #[test]
@@ -272,6 +284,19 @@ fn a_stop_that_has_failed_does_not_come_true_later() {
     fleet.settle();
     assert!(fleet.up().is_running());
     assert!(fleet.running(dbid_of(0, false)) && fleet.running(Dbid(1)));
+}
+
+/// With a hanging disk under the catalog, `state -e` once found nothing wrong while writes stood.
+#[test]
+fn a_failover_that_the_catalog_does_not_commit_stays_visible() {
+    let mut fleet = Fleet::with_cluster(2, 2, true);
+    fleet.applies = false;
+    fleet.kill(dbid_of(0, false));
+    for _ in 0..30 {
+        fleet.run(100);
+        let shard = fleet.state().shards.into_iter().find(|at| at.shard == ShardId(0)).unwrap();
+        assert_eq!(shard.condition, ShardCondition::Changing, "{}", shard.note);
+    }
 }
 
 // Rebalance.
