@@ -609,7 +609,8 @@ fn warnings_say_what_to_do() -> io::Result<()> {
     let mut found = Vec::new();
     for file in files(".rs")?.iter().filter(|file| file.shipped_in().is_some()) {
         for level in ["tracing::warn!(", "tracing::error!("] {
-            for call in file.text.split(level).skip(1) {
+            let shipped = file.text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
+            for call in shipped.split(level).skip(1) {
                 let mut quoted = call.split('"');
                 let (fields, text) = (quoted.next().unwrap_or(""), quoted.next().unwrap_or(""));
                 // A text that was worded elsewhere ends with its placeholder.

@@ -278,7 +278,11 @@ impl Shared {
                      between {} and the next snapshot cannot be restored",
                     new.earlier.last().unwrap_or(&old.current).complete
                 ));
-                tracing::warn!(%gap, "the archive continues with a new timeline");
+                tracing::warn!(
+                    %gap,
+                    "the archive continues with a new timeline; moments in the gap cannot be \
+                     restored, see `outrigger backup list`"
+                );
                 state.log_failure =
                     Some(Failure { cause: gap.to_string(), since: Time::now(), is_over: true });
             }

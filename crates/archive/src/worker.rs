@@ -35,7 +35,11 @@ impl Failure {
                 open.is_over = true;
             }
             (None, Some(cause)) => {
-                tracing::warn!(%cause, "{task} has failed, and is tried again");
+                tracing::warn!(
+                    %cause,
+                    "{task} has failed, and is tried again; check the archive's store if this \
+                     goes on"
+                );
                 *last = Some(Self { cause, since: Time::now(), is_over: false });
             }
             (None, None) => {}

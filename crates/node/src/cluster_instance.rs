@@ -108,7 +108,10 @@ impl<S: ReplicatedState> ClusterInstance<S> {
                 if let Some(report) = exit_report::requested(&error) {
                     print_json(&report);
                 }
-                tracing::error!(%error, "the instance has ended");
+                tracing::error!(
+                    %error,
+                    "the instance has ended; see `outrigger state -e`"
+                );
                 error.exit_code()
             }
         })
@@ -301,7 +304,11 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
                 Ok(Err(error)) => error.to_string(),
                 Err(text) => format!("the thread that serves clients has panicked: {text}"),
             };
-            tracing::error!(%cause, "this instance cannot serve clients any more, and ends");
+            tracing::error!(
+                %cause,
+                "this instance cannot serve clients any more, and ends; a mirror takes over, see \
+                 `outrigger state -e`"
+            );
             let error = Error::Partial(format!("clients cannot be served: {cause}"));
             if let Some(report) = exit_report::requested(&error) {
                 print_json(&report);

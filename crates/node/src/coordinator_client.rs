@@ -185,7 +185,11 @@ impl CoordinatorClient {
             // A standby answers like this whenever the instance looks for the coordinator.
             Message::Refuse { reason: RefusalReason::NotReady, .. } => self.disconnect(),
             Message::Refuse { reason, text } => {
-                tracing::warn!(?reason, %text, "the coordinator refused this instance");
+                tracing::warn!(
+                    ?reason, %text,
+                    "the coordinator refused this instance; it cannot serve, see `outrigger state \
+                     -e`"
+                );
                 self.disconnect();
             }
             _ => {}

@@ -101,8 +101,11 @@ impl DirectoryProber {
             }
             Err((dir, cause)) => {
                 if !std::mem::replace(&mut self.failing, true) {
-                    tracing::error!(dir = %dir.display(), %cause, "the disk does not accept \
-                        writes");
+                    tracing::error!(
+                        dir = %dir.display(), %cause,
+                        "the disk does not accept writes; the replica may be replaced, so check \
+                         the disk and its free space"
+                    );
                 }
                 false
             }

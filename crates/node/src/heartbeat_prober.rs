@@ -246,8 +246,11 @@ impl SharedStatus {
         let mut names: Vec<_> = all.clone().filter(is_silent).cloned().collect();
         names.dedup();
         if names != probe.reported_silent {
-            tracing::warn!(instance = %self.instance, silent = ?names, "the set of addresses at which \
-                an instance does not answer has changed");
+            tracing::warn!(
+                instance = %self.instance, silent = ?names,
+                "the set of addresses at which an instance does not answer has changed; check \
+                 their networks, see `outrigger state -e`"
+            );
             (self.on_event)(Input::UnreachableAddresses {
                 instance: self.instance,
                 addresses: names.clone(),

@@ -136,7 +136,10 @@ impl Drop for HeartbeatResponder {
         }
         for listener in self.listeners.drain(..) {
             if listener.thread.join().is_err() {
-                tracing::error!("a heartbeat thread panicked");
+                tracing::error!(
+                    "a heartbeat thread panicked; this instance may have looked dead, report this \
+                     defect"
+                );
             }
         }
     }

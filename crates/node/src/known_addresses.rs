@@ -58,7 +58,11 @@ impl KnownAddresses {
         if names != self.saved {
             match self.write(&names) {
                 Ok(()) => self.saved = names,
-                Err(error) => tracing::warn!(%error, "the addresses of the hosts cannot be saved"),
+                Err(error) => tracing::warn!(
+                    %error,
+                    "the addresses of the hosts cannot be saved; a start would need the name \
+                     service, so check the disk"
+                ),
             }
         }
     }

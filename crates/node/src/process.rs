@@ -57,7 +57,11 @@ pub(crate) fn replica_error(dir: &Path, error: ReplicaError) -> Error {
 pub(crate) fn close_replica(dir: &Path, replica: &Replica) -> Result<(), Error> {
     match replica.close() {
         Err(error @ ReplicaError::InDoubt { .. }) => {
-            tracing::warn!(%error, "closed the replica while writes were waiting for another one");
+            tracing::warn!(
+                %error,
+                "closed the replica while writes were waiting for another one; their clients must \
+                 ask whether they took effect"
+            );
             Ok(())
         }
         closed => closed.map_err(|error| replica_error(dir, error)),

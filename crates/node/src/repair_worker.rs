@@ -397,8 +397,11 @@ pub async fn repair_offline(dir: &Path, sources: &[String]) -> Result<OfflineRep
                 drop(RepairJob::discard(&mut disk));
                 // An unacknowledged write may have left a hole in the torn tail, which no other
                 // replica can fill. The ranges before it are repaired nevertheless.
-                tracing::warn!(from = %range.start, to = %range.end, %why, "a corrupt range of the log \
-                    could not be repaired");
+                tracing::warn!(
+                    from = %range.start, to = %range.end, %why,
+                    "a corrupt range of the log could not be repaired; start a replica that has \
+                     it, or rebuild this one"
+                );
                 lost = format!("the log from LSN {} to {}: {why}", range.start, range.end);
                 done.unrepaired_ranges += 1;
             }

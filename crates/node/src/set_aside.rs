@@ -27,7 +27,11 @@ pub(crate) async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
         }
         let removal = tokio::task::spawn_blocking(|| std::fs::remove_dir_all(folder));
         if let Ok(Err(error)) = removal.await {
-            tracing::warn!(%error, "the old data in set-aside/ cannot be removed");
+            tracing::warn!(
+                %error,
+                "the old data in set-aside/ cannot be removed; it is no longer needed, so remove \
+                 it by hand"
+            );
         }
     }
     std::future::pending().await

@@ -99,7 +99,11 @@ impl StoreCheck {
                 });
                 if let Err(error) = read {
                     let role = replica.status().role;
-                    tracing::error!(%error, ?role, "the store is corrupt or cannot be read");
+                    tracing::error!(
+                        %error, ?role,
+                        "the store is corrupt or cannot be read; rebuild this replica with \
+                         `outrigger recover`"
+                    );
                     let is_needed = !matches!(role, Role::Mirror | Role::Waiting);
                     if !is_needed && matches!(error, StoreError::Corrupt { .. }) {
                         replica.mark_store_corrupt(mark_corrupt(&mark, &error));

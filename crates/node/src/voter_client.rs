@@ -337,7 +337,10 @@ impl VoterTask {
             Event::NoMajority { answered, voters, .. } => {
                 tracing::warn!(answered, voters, "too few voters answer; waiting for a majority");
             }
-            Event::OutdatedVoters { text } => tracing::warn!(%text, "no coordinator can start"),
+            Event::OutdatedVoters { text } => tracing::warn!(
+                %text,
+                "no coordinator can start; start the missing agents, see `outrigger state`"
+            ),
             Event::Deposed { text, .. } => (self.on_event)(VoterEvent::Deposed(text)),
             Event::TakeoverStarted { from } => {
                 tracing::warn!(%from, "a majority does not hear the primary; taking over");

@@ -97,8 +97,12 @@ pub(crate) async fn serve(listener: TcpListener, transport: Transport, pages: Pa
 async fn connect(stream: TcpStream, transport: Transport, pages: Pages) -> io::Result<()> {
     let Transport::Tls(file) = transport else { return answer(stream, &pages).await };
     // The file is read for each connection, so a renewal needs no restart.
-    let tls =
-        acceptor(&file).inspect_err(|error| tracing::warn!(%error, "a page is not served"))?;
+    let tls = acceptor(&file).inspect_err(|error| {
+        tracing::warn!(
+            %error,
+            "a page is not served; repeat the request"
+        )
+    })?;
     answer(tls.accept(stream).await?, &pages).await
 }
 

@@ -536,7 +536,8 @@ fn every_runbook_situation_is_tested() {
 }
 
 /// Commands that no situation uses, and the files that test them.
-const ELSEWHERE: [(&str, &str); 7] = [
+const ELSEWHERE: [(&str, &str); 8] = [
+    ("group", include_str!("group_commands.rs")),
     ("compare", include_str!("replica_comparison.rs")),
     ("expand", include_str!("cluster_expansion.rs")),
     ("wal", include_str!("wal_dump_and_verify.rs")),

@@ -82,7 +82,10 @@ impl Drop for Compactor {
         self.signal.state.lock().stop = true;
         self.signal.changed.notify_all();
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the compaction thread panicked");
+            tracing::error!(
+                "the compaction thread panicked; the store may have kept old tables, report this \
+                 defect"
+            );
         }
     }
 }

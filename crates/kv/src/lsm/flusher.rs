@@ -140,7 +140,9 @@ impl Drop for Flusher {
         self.signal.state.lock().stop = true;
         self.signal.changed.notify_all();
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the flush thread panicked");
+            tracing::error!(
+                "the flush thread panicked; the next start replays more log, report this defect"
+            );
         }
     }
 }

@@ -85,7 +85,11 @@ impl Mover {
         let action = match &routes.buckets {
             None if conditions.is_layout_complete && !shards.is_empty() => {
                 if let Err(reason) = self.create_map(&shards).await {
-                    tracing::warn!(%reason, "cannot distribute the rows over the contents yet");
+                    tracing::warn!(
+                        %reason,
+                        "cannot distribute the rows over the contents yet; this is tried again, \
+                         see `outrigger state -e`"
+                    );
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 return true;

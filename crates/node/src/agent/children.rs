@@ -217,7 +217,10 @@ impl ChildProcesses {
                 Some(event)
             }
             Err(error) => {
-                tracing::error!(%dbid, %error, "an instance cannot be started");
+                tracing::error!(
+                    %dbid, %error,
+                    "an instance cannot be started; remove the cause, and the agent tries again"
+                );
                 Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text: error.to_string() })
             }
         }
@@ -285,7 +288,10 @@ impl ChildProcesses {
         let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
         let waiting = spawn_named(dbid, move || {
             if let Some(error) = obstacles::full_disk(&data_dir) {
-                tracing::warn!(%dbid, %error, "an instance starts on a full disk");
+                tracing::warn!(
+                    %dbid, %error,
+                    "an instance starts on a full disk; free some space, because its writes wait"
+                );
             }
             let mut report = None;
             if let Some(out) = out {
@@ -310,7 +316,11 @@ impl ChildProcesses {
             Error::file("cannot be watched", &config, io::ErrorKind::Other.into())
         })?;
         if let Err(error) = self.write_pid(dbid, pid) {
-            tracing::warn!(%dbid, %error, "an instance runs without a PID file");
+            tracing::warn!(
+                %dbid, %error,
+                "an instance runs without a PID file; check the agent's directory, or a restarted \
+                 agent cannot adopt it"
+            );
         }
         self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
         Ok(id)
@@ -378,8 +388,11 @@ impl ChildProcesses {
         match remove(dir, spec) {
             Ok(()) => Input::Removed { dbid },
             Err(error) => {
-                tracing::error!(%dbid, %error, "the data directory of an instance cannot be \
-                                                removed");
+                tracing::error!(
+                    %dbid, %error,
+                    "the data directory of an instance cannot be removed; it is no longer used, \
+                     so remove it by hand"
+                );
                 Input::Exited { dbid, cause: ExitCause::Failed, text: error.to_string() }
             }
         }

@@ -57,7 +57,11 @@ fn limit_folder(folder: &Path, present: &BTreeSet<Dbid>) {
         let dbid = name.to_str().and_then(|name| name.strip_suffix(".log")?.parse().ok());
         let Some(dbid) = dbid.map(Dbid) else { continue };
         if let Err(error) = limit_to(&path, MAX_BYTES) {
-            tracing::warn!(path = %path.display(), %error, "old lines of a log file cannot be kept");
+            tracing::warn!(
+                path = %path.display(), %error,
+                "old lines of a log file cannot be kept; they are dropped, so free some disk \
+                 space"
+            );
         }
         if !present.contains(&dbid) {
             removed.push((file.metadata().and_then(|file| file.modified()).ok(), path));

@@ -149,9 +149,13 @@ impl InstanceArchive {
         if state.settings != new || state.is_unsaved {
             let saved = super::save(&self.path, &new);
             state.is_unsaved = saved
-                .inspect_err(
-                    |error| tracing::warn!(%error, "the settings of the archive are not saved yet"),
-                )
+                .inspect_err(|error| {
+                    tracing::warn!(
+                        %error,
+                        "the settings of the archive are not saved yet; check the free space of \
+                         the data directory"
+                    )
+                })
                 .is_err();
             state.settings = new;
         }

@@ -351,7 +351,11 @@ impl EventLoop {
             let peer = connection
                 .peer_identity()
                 .map_or_else(|| format!("{role:?}"), PeerIdentity::to_string);
-            tracing::warn!(%peer, "refused a request that this certificate or role does not permit");
+            tracing::warn!(
+                %peer,
+                "refused a request that this certificate or role does not permit; give that peer \
+                 a certificate of the right kind"
+            );
             return Some(Answer::Denied((format!("{peer} is not permitted to do this")).into()));
         }
         match (request, connection.peer_identity()) {
@@ -492,7 +496,7 @@ impl EventLoop {
             }
             Action::ChangeVoters(change) => {
                 if let Some(voting) = &self.voter_client {
-                    tracing::warn!(?change, "changing the voters");
+                    tracing::warn!(?change, "changing the voters; see `outrigger votes`");
                     voting.change_voters(change);
                 }
             }
@@ -538,7 +542,10 @@ impl EventLoop {
 
 fn log_event(event: &CoreEvent) {
     match event {
-        CoreEvent::Alarm { text, .. } => tracing::error!(%text, "the coordinator raised an alarm"),
+        CoreEvent::Alarm { text, .. } => tracing::error!(
+            %text,
+            "the coordinator raised an alarm; see `outrigger state -e`"
+        ),
         CoreEvent::Refused { text } => tracing::info!(%text, "refused"),
         CoreEvent::ConfigRecorded { shard, version, epoch, primary } => {
             tracing::info!(%shard, version = version.0, %epoch, %primary, "recorded");

@@ -280,7 +280,11 @@ fn open(
                         LoopEvent::Coordinator(Input::CatalogConfig { config })
                     }
                     VoterEvent::Deposed(text) => {
-                        return tracing::warn!(%text, "another process has become the coordinator");
+                        return tracing::warn!(
+                            %text,
+                            "another process has become the coordinator; send commands to that \
+                             one, and see `outrigger state -e`"
+                        );
                     }
                     VoterEvent::NotAReplica(text) => LoopEvent::NotACatalogReplica(text),
                 };

@@ -445,7 +445,10 @@ impl Member {
     }
 
     fn fail(&self, text: String) {
-        tracing::error!(%text, "the node cannot take part in its group");
+        tracing::error!(
+            %text,
+            "the node cannot take part in its group; remove the cause, and start it again"
+        );
         self.status.send_modify(|status| status.failed = Some(text));
     }
 

@@ -76,7 +76,11 @@ impl<S: ReplicatedState> Shared<S> {
         tracing::info!(?replacement, "replacing the replica of this node");
         let closed = Arc::clone(&member);
         if let Ok(Err(error)) = spawn_blocking(move || closed.close()).await {
-            tracing::warn!(%error, "the old replica was not closed cleanly");
+            tracing::warn!(
+                %error,
+                "the old replica was not closed cleanly; it is being replaced, so nothing needs \
+                 to be done"
+            );
         }
         let renewed = self.renew_files(replacement, &member, primary).await;
         let has_failed = renewed.is_err();

@@ -95,7 +95,11 @@ impl Callbacks {
             Action::SteppedDown { epoch, at } => store.report_step_down(epoch, at),
             Action::SwitchoverFailed { to, reason } => store.report_switchover_failed(to, &reason),
             other => {
-                tracing::error!(action = ?other, "this action is not a call into the embedder")
+                tracing::error!(
+                    action = ?other,
+                    "this action is not a call into the embedder; it is dropped, report this \
+                     defect"
+                )
             }
         }
     }

@@ -154,7 +154,10 @@ pub fn recover(
     let disk = &mut disk.blocking();
     let mut folder = LogFolder::scan(disk)?;
     if !folder.foreign.is_empty() {
-        tracing::warn!(names = ?folder.foreign, "ignoring unknown files in the log directory");
+        tracing::warn!(
+            names = ?folder.foreign,
+            "ignoring unknown files in the log directory; move them elsewhere"
+        );
     }
     if let CleanMarkState::Unreadable(cause) = &folder.clean_mark {
         tracing::warn!(%cause, "the clean-close mark is corrupt; recovering the log as after a \

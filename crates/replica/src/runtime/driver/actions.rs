@@ -128,7 +128,11 @@ impl Shared {
                 state.status_update.failed = Some(text.clone());
                 self.applied.fail(Error::Closed);
                 self.epoch_changes.fail(Error::Closed);
-                tracing::error!(%shard, %text, "this replica has failed and no longer serves");
+                tracing::error!(
+                    %shard, %text,
+                    "this replica has failed and no longer serves; remove the cause, and start it \
+                     again"
+                );
             }
             Event::JoinedInSync { replica, from, to, shipped_bytes, .. } => {
                 let wire_bytes = self.links.take_sent_bytes(*replica);
@@ -163,7 +167,10 @@ impl Shared {
                 if state.core.role() == Role::Mirror {
                     self.status.lock().needs_base_backup = Some(text.clone());
                 }
-                tracing::warn!(%shard, %text, "a replica needs a base backup");
+                tracing::warn!(
+                    %shard, %text,
+                    "a replica needs a base backup; in a cluster, run `outrigger recover`"
+                );
             }
             Event::Refused { .. } => tracing::debug!(%shard, ?event, "refused"),
             other => log_event(shard, other),

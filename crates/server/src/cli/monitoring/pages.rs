@@ -38,7 +38,10 @@ pub(in crate::cli) fn serve(options: &PageOptions<'_>) {
     if options.port_offset > 0
         && let Err(error) = start(options)
     {
-        tracing::error!(%error, "this process serves no metrics");
+        tracing::error!(
+            %error,
+            "this process serves no metrics; remove the cause, and restart it"
+        );
     }
 }
 
@@ -72,7 +75,11 @@ async fn serve_on(address: String, transport: Transport, pages: Pages) {
                 return http::serve(listener, transport, pages).await;
             }
             Err(error) if logged.replace(error.kind()) != Some(error.kind()) => {
-                tracing::error!(%address, %error, "cannot serve the pages of `metrics_port_offset`");
+                tracing::error!(
+                    %address, %error,
+                    "cannot serve the pages of `metrics_port_offset`; free the port or choose \
+                     another offset, and restart this process"
+                );
             }
             Err(_) => {}
         }
