@@ -611,11 +611,15 @@ fn warnings_say_what_to_do() -> io::Result<()> {
         for level in ["tracing::warn!(", "tracing::error!("] {
             let shipped = file.text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
             for call in shipped.split(level).skip(1) {
-                let mut quoted = call.split('"');
-                let (fields, text) = (quoted.next().unwrap_or(""), quoted.next().unwrap_or(""));
+                let mut depth = 1;
+                let end = call.find(|letter| {
+                    depth += i32::from(letter == '(') - i32::from(letter == ')');
+                    depth == 0
+                });
+                let call = &call[..end.unwrap_or(call.len())];
                 // A text that was worded elsewhere ends with its placeholder.
-                if !(text.contains(';') || text.ends_with('}') || fields.contains("advice")) {
-                    found.push(format!("{}: {text}", file.name));
+                if ![";", "advice", "}\""].iter().any(|part| call.contains(part)) {
+                    found.push(format!("{}: {call}", file.name));
                 }
             }
         }
