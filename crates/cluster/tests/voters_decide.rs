@@ -741,6 +741,17 @@ fn a_mirror_takes_over_when_a_majority_does_not_hear_the_primary() {
     assert_eq!(primary.recorded().unwrap(), old);
 }
 
+/// A mirror reads the configuration again and again. If the notice were dropped then, nobody would
+/// take over from a primary that has ended its epoch.
+#[test]
+fn a_mirror_takes_over_in_a_switchover_although_it_is_reading() {
+    let (mut quorum, _, mut mirror) = primary_and_mirror();
+    quorum.step(&mut mirror, Input::Read);
+    quorum.step(&mut mirror, Input::PrimarySteppedDown);
+    quorum.deliver(&mut mirror, &[0, 1, 2]);
+    assert_eq!(mirror.recorded().unwrap().primary, B);
+}
+
 #[test]
 fn a_mirror_that_alone_does_not_hear_the_primary_leaves_it_alone() {
     let (mut quorum, _, mut mirror) = primary_and_mirror();

@@ -326,6 +326,13 @@ fn a_panic_of_the_store_takes_the_replica_down() {
         store.set(gate);
         // The first checkpoint may fail before this.
         let end = a.append(put(1)).map(|pending| pending.end());
+        // A checkpoint that began before the defect is followed by another one only after more log.
+        for sequence in (2..10_000).filter(|_| gate == Gate::PanicInCheckpoint) {
+            let Ok(pending) = a.append(put(sequence)) else { break };
+            if !pending.wait().is_committed() {
+                break;
+            }
+        }
         assert!(a.wait_until(TIMEOUT, |status| status.failed.is_some()), "{:?}", a.status());
         let cause = a.status().failed.unwrap();
         assert!(cause.contains("a defect"), "{cause}");

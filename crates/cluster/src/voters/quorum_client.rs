@@ -124,7 +124,7 @@ impl QuorumClient {
             Input::PrimarySilence(silence) => self.primary_silence = silence,
             Input::PrimarySteppedDown => {
                 if self.options.takeover_millis.is_some()
-                    && self.goal == Goal::Idle
+                    && matches!(self.goal, Goal::Idle | Goal::Read | Goal::PollSilence)
                     && self.proposer.recorded().is_none()
                 {
                     self.take_over(&mut proposer_actions);

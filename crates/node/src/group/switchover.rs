@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use outrigger_replica::core::Role;
+use outrigger_replica::runtime::ReadLevel;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::member::Member;
@@ -16,16 +17,20 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Time limit of a whole switchover.
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval at which a request or a question is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_millis(25);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Makes this node the primary.
 pub(super) async fn take_over(member: &Member) -> NodeResponse {
     let replica = &member.replica;
-    let serving = replica.until(|status| status.serving_epoch.is_some());
+    let serving = async {
+        replica.until(|status| status.serving_epoch.is_some()).await?;
+        // A primary that is cut off may have been replaced without knowing it.
+        replica.readable(ReadLevel::Linearizable, TIMEOUT).await
+    };
     tokio::select! {
         biased;
         served = serving => served.map_or_else(
-            |error| NodeResponse::Refused(error.to_string()),
+            |error| NodeResponse::InDoubt(error.to_string()),
             |_| NodeResponse::Changed,
         ),
         failure = request(member) => failure,
@@ -36,16 +41,16 @@ pub(super) async fn take_over(member: &Member) -> NodeResponse {
 async fn request(member: &Member) -> NodeResponse {
     let (replica, began) = (&member.replica, Instant::now());
     let me = replica.instance();
-    let mut is_requested = false;
-    // A later request would begin another pause.
-    while member.holds_data() && began.elapsed() < MAX_PAUSE {
-        // A mirror learns a configuration a moment after its primary, which refuses an old one.
-        member.read_config();
-        sleep(RETRY_INTERVAL).await;
+    let mut is_requested = replica.status().role == Role::Primary;
+    // The primary may abandon the switchover after `MAX_PAUSE`. No request may arrive then, because
+    // it would begin another pause.
+    while member.holds_data() && began.elapsed() < MAX_PAUSE * 3 / 4 {
         let status = replica.status();
         if status.role == Role::Mirror && status.config.is_some_and(|it| it.is_in_sync(me)) {
             is_requested |= replica.request_switchover(me, MAX_PAUSE).is_ok();
         }
+        // A mirror learns a configuration a moment after its primary, which refuses an old one.
+        member.read_config();
         sleep(RETRY_INTERVAL).await;
     }
     if !is_requested {

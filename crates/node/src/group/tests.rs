@@ -335,6 +335,9 @@ async fn a_write_on_a_primary_without_the_others_ends_in_time() {
     second.shutdown().await.unwrap();
     let refused = first.write(add("a")).await;
     assert!(matches!(refused, Err(WriteError::InDoubt { .. })), "{refused:?}");
+    // Nor does it claim to be the primary: it cannot know that.
+    let switchover = super::admin::switch_over(&group.peers[0], Duration::from_millis(500));
+    assert!(switchover.await.is_err());
 }
 
 #[tokio::test]

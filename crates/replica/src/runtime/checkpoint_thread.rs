@@ -56,7 +56,7 @@ impl Checkpointer {
         Ok(Self { signal, thread: Some(thread) })
     }
 
-    /// Requests a checkpoint. If one is being written, another one follows it.
+    /// Requests a checkpoint. Does nothing while one is being written.
     pub(super) fn request(&self) {
         let mut state = self.signal.state.lock();
         if !state.is_due {
