@@ -13,14 +13,17 @@ mod suites;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use mimalloc::MiMalloc;
 
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
-    if outrigger_server::is_server_command() {
+    // Both programs have a command `group`.
+    let command = std::env::args_os().nth(1).unwrap_or_default();
+    let is_own = arguments::Arguments::command().find_subcommand(command).is_some();
+    if !is_own && outrigger_server::is_server_command() {
         return outrigger_server::main();
     }
     outrigger_server::report(arguments::Arguments::parse().run())

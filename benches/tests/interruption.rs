@@ -57,3 +57,10 @@ fn a_benchmark_can_be_interrupted_while_its_peer_is_silent() {
     assert!(scratch(&dir).is_none(), "its folder is still there");
     drop(silent);
 }
+
+#[test]
+fn no_command_of_the_server_hides_a_benchmark() {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_outrigger-bench"));
+    let help = command.args(["group", "--help"]).output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&help).contains("--rounds"));
+}
