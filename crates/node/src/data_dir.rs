@@ -13,7 +13,7 @@ use outrigger_replica::control::ControlError;
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
-use outrigger_wal::disk::plain;
+use outrigger_wal::disk::plain::{self, OpenFolder};
 
 use crate::error::Error;
 use crate::process::replica_error;
@@ -118,19 +118,22 @@ pub(crate) fn finish(dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Returns when the log of a running process has been deleted. Its open files would go on
+/// Returns when the log of a running process has been deleted or hidden. Its open files would go on
 /// accepting writes that nobody can read again.
 pub(crate) async fn removed(dir: &Path) -> Error {
-    loop {
+    let mut log = OpenFolder::open(&dir.join("wal")).ok();
+    while let Some(folder) = log.take() {
         tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
-        let log = dir.join("wal");
-        if let Ok(Ok(false)) = tokio::task::spawn_blocking(move || log.try_exists()).await {
-            return Error::Path {
-                path: dir.to_owned(),
-                cause: "was deleted or moved while its process ran".to_owned(),
-                advice: "put it back, or run `outrigger recover`",
-            };
-        }
+        let check = move || {
+            let is_gone = folder.is_replaced() || matches!(folder.path().try_exists(), Ok(false));
+            (!is_gone).then_some(folder)
+        };
+        log = tokio::task::spawn_blocking(check).await.ok().flatten();
+    }
+    Error::Path {
+        path: dir.to_owned(),
+        cause: "was deleted, moved or hidden by a mount while its process ran".to_owned(),
+        advice: "put it back, or run `outrigger recover`",
     }
 }
 

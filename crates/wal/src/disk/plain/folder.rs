@@ -6,10 +6,47 @@
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
 
 use super::files::disk_error;
 use crate::disk::DiskError;
+
+/// An open folder, which notices when its path leads to another one, as after a mount.
+#[derive(Debug)]
+pub struct OpenFolder {
+    path: PathBuf,
+    /// Open, so that the folder keeps its inode number, and no other one gets it.
+    file: File,
+}
+
+impl OpenFolder {
+    /// Opens the folder at `path`.
+    ///
+    /// # Errors
+    /// The error of the operating system, with the path; or it is not a folder.
+    pub fn open(path: &Path) -> Result<Self, DiskError> {
+        let opened = rustix::fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+        let file = opened.map_err(|errno| disk_error(path, "open", &errno.into()))?.into();
+        Ok(Self { path: path.to_owned(), file })
+    }
+
+    /// Returns the path under which it was opened.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns whether the path leads to another folder now. A missing folder is not replaced.
+    #[must_use]
+    pub fn is_replaced(&self) -> bool {
+        let (Ok(own), Ok(found)) = (self.file.metadata(), self.path.metadata()) else {
+            return false;
+        };
+        (own.dev(), own.ino()) != (found.dev(), found.ino())
+    }
+}
 
 /// Creates a folder with mode 0700, and its missing parents, durably. An existing folder is not
 /// changed, but its name is made durable too. The process that created it may have been killed

@@ -37,6 +37,22 @@ fn write(disk: &mut PlainDisk, file: FileId, bytes: &'static str, dsync: bool) {
 }
 
 #[test]
+fn a_folder_that_takes_the_place_of_the_open_one_is_never_changed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut disk = open(dir.path());
+    std::fs::rename(dir.path().join("instance"), dir.path().join("hidden")).unwrap();
+    let mut other = open(dir.path());
+    other.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
+    write(&mut other, SEGMENT, "theirs", true);
+    let zero = DiskOp::Zero { file: SEGMENT, at: 0, len: 6 };
+    for change in [zero, DiskOp::Create(SEGMENT), DiskOp::Remove(SEGMENT)] {
+        assert!(matches!(disk.blocking().run(change), Err(DiskError::Failed { .. })));
+    }
+    let path = dir.path().join("instance/wal").join(SEGMENT.name());
+    assert_eq!(std::fs::read(path).unwrap(), b"theirs");
+}
+
+#[test]
 fn files_and_folders_are_private_to_their_owner() {
     let dir = tempfile::tempdir().unwrap();
     let mut disk = open(dir.path());

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
 use super::PlainOptions;
-use super::folder::make_dir;
+use super::folder::{OpenFolder, make_dir};
 use crate::disk::lock::LOCK_NAME;
 use crate::disk::method::WriteMethod;
 use crate::disk::method_cache::METHOD_FILE_NAME;
@@ -65,9 +65,9 @@ pub(in crate::disk::plain) struct Handle {
 
 /// The folders of one instance, and the open files in them.
 pub(in crate::disk::plain) struct Files {
-    log_dir: PathBuf,
+    log_dir: OpenFolder,
     saved_dir: PathBuf,
-    instance_dir: Option<PathBuf>,
+    instance_dir: Option<OpenFolder>,
     open: Mutex<Handles>,
     method: WriteMethod,
     aligned_buffers: AlignedBuffers,
@@ -79,26 +79,21 @@ impl Files {
             std::path::absolute(&path).map_err(|error| disk_error(&path, "open", &error))
         };
         let log_dir = absolute(options.log_dir)?;
-        let files = Self {
-            saved_dir: log_dir.join(SAVED_NAME),
-            log_dir,
-            instance_dir: options.instance_dir.map(absolute).transpose()?,
+        let saved_dir = log_dir.join(SAVED_NAME);
+        let instance_dir = options.instance_dir.map(absolute).transpose()?;
+        if options.create {
+            for dir in [&log_dir, &saved_dir].into_iter().chain(&instance_dir) {
+                make_dir(dir)?;
+            }
+        }
+        Ok(Self {
+            log_dir: OpenFolder::open(&log_dir)?,
+            saved_dir,
+            instance_dir: instance_dir.as_deref().map(OpenFolder::open).transpose()?,
             open: Mutex::default(),
             method: options.method,
             aligned_buffers: AlignedBuffers::default(),
-        };
-        if options.create {
-            make_dir(&files.log_dir)?;
-            make_dir(&files.saved_dir)?;
-        }
-        check_dir(&files.log_dir)?;
-        if let Some(dir) = &files.instance_dir {
-            if options.create {
-                make_dir(dir)?;
-            }
-            check_dir(dir)?;
-        }
-        Ok(files)
+        })
     }
 
     pub(super) fn execute(&self, io: &DiskOp) -> Result<DiskOutput, DiskError> {
@@ -167,13 +162,23 @@ impl Files {
     /// Returns the path of a folder; `None` if the disk was opened without the instance's folder.
     fn dir(&self, dir: Dir) -> Option<&Path> {
         match dir {
-            Dir::Log => Some(&self.log_dir),
+            Dir::Log => Some(self.log_dir.path()),
             Dir::Saved => Some(&self.saved_dir),
-            Dir::Instance => self.instance_dir.as_deref(),
+            Dir::Instance => self.instance_dir.as_ref().map(OpenFolder::path),
         }
     }
 
+    /// Fails if another folder has taken the place of the file's own. Half of a log would go there,
+    /// and its files would be overwritten.
     fn path(&self, file: FileId) -> Result<PathBuf, DiskError> {
+        let folder = match file.dir() {
+            Dir::Log | Dir::Saved => Some(&self.log_dir),
+            Dir::Instance => self.instance_dir.as_ref(),
+        };
+        if let Some(folder) = folder.filter(|folder| folder.is_replaced()) {
+            let cause = "another folder was moved or mounted to its place".to_owned();
+            return Err(failed(folder.path(), "open", cause));
+        }
         match self.dir(file.dir()) {
             Some(dir) => Ok(dir.join(file.name())),
             None => Err(DiskError::NotFound { file: file.name() }),
@@ -312,11 +317,6 @@ fn open_file(path: &Path) -> io::Result<File> {
         }
         opened => opened,
     }
-}
-
-fn check_dir(path: &Path) -> Result<(), DiskError> {
-    let meta = std::fs::metadata(path).map_err(|error| disk_error(path, "open", &error))?;
-    if meta.is_dir() { Ok(()) } else { Err(failed(path, "open", "it is not a folder".to_owned())) }
 }
 
 /// Returns the end of a write, and fails if it is no valid file offset. The kernel takes the
