@@ -187,7 +187,10 @@ impl Journal {
         {
             add(old.primary, EventKind::Replaced(new.label()));
         }
-        if shard.condition == ShardCondition::DoubleFault && old.condition != shard.condition {
+        let is_new_fault =
+            shard.condition == ShardCondition::DoubleFault && old.condition != shard.condition;
+        // A shard without an epoch has never served.
+        if is_new_fault && shard.epoch.number > 0 {
             add(shard.primary, EventKind::DoubleFault);
         }
         for replica in &shard.replicas {

@@ -109,7 +109,9 @@ impl Coordinator {
             }
             Decision::DoubleFault { replicas } => {
                 let last = self.primary_changes.decision(shard);
-                if !matches!(last, Some(Decision::DoubleFault { .. })) {
+                // A shard without an epoch has never served, and `init` reports why.
+                let has_served = self.catalog.config(shard).is_some_and(|it| it.epoch.number > 0);
+                if has_served && !matches!(last, Some(Decision::DoubleFault { .. })) {
                     let faults = replicas.iter();
                     let faults = faults.map(|fault| describe_fault(&self.catalog, shard, fault));
                     let faults = faults.collect::<Vec<_>>().join("; ");

@@ -113,9 +113,6 @@ impl Coordinator {
             out.push(Action::Event(Event::InstanceConnected { shard, instance: from }));
         }
         self.connections.insert(id, peer, self.now);
-        if role == Role::Instance {
-            self.detect(detect::Input::Connected { instance: from }, out);
-        }
         let welcome = Message::Welcome {
             from: identity.instance,
             protocol: chosen.protocol,
@@ -123,6 +120,10 @@ impl Coordinator {
             history: History::default(),
         };
         self.send(id, welcome, out);
+        // ORDER: after the welcome, because this may send a heartbeat request over the connection.
+        if role == Role::Instance {
+            self.detect(detect::Input::Connected { instance: from }, out);
+        }
         Ok(())
     }
 
