@@ -71,7 +71,7 @@ impl Signer {
         usage: CertificateUse,
         life: Duration,
     ) -> Result<IssuedCertificate, rcgen::Error> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let (params, serial) = params(name, usage, life)?;
         Ok(IssuedCertificate { certificate: params.signed_by(&key, &self.issuer)?, key, serial })
     }
@@ -82,9 +82,15 @@ pub(super) fn create_authority(
     name: &str,
     life: Duration,
 ) -> Result<IssuedCertificate, rcgen::Error> {
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let (params, serial) = params(name, CertificateUse::Authority, life)?;
     Ok(IssuedCertificate { certificate: params.self_signed(&key)?, key, serial })
+}
+
+/// The library's default is P-384. Its handshakes take so long that a coordinator misses heartbeats
+/// when all instances connect at once.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 /// Converts a key to the type of the TLS library.
