@@ -7,7 +7,8 @@ use outrigger_cluster::admin::{Answer, Request, ShardLocation};
 use outrigger_cluster::agent::AgentResponse;
 use outrigger_net::message::Role;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
-use tokio::time::{Instant, timeout_at};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::Error;
 use crate::rpc::{RpcConnection, RpcError, RpcTarget};
@@ -15,13 +16,18 @@ use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 /// Shard of the catalog.
 const CATALOG: ShardId = ShardId(-1);
 
+/// An address that is silent for this long is no reason to wait with the next one.
+const DIAL_DELAY: Duration = Duration::from_millis(200);
+
 /// Sends one request to the coordinator at `address`.
 pub async fn ask_once(
     address: &str,
     request: &Request,
     max_wait: Duration,
 ) -> Result<Answer, RpcError> {
-    exchange(address, request, max_wait).await.map_err(|(_, error)| error)
+    let until = Instant::now() + max_wait;
+    let connection = connect(address.to_owned(), max_wait).await;
+    exchange(connection, request, (until, max_wait)).await.map_err(|(_, error)| error)
 }
 
 /// How a request has failed. An earlier variant tells more.
@@ -53,29 +59,31 @@ impl Failure {
     }
 }
 
-async fn exchange(
-    address: &str,
-    request: &Request,
-    max_wait: Duration,
-) -> Result<Answer, (Failure, RpcError)> {
+fn late(max_wait: Duration) -> RpcError {
+    RpcError(format!("no answer within {} ms", max_wait.as_millis()))
+}
+
+async fn connect(address: String, max_wait: Duration) -> Result<RpcConnection, RpcError> {
     let target = RpcTarget {
-        addresses: vec![address.to_owned()],
+        addresses: vec![address],
         cluster: ClusterId::default(),
         shard: CATALOG,
         instance: InstanceId::default(),
         role: Role::Operator,
     };
+    timeout(max_wait, RpcConnection::connect(&target)).await.map_err(|_| late(max_wait))?
+}
+
+async fn exchange(
+    connection: Result<RpcConnection, RpcError>,
+    request: &Request,
+    (until, max_wait): (Instant, Duration),
+) -> Result<Answer, (Failure, RpcError)> {
     let refused = |error| (Failure::Refused, error);
-    let late =
-        |failure| (failure, RpcError(format!("no answer within {} ms", max_wait.as_millis())));
     let body = request.encode().map_err(|error| refused(RpcError(error.to_string())))?;
-    let until = Instant::now() + max_wait;
-    let connection = timeout_at(until, RpcConnection::connect(&target))
-        .await
-        .map_err(|_| late(Failure::Unreachable))?
-        .map_err(|error| (Failure::Unreachable, error))?;
+    let connection = connection.map_err(|error| (Failure::Unreachable, error))?;
     let answer = timeout_at(until, connection.request(body).map_err(refused)?.wait()).await;
-    let answer = answer.map_err(|_| late(Failure::Unanswered))?.map_err(refused)?;
+    let answer = answer.map_err(|_| (Failure::Unanswered, late(max_wait)))?.map_err(refused)?;
     Answer::decode(&answer).map_err(|error| match AgentResponse::decode(&answer) {
         Ok(_) => (Failure::Agent, RpcError("it is an agent".to_owned())),
         Err(_) => refused(RpcError(error.to_string())),
@@ -85,7 +93,7 @@ async fn exchange(
 /// Sends a request to the first coordinator that serves; `address` is a comma-separated list.
 ///
 /// A standby refuses, so the next address is tried. If every address refuses, the first refusal is
-/// returned.
+/// returned. A silent address hardly delays the next one, but only one has the request at a time.
 ///
 /// # Errors
 /// [`Error::Peer`] if no coordinator answers. It has the cause for each address, the most telling
@@ -93,25 +101,35 @@ async fn exchange(
 pub async fn ask(address: &str, request: &Request, max_wait: Duration) -> Result<Answer, Error> {
     let mut failures = Vec::new();
     let mut first_refusal = None;
-    for candidate in address.split(',').map(str::trim).filter(|candidate| !candidate.is_empty()) {
-        match exchange(candidate, request, max_wait).await {
+    let candidates = address.split(',').map(str::trim).filter(|candidate| !candidate.is_empty());
+    let mut waiting = candidates.map(str::to_owned).enumerate();
+    let mut dials = JoinSet::new();
+    loop {
+        if let Some((place, candidate)) = waiting.next() {
+            dials.spawn(
+                async move { (connect(candidate.clone(), max_wait).await, place, candidate) },
+            );
+        }
+        let Ok(dialled) = timeout(DIAL_DELAY, dials.join_next()).await else { continue };
+        let Some(Ok((connection, place, candidate))) = dialled else { break };
+        match exchange(connection, request, (Instant::now() + max_wait, max_wait)).await {
             Ok(answer @ Answer::Denied(_)) => {
                 first_refusal.get_or_insert(answer);
             }
             Ok(answer) => return Ok(answer),
-            Err((failure, RpcError(cause))) => failures.push((failure, candidate, cause)),
+            Err((failure, RpcError(cause))) => failures.push((failure, place, candidate, cause)),
         }
     }
     if let Some(answer) = first_refusal {
         return Ok(answer);
     }
-    failures.sort_by_key(|(failure, ..)| *failure);
+    failures.sort();
     let mut failures = failures.into_iter();
-    let none = || (Failure::Unreachable, address, "no address given".to_owned());
-    let (failure, address, cause) = failures.next().unwrap_or_else(none);
-    let cause = failures.fold(cause, |all, (_, other, cause)| format!("{all}; {other}: {cause}"));
+    let none = || (Failure::Unreachable, 0, address.to_owned(), "no address given".to_owned());
+    let (failure, _, address, cause) = failures.next().unwrap_or_else(none);
+    let cause = failures.fold(cause, |all, (.., other, cause)| format!("{all}; {other}: {cause}"));
     Err(Error::Peer {
-        address: address.to_owned(),
+        address,
         what: "the request to the coordinator failed",
         cause,
         advice: failure.advice(),
@@ -128,5 +146,29 @@ pub async fn locate_shard(
         Answer::Location(place) => Ok(place),
         Answer::Denied(Denial { text, .. }) => Err(RpcError(text)),
         _ => Err(RpcError("unexpected answer from the coordinator".to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_next_address_is_dialled_while_the_first_one_is_silent() {
+        let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let both = format!("{},{}", first.local_addr().unwrap(), second.local_addr().unwrap());
+        let accepted = async { (first.accept().await.unwrap().0, second.accept().await.unwrap()) };
+        let mut asked = std::pin::pin!(ask(&both, &Request::State, Duration::from_secs(60)));
+        let (silent, _) = tokio::select! {
+            accepted = accepted => accepted,
+            answer = &mut asked => panic!("{answer:?}"),
+        };
+        // The first connection has sent its hello, and has not been given up.
+        let mut silent = silent.into_std().unwrap();
+        let end = std::io::copy(&mut silent, &mut std::io::sink()).unwrap_err();
+        assert_eq!(end.kind(), std::io::ErrorKind::WouldBlock);
     }
 }
