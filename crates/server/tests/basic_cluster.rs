@@ -111,20 +111,20 @@ fn a_failed_load_still_records_every_acknowledged_row() {
     let cluster = Cluster::start();
     let (file, acks) = (cluster.path("rows.csv"), cluster.path("acks"));
     // Larger than the read-ahead, so that the end is only read when the last row is due.
-    let pad = "x".repeat(16 << 10);
-    let rows: String = (0..40).map(|n| format!("{n},{pad}\n")).collect();
+    let pad = "x".repeat(128 << 10);
+    let rows: String = (0..150).map(|n| format!("{n},{pad}\n")).collect();
     std::fs::write(&file, format!("id,pad\n{rows}")).unwrap();
-    let kv = ["kv", "load", &file, "--key", "id", "--ack-log", &acks, "--rate", "10"];
+    let kv = ["kv", "load", &file, "--key", "id", "--ack-log", &acks, "--rate", "20"];
     let load = cluster.begin(&kv);
     wait_until(|| std::fs::read_to_string(&acks).is_ok_and(|text| !text.is_empty()));
     let mut bad = std::fs::File::options().append(true).open(&file).unwrap();
     bad.write_all(b"no second field\n").unwrap();
     let error = load.end().error(2);
-    assert!(error.contains("line 42: column 2"), "{error}");
+    assert!(error.contains("line 152: column 2"), "{error}");
     // Every row before the bad line is committed, and so is in the acknowledgement log.
     let acked = std::fs::read_to_string(&acks).unwrap().lines().count();
     let stored: usize = cluster.ask(&["kv", "count"]).ok().trim().parse().unwrap();
-    assert_eq!((acked, stored), (40, 40));
+    assert_eq!((acked, stored), (150, 150));
 }
 
 #[test]

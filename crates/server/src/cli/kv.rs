@@ -197,7 +197,12 @@ impl Kv {
             }
             Verb::Delete { key, sync } => write(Change::Delete { key: key.into() }, sync),
             Verb::Get { key, read: wanted } => {
-                let missing = Error::Partial(format!("no row {key:?}"));
+                let missing = Error::Partial(match self.shard {
+                    Some(shard) => {
+                        format!("no row {key:?} in content {shard}; another content may have it")
+                    }
+                    None => format!("no row {key:?}"),
+                });
                 let key = key.into();
                 // The server has to answer before this client gives up.
                 let at_most = u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
@@ -223,10 +228,10 @@ impl Kv {
             }
             Verb::Scan { from, limit } => scan(read, from.into(), limit.unwrap_or(u64::MAX)),
             Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
-                let input = load::rows::Input::open(&file, &key, skip_malformed)?;
+                let input = load::rows::Input::open_with_rows(&file, &key, skip_malformed)?;
                 let in_flight = usize::try_from(in_flight).unwrap_or(1);
                 let options = LoadOptions { in_flight, rate, ack_log };
-                runtime.block_on(load::load_file(&client, &input, &options))
+                runtime.block_on(load::load_file(&client, input, &options))
             }
         }
     }

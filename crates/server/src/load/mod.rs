@@ -2,6 +2,7 @@
 //!
 //! # Layout
 //! - [`rows`]: checks a whole file, then returns its rows
+//! - [`read_ahead`]: encodes them in a thread of its own
 //! - [`run`]: stores rows through a client
 //! - [`ack_log`]: log of committed rows
 //! - [`rate_limiter`]: spaces rows evenly
@@ -10,6 +11,7 @@
 pub(crate) mod ack_log;
 pub(crate) mod progress;
 pub(crate) mod rate_limiter;
+mod read_ahead;
 pub(crate) mod rows;
 pub(crate) mod run;
 
@@ -24,7 +26,7 @@ use outrigger_node::error::{Error, Verdict};
 use outrigger_node::signals::Signals;
 use progress::Progress;
 use rate_limiter::RateLimiter;
-use rows::Input;
+use rows::{Input, Row};
 
 use crate::output;
 
@@ -44,7 +46,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 /// Runs `kv load`: stores a file, shows the progress, and prints the result.
 pub(crate) async fn load_file(
     client: &Client,
-    input: &Input,
+    (input, rows): (Input, impl Iterator<Item = Result<Row, Error>>),
     options: &LoadOptions,
 ) -> Result<Verdict, Error> {
     let mut signals = Signals::new()?;
@@ -65,7 +67,7 @@ pub(crate) async fn load_file(
     };
     let began = Instant::now();
     let rate_limiter = RateLimiter::new(options.rate);
-    let loading = run::run(client, input.rows()?, options.in_flight, rate_limiter, control, on_ack);
+    let loading = run::run(client, rows, options.in_flight, rate_limiter, control, on_ack);
     let mut loading = std::pin::pin!(loading);
     let mut flush_ticks = tokio::time::interval(FLUSH_INTERVAL);
     let result = loop {

@@ -13,6 +13,8 @@ use bytes::Bytes;
 use outrigger_kv::protocol::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use outrigger_node::error::Error;
 
+use super::read_ahead;
+
 #[derive(Clone, Debug)]
 enum Source {
     File(PathBuf),
@@ -58,16 +60,31 @@ impl Input {
     /// # Errors
     /// If the file cannot be read, is malformed or empty, or has no column named `key`.
     pub(crate) fn open(path: &Path, key: &str, skips_malformed: bool) -> Result<Self, Error> {
-        let source = Source::File(path.to_owned());
-        Self::check(source, path.display().to_string(), key, skips_malformed)
+        Self::open_unchecked(path, key, skips_malformed)?.check()
+    }
+
+    /// As [`Input::open`], and returns the rows too. A thread encodes the first ones meanwhile.
+    pub(crate) fn open_with_rows(
+        path: &Path,
+        key: &str,
+        skips_malformed: bool,
+    ) -> Result<(Self, impl Iterator<Item = Result<Row, Error>> + use<>), Error> {
+        let input = Self::open_unchecked(path, key, skips_malformed)?;
+        let rows = read_ahead::start(input.clone())?;
+        Ok((input.check()?, rows))
     }
 
     /// Checks rows that are part of this program.
     pub(crate) fn embedded(name: &str, text: &'static str, key: &str) -> Result<Self, Error> {
-        Self::check(Source::Text(text), name.to_owned(), key, false)
+        Self::read_header(Source::Text(text), name.to_owned(), key, false)?.check()
     }
 
-    fn check(
+    fn open_unchecked(path: &Path, key: &str, skips_malformed: bool) -> Result<Self, Error> {
+        let source = Source::File(path.to_owned());
+        Self::read_header(source, path.display().to_string(), key, skips_malformed)
+    }
+
+    fn read_header(
         source: Source,
         name: String,
         key: &str,
@@ -108,16 +125,20 @@ impl Input {
         let label = |column| format!(",{}:", serde_json::Value::from(column));
         input.labels = input.columns.iter().map(|column| label(column.as_str())).collect();
         input.frame_bytes = input.labels.iter().map(|label| label.len() + 2).sum::<usize>() + 1;
+        Ok(input)
+    }
+
+    fn check(mut self) -> Result<Self, Error> {
         let (mut keys, mut rows) = (HashSet::new(), 0);
         let (mut malformed, mut first_malformed) = (0, Vec::new());
-        let mut reader = input.rows()?;
+        let mut reader = self.rows()?;
         while let Some(row) = reader.read(Rows::checked_key) {
             match row {
                 Ok(key) => {
                     keys.insert(key);
                     rows += 1;
                 }
-                Err(RowError::Malformed(error)) if skips_malformed => {
+                Err(RowError::Malformed(error)) if self.skips_malformed => {
                     malformed += 1;
                     if first_malformed.len() < MAX_REPORTED {
                         first_malformed.push(error.to_string());
@@ -126,15 +147,18 @@ impl Input {
                 Err(error) => return Err(error.into()),
             }
         }
-        input.rows = rows;
-        input.duplicates = rows - keys.len() as u64;
-        (input.malformed, input.first_malformed) = (malformed, first_malformed);
-        Ok(input)
+        self.rows = rows;
+        self.duplicates = rows - keys.len() as u64;
+        (self.malformed, self.first_malformed) = (malformed, first_malformed);
+        Ok(self)
     }
 
     /// Returns the rows, from the first.
     pub(crate) fn rows(&self) -> Result<Rows<'_>, Error> {
-        Ok(Rows { input: self, reader: self.reader()?, record: csv::StringRecord::new() })
+        let mut reader = self.reader()?;
+        // Otherwise an error in the first row has the position of the header.
+        reader.headers().map_err(|error| self.malformed(&error))?;
+        Ok(Rows { input: self, reader, record: csv::StringRecord::new() })
     }
 
     fn reader(&self) -> Result<csv::Reader<Box<dyn Read + Send>>, Error> {
@@ -365,6 +389,7 @@ mod tests {
             (b"k,v\n1,\"2\n3,4\n", "line 2: column 2 (\"v\") has a quote that is never closed"),
             (long_key.as_bytes(), "line 2: column 2 (\"k\") has"),
             (long_row.as_bytes(), "line 2: column 2 (\"v\") is too large"),
+            (b"k,v\n1,\xFF\n", "line 2: column 2 (\"v\") is not UTF-8"),
             (b"k,v\n1,2\n3,\xFF\n", "line 3: column 2 (\"v\") is not UTF-8"),
         ] {
             let error = open(text, "k").unwrap_err();

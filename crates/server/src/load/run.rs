@@ -227,7 +227,12 @@ impl<A: FnMut(Ack, Duration) -> Result<(), Error>> Loader<'_, A> {
                 if matches!(error, ClientError::InDoubt(_)) {
                     self.report.in_doubt += rows.len() as u64;
                 }
-                self.fail(error.to_string());
+                self.fail(match (&error, &rows[..]) {
+                    (ClientError::Refused(_), [row]) => {
+                        format!("row {:?} was {error}", String::from_utf8_lossy(&row.key))
+                    }
+                    _ => error.to_string(),
+                });
             }
         }
         if self.is_stopped(control) {

@@ -1,0 +1,44 @@
+//! A thread that encodes rows ahead of their use. Rows and errors keep their order.
+
+use std::sync::mpsc::sync_channel;
+
+use outrigger_node::error::Error;
+
+use super::rows::{Input, Row};
+
+/// Rows are passed on in chunks of this size, or of one larger row.
+const CHUNK_BYTES: usize = 128 << 10;
+const MAX_CHUNKS: usize = 64;
+
+/// Returns the rows up to the first error. The thread ends when they are dropped.
+pub(super) fn start(input: Input) -> Result<impl Iterator<Item = Result<Row, Error>>, Error> {
+    let (sender, chunks) = sync_channel(MAX_CHUNKS);
+    let read = move || {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let ended = input.rows().and_then(|rows| {
+            for row in rows {
+                let row = row?;
+                bytes += row.value.len();
+                chunk.push(Ok(row));
+                if bytes >= CHUNK_BYTES {
+                    bytes = 0;
+                    if sender.send(std::mem::take(&mut chunk)).is_err() {
+                        break;
+                    }
+                }
+            }
+            Ok(())
+        });
+        chunk.extend(ended.err().map(Err));
+        // The load may have ended.
+        drop(sender.send(chunk));
+    };
+    match std::thread::Builder::new().name("rows".to_owned()).spawn(read) {
+        Ok(_) => Ok(chunks.into_iter().flatten()),
+        Err(cause) => Err(Error::System {
+            what: "a thread cannot be started",
+            cause,
+            advice: "check the limits of processes and memory",
+        }),
+    }
+}
