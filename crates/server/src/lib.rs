@@ -55,6 +55,7 @@ pub fn is_server_command() -> bool {
 /// Prints the error of a command, if there is one, and returns the exit code.
 #[must_use]
 pub fn report(result: Result<Verdict, Error>) -> ExitCode {
+    output::finish_log();
     match result {
         Ok(verdict) => verdict.exit_code(),
         Err(error) => {

@@ -2,14 +2,16 @@
 //!
 //! If the reader closes its end, a command that prints its result ends with
 //! [`Error::OutputClosed`]; other output is dropped. Lines are never split. Logs go through
-//! `tracing` to standard error.
+//! `tracing` to standard error. A thread writes them, so a log that hangs stops nothing else.
 
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use std::net::SocketAddr;
 
 use outrigger_node::error::Error;
+use parking_lot::Mutex;
 use serde::Serialize;
+use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::{FilterExt, Targets};
 use tracing_subscriber::fmt::MakeWriter;
@@ -18,6 +20,11 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::colour::Colours;
 use crate::repeat_limit::RepeatLimit;
+
+/// Log lines that may wait for their thread. Further ones are dropped.
+const MAX_WAITING_LOG_LINES: usize = 4096;
+
+static LOG_THREAD: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
 /// Buffered lines on standard output.
 pub struct Lines(BufWriter<Stdout>);
@@ -116,20 +123,30 @@ pub fn log_to_stderr(filter: &str) -> Result<(), Error> {
         option: "log",
         cause: format!("{error}; use error, warn, info, debug or trace"),
     })?;
+    let queue = NonBlockingBuilder::default().buffered_lines_limit(MAX_WAITING_LOG_LINES);
+    let (writer, thread) = queue.thread_name("log").finish(io::stderr());
     // Only a second call fails, and then the first filter remains.
-    drop(subscriber(filter, io::stderr).try_init());
+    if subscriber(filter, writer).try_init().is_ok() {
+        *LOG_THREAD.lock() = Some(thread);
+    }
     Ok(())
+}
+
+/// Writes the last log lines. It waits for about a second at most.
+pub(crate) fn finish_log() {
+    drop(LOG_THREAD.lock().take());
 }
 
 fn subscriber(
     filter: Targets,
-    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+    writer: impl for<'a> MakeWriter<'a> + Clone + Send + Sync + 'static,
 ) -> impl tracing::Subscriber + Send + Sync + 'static {
-    let logs = tracing_subscriber::fmt::layer().with_writer(writer);
+    let logs = tracing_subscriber::fmt::layer().with_writer(writer.clone());
+    let limit = RepeatLimit::new(move |line| drop(writer.make_writer().write_all(line.as_bytes())));
     // A log line that cannot be written is dropped. Reporting the failure would go to the same
     // place, and end the thread.
     let logs = logs.log_internal_errors(false).with_ansi(Colours::of_stderr() == Colours::On);
-    tracing_subscriber::registry().with(logs.with_filter(filter.and(RepeatLimit::new(print_error))))
+    tracing_subscriber::registry().with(logs.with_filter(filter.and(limit)))
 }
 
 fn closed(error: io::Error) -> Error {
@@ -142,12 +159,14 @@ fn closed(error: io::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     #[test]
     fn the_log_leaves_repeated_lines_out_but_no_event_of_the_cluster() {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let subscriber = subscriber("info".parse().unwrap(), log.reopen().unwrap());
+        let subscriber = subscriber("info".parse().unwrap(), Arc::new(log.reopen().unwrap()));
         tracing::subscriber::with_default(subscriber, || {
             for _ in 0..100 {
                 tracing::info!("refused");

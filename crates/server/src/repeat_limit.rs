@@ -5,7 +5,6 @@
 //! events are not limited.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -17,14 +16,14 @@ const PERIOD: Duration = Duration::from_secs(10);
 const MAX_LINES: u64 = 20;
 
 /// Filter for the log's output.
-pub(crate) struct RepeatLimit {
+pub(crate) struct RepeatLimit<P> {
     lines: Mutex<HashMap<Identifier, Lines>>,
     /// Writes the number of lines that were left out.
-    print: fn(fmt::Arguments<'_>),
+    print: P,
 }
 
-impl RepeatLimit {
-    pub(crate) fn new(print: fn(fmt::Arguments<'_>)) -> Self {
+impl<P: Fn(&str)> RepeatLimit<P> {
+    pub(crate) fn new(print: P) -> Self {
         Self { lines: Mutex::default(), print }
     }
 }
@@ -48,7 +47,7 @@ impl Lines {
     }
 }
 
-impl<S> Filter<S> for RepeatLimit {
+impl<S, P: Fn(&str)> Filter<S> for RepeatLimit<P> {
     fn enabled(&self, _: &Metadata<'_>, _: &Context<'_, S>) -> bool {
         true
     }
@@ -63,7 +62,7 @@ impl<S> Filter<S> for RepeatLimit {
         let lines = lines.entry(metadata.callsite()).or_insert(Lines { since: now, count: 0 });
         let left_out = lines.count(now);
         if let Some(count @ 1..) = left_out {
-            (self.print)(format_args!("{count} more lines like the next one were left out"));
+            (self.print)(&format!("{count} more lines like the next one were left out\n"));
         }
         left_out.is_some()
     }

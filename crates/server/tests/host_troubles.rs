@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, renameat_with};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use crate::support::hosts::Hosts;
@@ -53,6 +54,39 @@ fn an_idle_primary_whose_directory_is_deleted_fails_over_and_is_recovered() {
     cluster.write(20);
     wait_until(|| cluster.ask("recover -a").code == Some(0));
     cluster.ask("recover -r -a").ok();
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_primary_ends_when_an_old_copy_takes_the_place_of_its_directory() {
+    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    let (dir, copy) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("copy"));
+    wait_until(|| cluster.shell("cp -aT data/sdw2/primary/gpseg1 copy").code == Some(0));
+    cluster.write(20);
+    // As with a mount, the path leads to a directory at every moment.
+    renameat_with(CWD, &dir, CWD, &copy, RenameFlags::EXCHANGE).unwrap();
+    let log = "data/sdw2/agent/instances/3.log";
+    wait_until(|| cluster.shell(&format!("grep mount {log}")).code == Some(0));
+    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_coordinator_whose_log_output_hangs_still_fails_over() {
+    let mut cluster = Hosts::new((2, 2), KEYS);
+    let log = "data/sdw1/agent/instances/1.log";
+    cluster.shell(&format!("mkdir -p $(dirname {log}) && mkfifo {log}")).ok();
+    let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let pipe = rustix::fs::open(cluster.path(log), flags, Mode::empty()).unwrap();
+    while rustix::io::write(&pipe, &[0; 512]).is_ok() {}
+    (1..=2).for_each(|host| cluster.start_agent(host));
+    let init = cluster.ask("init cluster.toml -a");
+    fs::remove_file(cluster.path(log)).unwrap();
+    init.ok();
+    cluster.kill(3);
+    cluster.wait_for_state("-e", "Roles Switched");
+    cluster.write(20);
     cluster.assert_all_rows();
 }
 
