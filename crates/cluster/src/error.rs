@@ -20,7 +20,7 @@ pub enum Error {
         cause: String,
     },
     /// Both slots are corrupt.
-    #[error("{place}: both slots are corrupt ({what}); restore them from a backup")]
+    #[error("{place}: both slots are corrupt ({what})")]
     Corrupt {
         /// The two files.
         place: String,
@@ -36,7 +36,7 @@ pub enum Error {
         found: u16,
     },
     /// The checksum is correct, but the value cannot be decoded.
-    #[error("{place}: its value cannot be decoded: {cause}; restore it from a backup")]
+    #[error("{place}: its value cannot be decoded: {cause}")]
     Malformed {
         /// The two files.
         place: String,

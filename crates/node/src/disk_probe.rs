@@ -1,4 +1,4 @@
-//! The disk probe of an instance: whether its data directory and its log directory accept writes.
+//! The disk probe of a replica: whether its data directory and its log directory accept writes.
 //!
 //! It reports the time since a page was last written and synced in *both* directories. A write that
 //! fails or hangs lets this age grow and blocks nothing else. The coordinator's detector decides
@@ -19,6 +19,7 @@ use crate::error::Error;
 #[derive(Debug)]
 pub(crate) struct DiskProbe {
     age: ProbeAge,
+    interval: Duration,
     _ends: mpsc::Sender<()>,
 }
 
@@ -58,12 +59,17 @@ impl DiskProbe {
                 cause,
                 advice: "check the process limit (ulimit -u)",
             })?;
-        Ok(Self { age, _ends: ends })
+        Ok(Self { age, interval, _ends: ends })
     }
 
     /// Returns the age of the last success, which stays up to date.
     pub(crate) fn age(&self) -> ProbeAge {
         self.age.clone()
+    }
+
+    /// Returns for how long the next success is overdue.
+    pub(crate) fn delay(&self) -> Duration {
+        Duration::from_micros(self.age.micros()).saturating_sub(self.interval)
     }
 }
 

@@ -255,6 +255,17 @@ impl Error {
         Self::File { what, path: path.to_owned(), cause, advice }
     }
 
+    /// Creates the error for a file with two slots in `dir`. `advice` applies if it is corrupt.
+    pub(crate) fn slots(dir: &Path, error: outrigger_cluster::Error, advice: &'static str) -> Self {
+        use outrigger_cluster::Error::{Corrupt, Malformed};
+        match error {
+            Corrupt { .. } | Malformed { .. } => {
+                Self::Path { path: dir.to_owned(), cause: error.to_string(), advice }
+            }
+            error => Self::Catalog { dir: dir.to_owned(), error },
+        }
+    }
+
     /// Creates the error for the log in `dir`.
     pub fn log(dir: &Path, error: outrigger_wal::Error) -> Self {
         use outrigger_wal::Error as Wal;

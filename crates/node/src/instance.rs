@@ -103,7 +103,7 @@ pub fn run(
             () = keep_registered(config, &running) => Ok(Stop::Terminated),
             () = crate::set_aside::remove_when_in_sync(dir, &running.replica) => Ok(Stop::Terminated),
             removed = data_dir::removed(dir) => Err(removed),
-            () = keep_reporting(config, &running) => Ok(Stop::Terminated),
+            () = keep_reporting(&running) => Ok(Stop::Terminated),
             failed = wait_for_failure(dir, &running.replica) => Err(failed),
             needs = running.rebuild_signal.wait(config, &running.replica) => Err(needs),
             stop = signals.next() => Ok(stop),
@@ -503,12 +503,10 @@ async fn keep_connected(
 }
 
 /// Reports the health of this instance; never returns.
-async fn keep_reporting(config: &InstanceConfig, running: &Running) {
+async fn keep_reporting(running: &Running) {
     let mut reporter = ReplicaReporter::new(running.identity.instance);
-    let probe_interval = Duration::from_millis(config.disk_probe_interval_ms);
     loop {
-        let probe_age = Duration::from_micros(running.disk_probe.age().micros());
-        reporter.report(&running.replica.status(), probe_age.saturating_sub(probe_interval), None);
+        reporter.report(&running.replica.status(), running.disk_probe.delay(), None);
         sleep(monitoring::INTERVAL).await;
     }
 }

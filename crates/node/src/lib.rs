@@ -27,7 +27,7 @@
 //! - [`repair_worker`]: scrubs the log and repairs it from another replica
 //! - [`comparison`]: compares two replicas over the network
 //! - `store_check`: verifies the checksums of the store
-//! - `disk_probe`: whether an instance's disks still accept writes
+//! - `disk_probe`: whether a replica's disks still accept writes
 //! - [`routing_table`]: where the primary of each shard is; [`partition_map_writer`]: records which
 //!   shards hold which rows
 //! - [`data_dir`]: creates data directories; `reserved_ports`: keeps ports reserved during startup

@@ -1,16 +1,33 @@
 //! Real processes: a standby takes over from a lost coordinator without an administrator, if the
 //! cluster is set up so.
 
+use serde_json::Value;
+
 use crate::support::hosts::Hosts;
+use crate::support::wait_until;
+
+const KEYS: &str = "coordinator_failover = 'automatic'\n\
+                    standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
 
 #[test]
 fn a_standby_takes_over_by_itself_and_the_cluster_still_fails_over() {
-    let keys = "coordinator_failover = 'automatic'\nstandby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
-    let mut cluster = Hosts::cluster((3, 3), keys);
+    let mut cluster = Hosts::cluster((3, 3), KEYS);
     cluster.write(50);
     // The first host has the coordinator, too.
     cluster.kill_host(1);
     cluster.wait_for_state("-e", "Roles Switched");
+    cluster.write(50);
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_coordinator_whose_disk_fails_makes_way_for_its_standby() {
+    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    cluster.ask("stop -a").ok();
+    cluster.shell("cd data/sdw1/coordinator && rm probe && mkdir probe").ok();
+    cluster.ask("start --cluster cluster.toml");
+    let is_active = |it: &Value| it["host"] == "sdw2" && it["role"] == "primary";
+    wait_until(|| cluster.replicas(-1).iter().any(is_active));
     cluster.write(50);
     cluster.assert_all_rows();
 }

@@ -135,3 +135,16 @@ fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
     }
     assert_says(&finding(&cluster, "why", "cannot follow the coordinator")["next"], "init-standby");
 }
+
+#[test]
+fn a_coordinator_reports_its_failed_disk_before_a_failover_is_due() {
+    let cluster = Hosts::cluster((3, 3), KEYS);
+    cluster.shell("cd data/sdw1/coordinator && rm probe && mkdir probe").ok();
+    cluster.kill(1);
+    let failure = finding(&cluster, "what", "the coordinator's disk accepts no writes");
+    assert_says(&failure["where"], "data/sdw1/coordinator");
+    finding(&cluster, "next", &cluster.localize("activate-standby --standby sdw2:7000"));
+    assert_one_warning(&cluster, "data/sdw3/etc/agent.log", "(sdw1:7000), accepts no writes");
+    cluster.shell("rmdir data/sdw1/coordinator/probe").ok();
+    cluster.wait_in_sync();
+}

@@ -46,6 +46,8 @@ pub enum Subject {
     Shard(ShardId),
     /// The shard's primary is not the preferred one.
     Roles(ShardId),
+    /// The coordinator's own disk accepts no writes.
+    CoordinatorDisk,
 }
 
 /// The beginning and the cause of a problem.
@@ -110,9 +112,10 @@ impl Subject {
             Self::Shard(_) => 5,
             Self::Roles(_) => 6,
             Self::Vote(_) => 7,
+            Self::CoordinatorDisk => 8,
         });
         match self {
-            Self::Cluster => {}
+            Self::Cluster | Self::CoordinatorDisk => {}
             Self::Host(name) | Self::Vote(name) => put_text(put, name),
             Self::Instance(dbid) | Self::Network(dbid) => put.u16(dbid.0),
             Self::Shard(shard) | Self::Roles(shard) => put.i32(shard.0),
@@ -128,6 +131,7 @@ impl Subject {
             5 => Self::Shard(take.shard()?),
             6 => Self::Roles(take.shard()?),
             7 => Self::Vote(take.text(TEXT, MAX_TEXT_BYTES)?),
+            8 => Self::CoordinatorDisk,
             found => return Err(CodecError::UnknownKind { found }),
         })
     }

@@ -142,7 +142,8 @@ impl ChildProcesses {
                     let waiting = spawn_named(dbid, move || {
                         let mut fds = [PollFd::new(&handle, PollFlags::IN)];
                         while poll(&mut fds, None).is_err() {}
-                        let how = "it ended while no agent was watching it".to_owned();
+                        let how = "it ended; how is unknown, because an earlier agent started it"
+                            .to_owned();
                         let event = Input::Exited { dbid, cause: ExitCause::Unobserved, text: how };
                         drop(events.send(AgentEvent::Agent(event)));
                     });

@@ -79,7 +79,8 @@ pub fn run(
     let _lock = DirLock::acquire(dir)?;
     crate::release::check(dir)?;
     crate::release::record(dir);
-    let failed = |error| Error::Catalog { dir: dir.clone(), error };
+    let advice = "move these two files away; the coordinator then sends its orders again";
+    let failed = |error| Error::slots(dir, error, advice);
     let slots = Box::new(FileSlots::new(dir, "agent"));
     let (memory_file, body) = DualSlotFile::open(slots, FileKind::Agent).map_err(failed)?;
     let mut memory = match body {

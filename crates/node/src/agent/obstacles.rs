@@ -24,8 +24,14 @@ pub(super) fn find(dir: &Path) -> Option<Error> {
 /// Returns an error that says so if the disk of a directory is full.
 pub(super) fn full_disk(dir: &Path) -> Option<Error> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
-    (disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES)
-        .then(|| Error::file("its disk is full", dir, ErrorKind::StorageFull.into()))
+    let what = if disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES {
+        "its disk is full"
+    } else if disk.f_files > 0 && disk.f_favail == 0 {
+        "its disk has no inodes left (`df -i`)"
+    } else {
+        return None;
+    };
+    Some(Error::file(what, dir, ErrorKind::StorageFull.into()))
 }
 
 fn search(path: &Path) -> Option<Error> {

@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_cluster::admin::{
-    CertificateEnd, ClusterState, Diagnostics, Journal, Notice, Subject,
+    CertificateEnd, ClusterState, Diagnostics, Incident, Journal, Notice, Subject,
 };
 use outrigger_cluster::catalog::CatalogState;
 use outrigger_cluster::coordinator::CATALOG;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::InstanceId;
+
+use crate::monitoring::HANG_LIMIT;
 
 pub(super) struct EventLog {
     own: InstanceId,
@@ -25,6 +27,9 @@ pub(super) struct EventLog {
     config: Option<ShardConfig>,
     /// The coordinator that this process has replaced, until that is reported.
     replaced: Option<InstanceId>,
+    /// Set while this process's disk accepts no writes.
+    disk_failure: Option<Incident>,
+    is_disk_failure_reported: bool,
 }
 
 impl EventLog {
@@ -37,6 +42,8 @@ impl EventLog {
             certificates: BTreeMap::new(),
             config: None,
             replaced: None,
+            disk_failure: None,
+            is_disk_failure_reported: false,
         }
     }
 
@@ -47,6 +54,19 @@ impl EventLog {
             self.replaced = Some(config.primary);
         }
         self.config = Some(config.clone());
+    }
+
+    /// Records for how long this process's disk has accepted no write, and whether it is full.
+    pub(super) fn set_disk_state(&mut self, wait: Duration, is_full: bool) {
+        if wait <= HANG_LIMIT && !is_full {
+            self.disk_failure = None;
+            return;
+        }
+        self.disk_failure.get_or_insert_with(|| Incident {
+            since_seconds: Duration::from_micros(utc_micros()).saturating_sub(wait).as_secs(),
+            is_inherited: false,
+            cause: if is_full { "it is full" } else { "it hangs or fails" }.to_owned(),
+        });
     }
 
     pub(super) const fn has_pending(&self) -> bool {
@@ -61,12 +81,29 @@ impl EventLog {
     /// Takes the present state, and returns the events to report.
     pub(super) fn observe(&mut self, state: ClusterState) -> Vec<Notice> {
         let mut notices = Vec::from_iter(self.take_activation(&state));
+        notices.extend(self.take_disk_change(&state));
         notices.extend(self.journal.observe(state, utc_micros()));
         notices
     }
 
     pub(super) fn record_death(&mut self, instance: InstanceId) {
         self.journal.record_death(instance, utc_micros());
+    }
+
+    /// All agents get this event, because this host's own logs may lie on the same disk.
+    fn take_disk_change(&mut self, state: &ClusterState) -> Option<Notice> {
+        let own = state.instances.iter().find(|at| at.row.instance == self.own)?;
+        let has_failed = self.disk_failure.is_some();
+        if std::mem::replace(&mut self.is_disk_failure_reported, has_failed) == has_failed {
+            return None;
+        }
+        let change = match &self.disk_failure {
+            Some(Incident { cause, .. }) => format!("accepts no writes: {cause}"),
+            None => "accepts writes again".to_owned(),
+        };
+        let text = format!("the disk of the coordinator, {}, {change}", own.label());
+        let hosts = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+        Some(Notice { dbid: own.dbid, hosts, text })
     }
 
     fn take_activation(&mut self, state: &ClusterState) -> Option<Notice> {
@@ -116,6 +153,7 @@ impl EventLog {
                 incident.cause.clone_from(&last.description);
             }
         }
+        incidents.extend(self.disk_failure.clone().map(|it| (Subject::CoordinatorDisk, it)));
         let mut certificates = Vec::from_iter(self.certificates.clone());
         certificates.retain(|(host, _)| catalog.hosts.contains_key(host));
         let is_expanding = catalog.partition_map.as_ref().is_some_and(|map| {

@@ -35,8 +35,9 @@ use super::partition_maps::MapRequests;
 use crate::EVENT_TARGET;
 use crate::archive::ClusterArchive;
 use crate::backup_service::RequestDispatcher;
+use crate::disk_probe::DiskProbe;
 use crate::heartbeat_prober::HeartbeatProber;
-use crate::monitoring::{ClusterReport, HISTORY_ENTRIES, ReplicaReporter};
+use crate::monitoring::{ClusterReport, HANG_LIMIT, HISTORY_ENTRIES, ReplicaReporter};
 use crate::partition_map_writer::MapRequest;
 use crate::routing_table::RoutingTablePublisher;
 use crate::voter_client::{PrimarySilence, VoterClient};
@@ -115,6 +116,9 @@ pub(super) struct EventLoop {
     pub(super) agents: AgentConnections,
     pub(super) map_requests: MapRequests,
     pub(super) prober: HeartbeatProber,
+    pub(super) disk_probe: DiskProbe,
+    /// Whether the standby replaces a silent coordinator without an administrator.
+    pub(super) has_automatic_takeover: bool,
     pub(super) archive: ClusterArchive,
 }
 
@@ -133,11 +137,11 @@ impl EventLoop {
                 }
                 self.event_log.set_config(status.config.as_deref());
                 self.report_progress(&status);
+                self.check_disk(&status);
                 if self.reporter.is_due() {
                     let cluster = self.cluster_report(&status);
-                    self.reporter.report(&status, Duration::ZERO, cluster);
+                    self.reporter.report(&status, self.disk_probe.delay(), cluster);
                 }
-
                 self.report_events();
             } else if self.event_log.is_stale && queue.is_empty() {
                 self.report_events();
@@ -166,6 +170,20 @@ impl EventLoop {
         if self.event_log.has_pending() {
             drop(tokio::time::timeout(LAST_EVENTS_TIME, self.run(queue)).await);
             self.report_events();
+        }
+    }
+
+    /// Ends the process if its disk hangs and the standby would take over. The standby replaces
+    /// only a silent coordinator, and a clean shutdown would wait for the disk.
+    fn check_disk(&mut self, status: &Status) {
+        let delay = self.disk_probe.delay();
+        self.event_log.set_disk_state(delay, status.disk_full.is_some());
+        // The event reaches the agents first.
+        let is_over = self.has_automatic_takeover && delay > HANG_LIMIT + LAST_EVENTS_TIME;
+        let is_ready = |stream: &StreamStatus| stream.state == StreamState::InSync;
+        if is_over && status.serving_epoch.is_some() && self.replica.streams().iter().any(is_ready)
+        {
+            std::process::exit(2);
         }
     }
 

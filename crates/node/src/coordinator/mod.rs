@@ -54,10 +54,11 @@ use crate::backup_service::RequestDispatcher;
 use crate::client_port::ClientPort;
 use crate::config::CoordinatorConfig;
 use crate::data_dir;
+use crate::disk_probe::DiskProbe;
 use crate::error::{Error, Verdict};
 use crate::heartbeat_prober::HeartbeatProber;
 use crate::identity::{self, ProcessKind};
-use crate::monitoring::ReplicaReporter;
+use crate::monitoring::{self, ReplicaReporter};
 use crate::partition_map_writer::PartitionMapWriter;
 use crate::process::{StartMode, close_replica, exit_result, replica_error};
 use crate::reserved_ports::ReservedPorts;
@@ -157,6 +158,8 @@ pub fn run(
         reporter: ReplicaReporter::new(coordinator_identity.instance),
         primary_silence: PrimarySilence::default(),
         prober,
+        disk_probe: DiskProbe::start(vec![dir.clone(), dir.join("wal")], monitoring::INTERVAL)?,
+        has_automatic_takeover: config.coordinator_takeover_ms > 0,
         archive: ClusterArchive::default(),
     };
     let mut backup_source = None;
@@ -261,7 +264,8 @@ fn open(
     let lock = crate::process::lock_replica(dir)?;
     data_dir::finish(dir)?;
     identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;
-    let failed = |error| Error::Catalog { dir: dir.clone(), error };
+    let advice = "use the other replica of the catalog, or `outrigger rebuild-catalog`";
+    let failed = |error| Error::slots(dir, error, advice);
     let slots = |stem| Box::new(FileSlots::new(dir.join(STORE_DIR), stem));
     let catalog = Arc::new(Catalog::open(slots("catalog"), Rules::all()).map_err(failed)?);
     let (config_store, voter_client): (Arc<dyn ConfigStore>, _) = if config.voters.is_empty() {

@@ -471,7 +471,9 @@ fn open_vote(dir: &Path) -> Result<Option<VoterHost>, Error> {
     match VoterFile::open(Box::new(FileSlots::new(dir, "voter")), Rules::all()) {
         Ok(file) => Ok(Some(VoterHost::new(file))),
         Err(outrigger_cluster::Error::VoterLost { .. }) => Ok(None),
-        Err(error) => Err(Error::Catalog { dir: dir.to_owned(), error }),
+        Err(error) => {
+            Err(Error::slots(dir, error, "move the directory away; the node joins again"))
+        }
     }
 }
 

@@ -25,7 +25,7 @@ pub const HISTORY_ENTRIES: u16 = 30;
 /// The time between two reports.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// A process or a disk that makes no progress for this long hangs.
-const HANG_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const HANG_LIMIT: Duration = Duration::from_secs(5);
 
 static LATEST: Mutex<Option<Report>> = Mutex::new(None);
 

@@ -46,6 +46,7 @@ pub(super) fn read_old_control(
     match ControlFile::read(&mut staging.instance_dir().blocking()) {
         Ok((_, control)) => Ok(Some(control)),
         Err(error @ (ControlError::Io(_) | ControlError::UnknownVersion(_))) => Err(error.into()),
+        Err(ControlError::Missing) => Ok(None),
         Err(error) => {
             tracing::warn!(%error, "the old control file cannot be read; continuing without it");
             Ok(None)

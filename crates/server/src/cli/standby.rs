@@ -222,7 +222,7 @@ impl ActivateStandby {
         loop {
             let serves = ask(&self.standby, &Request::State, client.timeouts.response()).await;
             if let Ok(Answer::State(_)) = serves {
-                client.print_done(&text)?;
+                client.print_done(&format!("{} serves now: {text}", self.standby))?;
                 return Ok(Verdict::Good);
             }
             if Instant::now() >= until {

@@ -120,7 +120,7 @@ impl Shared {
             }
             Event::SteppedDown { .. } => {
                 self.end_epoch();
-                tracing::warn!(%shard, ?event, "this primary has stepped down; its uncommitted \
+                tracing::warn!(%shard, ?event, "this primary has stepped down; any uncommitted \
                                                   writes are in doubt");
             }
             Event::Failed { text, .. } => {

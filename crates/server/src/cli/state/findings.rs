@@ -51,6 +51,7 @@ pub(in crate::cli) fn add(
     };
     // ORDER: caveats come first, because a recovery may discard what they are about.
     let mut blocks: Vec<_> = state.caveats.iter().map(|at| caveat(state, at, now)).collect();
+    blocks.extend(coordinator_disk(state, diagnostics).map(describe));
     blocks.extend(findings(state).into_iter().map(describe));
     for Problem { what, url, since, why, next } in
         ArchiveReport::of(diagnostics).iter().flat_map(archive::problems)
@@ -152,7 +153,8 @@ fn findings(state: &ClusterState) -> Vec<Finding> {
         next: match vote.status {
             VoteStatus::Lost => "it gets a new one; if not, its agent's log says why".to_owned(),
             _ => format!(
-                "start its agent; if the host is lost: `outrigger votes --take {}`",
+                "start its agent; if the host is lost, a new host gets the vote; without one: \
+                 `outrigger votes --take {}`",
                 vote.host
             ),
         },
@@ -168,6 +170,23 @@ fn findings(state: &ClusterState) -> Vec<Finding> {
     }
     found.extend(data.iter().filter_map(roles));
     found
+}
+
+fn coordinator_disk(state: &ClusterState, diagnostics: &Diagnostics) -> Option<Finding> {
+    diagnostics.incident(&Subject::CoordinatorDisk)?;
+    let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG)?;
+    let coordinator = catalog.primary()?;
+    let standby = catalog.mirrors().find(|it| it.in_sync()).and_then(|it| it.instance);
+    let way_out = standby.and_then(|it| it.row.addresses.first()).map(|address| {
+        format!("; if that takes long: `outrigger activate-standby --standby {address}`")
+    });
+    Some(Finding {
+        subject: Subject::CoordinatorDisk,
+        what: "the coordinator's disk accepts no writes, so failovers wait".to_owned(),
+        place: format!("{}, {}", coordinator.label(), coordinator.data_dir()),
+        why: String::new(),
+        next: format!("check the disk and its free space{}", way_out.unwrap_or_default()),
+    })
 }
 
 fn cluster(state: &ClusterState) -> Option<Finding> {
