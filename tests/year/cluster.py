@@ -55,7 +55,9 @@ class Cluster:
             mirror_data_dirs = ["{home}/{{host}}/mirror"]\n""" + "".join(hosts))
 
     def type(self, line, may_fail=False):
-        assert shape(line) in self.known, f"the runbook does not name `outrigger {line}`"
+        verb, options = shape(line)
+        is_known = any(verb == known and options <= named for known, named in self.known)
+        assert is_known, f"the runbook does not name `outrigger {line}`"
         done = subprocess.run(["bin/outrigger", *line.split()], capture_output=True, text=True,
                               timeout=300)
         assert may_fail or done.returncode == 0, f"outrigger {line}: {done.stdout}{done.stderr}"

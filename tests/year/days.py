@@ -2,6 +2,8 @@
 
 import contextlib
 import os
+import subprocess
+import sys
 import time
 from pathlib import Path
 from signal import SIGCONT, SIGHUP, SIGKILL, SIGSTOP, SIGTERM
@@ -155,6 +157,43 @@ def a_disk_is_full(cluster):
 def a_disk_hangs(cluster):
     disk = cluster.any_machine().disk
     shell(f"fsfreeze -f {disk}; trap 'fsfreeze -u {disk}' EXIT; sleep {cluster.random.uniform(1, 5)}")
+
+
+@day
+def the_coordinators_disk_hangs(cluster):
+    disk, standby = cluster.catalog_machine("primary").disk, cluster.catalog_machine("mirror")
+    shell(f"fsfreeze -f {disk}")
+    try:
+        advice = f"outrigger activate-standby --standby {standby.name}:7000"
+        wait_until("`state -e` names the way out",
+                   lambda: advice in cluster.type("state -e", may_fail=True).stdout)
+        cluster.type(f"activate-standby --standby {standby.name}:7000 -a")
+        last_a_while(cluster)
+    finally:
+        shell(f"fsfreeze -u {disk}")
+
+
+@day
+def another_program_takes_a_port(cluster):
+    machine = cluster.random.choice(cluster.machines[2:])
+    replica = next(it for at in range(4) for it in cluster.replicas(at) if it["host"] == machine.name)
+    cluster.type(f"stop --host {machine.name} -a")
+    port = replica["addresses"][0].rpartition(":")[2]
+    code = f"import socket; held = socket.create_server(('', {port})); print(); input()"
+    line = ["nsenter", f"--net=/run/netns/{machine.name}", sys.executable, "-uc", code]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout.readline(), "the port could not be taken"
+        said = cluster.type("recover -a --timeout 3", may_fail=True).stdout
+        holder.communicate(b"\n")
+    assert "the port is taken" in said, said
+
+
+@day
+def a_vote_is_taken_and_given(cluster):
+    machine = cluster.any_machine()
+    cluster.type(f"votes --take {machine.name}")
+    last_a_while(cluster)
+    cluster.type(f"votes --give {machine.name}")
 
 
 @day
