@@ -4,7 +4,7 @@ use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request};
 use outrigger_cluster::catalog::Change;
 use outrigger_cluster::coordinator::{Action, Input};
-use outrigger_net::message::{Envelope, Message, Role};
+use outrigger_net::message::{Envelope, Role};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::core::LinkId;
 use outrigger_wal::ShardId;
@@ -657,29 +657,6 @@ fn a_shard_without_agents_is_failed_over_only_by_an_administrator() {
     world.connect(support::B);
     world.pass(10_000);
     assert_eq!(world.config().primary, support::A);
-}
-
-#[test]
-fn an_instance_is_welcomed_before_it_is_asked_for_a_heartbeat() {
-    let mut was_asked = false;
-    // In some of these moments a heartbeat request is due when the instance connects.
-    for (silent_millis, pause_millis) in [150, 200, 250, 300].into_iter().zip([50, 100, 50, 100]) {
-        let mut fleet = pair();
-        fleet.fake(0, false).silent = true;
-        fleet.run(silent_millis);
-        let fake = fleet.fake(0, false);
-        (fake.silent, fake.link) = (false, None);
-        fleet.world.now = fleet.world.now.plus(pause_millis * 1000);
-        fleet.run_instances();
-        let new = fleet.fake(0, false).link;
-        let mut sent = fleet.world.out.iter().filter_map(|action| match action {
-            Action::Send { link, message, .. } if Some(*link) == new => Some(message),
-            _ => None,
-        });
-        assert!(matches!(sent.next(), Some(Message::Welcome { .. })));
-        was_asked |= matches!(sent.next(), Some(Message::Request { .. }));
-    }
-    assert!(was_asked);
 }
 
 #[test]

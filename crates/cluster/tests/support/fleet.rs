@@ -629,7 +629,7 @@ impl Fleet {
 
     /// Instances connect and report. Primaries take their epochs, and shrink or grow the in-sync
     /// set.
-    pub(crate) fn run_instances(&mut self) {
+    fn run_instances(&mut self) {
         let dbids: Vec<_> = self.fakes.keys().copied().collect();
         for dbid in dbids {
             let fake = self.fakes[&dbid].clone();
