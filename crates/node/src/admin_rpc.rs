@@ -16,7 +16,7 @@ use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 /// Shard of the catalog.
 const CATALOG: ShardId = ShardId(-1);
 
-/// An address that is silent for this long is no reason to wait with the next one.
+/// Time after which the next address is dialled, if the earlier ones are still silent.
 const DIAL_DELAY: Duration = Duration::from_millis(200);
 
 /// Sends one request to the coordinator at `address`.

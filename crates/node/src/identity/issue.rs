@@ -87,8 +87,7 @@ pub(super) fn create_authority(
     Ok(IssuedCertificate { certificate: params.self_signed(&key)?, key, serial })
 }
 
-/// The library's default is P-384. Its handshakes take so long that a coordinator misses heartbeats
-/// when all instances connect at once.
+/// Creates a P-256 key. Handshakes with the library's default, P-384, cost more processor time.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
