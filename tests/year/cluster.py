@@ -38,13 +38,13 @@ class Cluster:
     def install(self):
         shell(f"cp {self.program} bin/new; mv bin/new bin/outrigger")
 
-    def publish(self):
-        """Writes the names of all machines, and the cluster file."""
+    def publish(self, field="name"):
+        """Writes the names of all machines, and a cluster file with this field as addresses."""
         Path("hosts").write_text("".join(f"{it.address} {it.name}\n" for it in self.machines))
         first, second, home = *self.machines[:2], Path.cwd()
         os.environ["OUTRIGGER_COORDINATOR"] = f"{first.address}:7000,{second.address}:7000"
-        hosts = (f'[[host]]\nname = "{it.name}"\naddresses = ["{it.name}"]\n'
-                 f'agent = "{it.name}:7070"\n' for it in self.machines)
+        hosts = (f'[[host]]\nname = "{it.name}"\naddresses = ["{getattr(it, field)}"]\n'
+                 f'agent = "{getattr(it, field)}:7070"\n' for it in self.machines)
         Path("cluster.toml").write_text(f"""name = "year"
             segments_per_host = 1
             segment_bytes = 1048576

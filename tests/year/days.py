@@ -120,6 +120,42 @@ def all_addresses_change(cluster):
 
 
 @day
+def the_cluster_file_gets_other_addresses(cluster):
+    for field in "address", "name":
+        cluster.type("stop -a")
+        subnet = cluster.random.randrange(1, 255)
+        for machine in cluster.machines:
+            machine.set_subnet(subnet)
+        cluster.publish(field)
+        cluster.type("start --cluster cluster.toml --readdress")
+        cluster.recover()
+
+
+@day
+def half_of_the_voters_are_lost_for_good(cluster):
+    coordinator, standby = cluster.catalog_machine("primary"), cluster.catalog_machine("mirror")
+    pairs = [{it["host"] for it in cluster.replicas(content)} for content in range(4)]
+    # No content has both of its replicas on these two.
+    lost = [it for it in cluster.machines if {it.name, coordinator.name} in pairs]
+    names = ",".join(it.name for it in lost)
+    for machine in lost:
+        machine.signal_all(SIGSTOP)
+    for machine in lost:
+        machine.power_off()
+        machine.erase()
+    cluster.type(f"activate-standby --standby {coordinator.name}:7000 --force -a")
+    cluster.type(f"votes --take {names}")
+    cluster.type("remove-standby -a")
+    for content in range(4):
+        cluster.type(f"promote --content {content} --accept-data-loss --old-primary-is-fenced -a")
+    for machine in lost:
+        machine.boot()
+    cluster.recover()
+    cluster.type(f"votes --give {names}")
+    cluster.type(f"init-standby --host {standby.name} -a")
+
+
+@day
 def names_do_not_resolve(cluster):
     saved = [it.disk / "agent/addresses.json" for it in cluster.machines]
     wait_until("the agents know yesterday's addresses", lambda: all(
@@ -139,6 +175,15 @@ def a_firewall_closes_udp(cluster):
     with dropped(cluster.any_machine(), "meta l4proto udp"):
         last_a_while(cluster)
         cluster.type(f"switchover --content {cluster.random.randrange(4)} -a")
+
+
+@day
+def a_firewall_closes_tcp(cluster):
+    machine = cluster.random.choice(cluster.machines[2:])
+    with dropped(machine, "meta l4proto tcp"):
+        wait_until("its primaries are replaced", lambda: not any(
+            it["role"] == "primary" for at in range(4) for it in cluster.replicas(at)
+            if it["host"] == machine.name))
 
 
 @day
