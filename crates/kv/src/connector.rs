@@ -112,20 +112,20 @@ impl Connector {
     }
 
     async fn ask_bucket_owners(&self) -> Option<BucketOwners> {
-        let body = Request::BucketOwners.encode().ok()?;
+        let body = &Request::BucketOwners.encode().ok()?;
+        let mut attempts = Vec::new();
         for coordinator in &self.coordinators {
-            let exchange = async {
-                let connection =
-                    RpcConnection::connect(&Self::target(coordinator, CATALOG)).await?;
-                connection.request(body.clone())?.wait().await
-            };
-            if let Ok(Ok(answer)) = timeout(ADDRESS_TIMEOUT, exchange).await
-                && let Ok(Answer::BucketOwners(Some(owners))) = Answer::decode(answer)
-            {
-                return Some(owners);
-            }
+            let target = Self::target(coordinator, CATALOG);
+            attempts.push(async move {
+                let connection = RpcConnection::connect(&target).await.map_err(drop)?;
+                let answer = connection.request(body.clone()).map_err(drop)?.wait().await;
+                match answer.map(Answer::decode) {
+                    Ok(Ok(Answer::BucketOwners(Some(owners)))) => Ok(owners),
+                    _ => Err(()),
+                }
+            });
         }
-        None
+        timeout(ADDRESS_TIMEOUT, first_success(attempts, ())).await.ok()?.ok()
     }
 
     /// Starts the next search at the following address.
@@ -243,16 +243,18 @@ impl Connector {
     /// Without a coordinator, its last answer is used.
     async fn connect_to_primary(&self, shard: ShardId) -> Result<Arc<RpcConnection>, RpcError> {
         let mut last_error = RpcError("no coordinator address given".to_owned());
+        let mut attempts = Vec::new();
         for coordinator in &self.coordinators {
-            match locate_shard(coordinator, shard, ADDRESS_TIMEOUT).await {
-                Ok(place) => {
-                    *self.last_location.lock() = Some(place);
-                    break;
-                }
-                Err(RpcError(cause)) => {
-                    last_error = RpcError(format!("the coordinator at {coordinator}: {cause}"));
-                }
-            }
+            attempts.push(async move {
+                let described = |RpcError(cause)| {
+                    RpcError(format!("the coordinator at {coordinator}: {cause}"))
+                };
+                locate_shard(coordinator, shard, ADDRESS_TIMEOUT).await.map_err(described)
+            });
+        }
+        match first_success(attempts, last_error.clone()).await {
+            Ok(place) => *self.last_location.lock() = Some(place),
+            Err(error) => last_error = error,
         }
         let Some(place) = self.last_location.lock().clone() else { return Err(last_error) };
         let mut replicas = place.config.replicas;

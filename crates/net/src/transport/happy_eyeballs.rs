@@ -97,9 +97,10 @@ pub async fn connect_to_any_with(
         attempts.push(async move { Ok((connect(address, options).await?, address.clone())) });
     }
     let none = io::Error::new(io::ErrorKind::AddrNotAvailable, "there is no address to connect to");
-    timeout(deadline, first_success(attempts, none))
-        .await
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(deadline, first_success(attempts, none)).await.unwrap_or_else(|_| {
+        let unresolved = addresses.iter().find_map(|at| Resolver::system().last_known(at).err());
+        Err(unresolved.unwrap_or_else(|| io::ErrorKind::TimedOut.into()))
+    })
 }
 
 /// Connects to `host:port`, at the first address of the host that answers.

@@ -153,7 +153,11 @@ impl Resolver {
         let mut names = self.lock();
         let entry = names.entry(name.to_owned()).or_default();
         if entry.addresses.is_empty() {
-            let text = format!("the name {name} cannot be resolved here ({})", entry.last_error);
+            let cause = match entry.last_error.as_str() {
+                "" => "the name service has not answered",
+                error => error,
+            };
+            let text = format!("the name {name} cannot be resolved here ({cause})");
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
         }
         Ok(entry.addresses.iter().map(|ip| SocketAddr::new(*ip, port)).collect())
@@ -205,6 +209,8 @@ mod tests {
         let error = resolver.resolve("sdw2:6000").await.unwrap_err().to_string();
         assert_eq!(error, "the name sdw2 cannot be resolved here (down)");
 
+        let error = resolver.last_known("sdw1:6000").unwrap_err().to_string();
+        assert!(error.ends_with("(the name service has not answered)"), "{error}");
         resolver.remember("sdw1", vec![old.ip()]);
         assert_eq!(resolver.last_known("sdw1:6000").unwrap(), [old]);
         assert_eq!(resolver.resolve("sdw1:6000").await.unwrap(), [old]);
