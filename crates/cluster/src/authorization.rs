@@ -108,6 +108,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::DropReplicas { .. }
             | Request::RemoveHost { .. }
             | Request::SetVote { .. }
+            | Request::CheckVotes
             | Request::History { .. }
             | Request::Diagnostics
             | Request::Set { .. }

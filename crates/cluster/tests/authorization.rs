@@ -46,6 +46,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::DropReplicas { dbids: Vec::new() }, "o"),
         (Request::RemoveHost { host: String::new() }, "o"),
         (Request::SetVote { host: String::new(), votes: true }, "o"),
+        (Request::CheckVotes, "o"),
         (Request::Diagnostics, "o"),
         (Request::History { limit: 1 }, "o"),
         (Request::Set { key: "a".to_owned(), value: 1 }, "o"),

@@ -227,6 +227,7 @@ fn a_request() -> impl Strategy<Value = Request> {
             rows: founding.rows
         }),
         vec(any::<u16>().prop_map(Dbid), 0..4).prop_map(|dbids| Request::DropReplicas { dbids }),
+        Just(Request::CheckVotes),
         Just(Request::Diagnostics),
         any::<u32>().prop_map(|limit| Request::History { limit }),
         ("\\PC{0,20}", any::<u64>()).prop_map(|(key, value)| Request::Set { key, value }),

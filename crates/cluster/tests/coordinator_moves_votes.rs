@@ -6,7 +6,7 @@ use bytes::Bytes;
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::coordinator::{Action, Input};
-use outrigger_cluster::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+use outrigger_cluster::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
 
 use crate::support::CLUSTER;
 use crate::support::fleet::{Fleet, dbid_of, host, loss_in, own};
@@ -95,6 +95,30 @@ fn hosts_can_be_lost_one_after_the_other() {
     assert_eq!(cluster.fleet.history("the voters are now cdw, sdw1, sdw3"), 1);
     cluster.fleet.lose_host("sdw1");
     assert_eq!(cluster.count(), "2 of 3 agents vote; one more lost stops all failovers");
+}
+
+#[test]
+fn the_votes_are_confirmed_only_when_nothing_is_left_to_move() {
+    let mut cluster = Cluster::new(4);
+    cluster.fleet.done(&Request::CheckVotes);
+    cluster.fleet.lose_host("sdw2");
+    assert_eq!(cluster.fleet.denied(&Request::CheckVotes), "a vote is still moving");
+    cluster.voters();
+    cluster.fleet.done(&Request::CheckVotes);
+
+    cluster.fleet.lose_host("sdw1");
+    cluster.fleet.done(&Request::CheckVotes);
+    cluster.files.remove("sdw1");
+    cluster.fleet.restore_host("sdw1");
+    cluster.fleet.run(100);
+    assert_eq!(cluster.fleet.denied(&Request::CheckVotes), "the agent of sdw1 cannot vote yet");
+    cluster.voters();
+    cluster.fleet.done(&Request::CheckVotes);
+
+    // Until a change is complete, it also needs a majority of the old list.
+    let remove = cluster.value.voters.voter_ids().next();
+    cluster.record(cluster.value.voters.change(VoterChange { remove, add: None }).unwrap());
+    assert_eq!(cluster.fleet.denied(&Request::CheckVotes), "a vote is still moving");
 }
 
 #[test]

@@ -7,6 +7,7 @@ use outrigger_net::heartbeat::FlappingReplica;
 use outrigger_net::message::Message;
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};
+use crate::support::next;
 
 const RECOVER: Request =
     Request::RecoverReplicas { shards: Vec::new(), mode: RecoverMode::Auto, max_rate_bytes: 0 };
@@ -52,6 +53,48 @@ fn a_mirror_that_answers_only_on_tcp_is_named_and_takes_over() {
     assert!(silent.contains("UDP") && silent.contains("TCP"), "{silent}");
     fleet.kill(dbid_of(0, false));
     run_without_datagrams(&mut fleet, 1_000);
+    assert_eq!(fleet.primary(0), instance_of(0, true));
+}
+
+/// Lets the primary ask for a configuration without its mirror.
+fn remove_mirror(fleet: &mut Fleet) {
+    let (config, primary) = (fleet.config(0), fleet.fake(0, false).clone());
+    let new = next(&config, |new| {
+        new.replicas.iter_mut().for_each(|at| at.in_sync = at.instance == primary.instance);
+    });
+    fleet.send_message(&primary, Message::CompareAndSwap { op: 1, expected: config.version, new });
+    fleet.carry_out();
+}
+
+#[test]
+fn a_primary_that_sends_and_hears_nothing_cannot_remove_the_mirror_that_replaces_it() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.fake(0, false).quiet = true;
+    remove_mirror(&mut fleet);
+    (fleet.fake(0, false).silent, fleet.fake(0, true).stream_age) = (true, None);
+    fleet.run(1_000);
+    assert_eq!(fleet.primary(0), instance_of(0, true));
+}
+
+#[test]
+fn a_primary_that_answers_removes_a_healthy_mirror_without_a_pause() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    remove_mirror(&mut fleet);
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+}
+
+#[test]
+fn a_primary_that_answers_only_datagrams_is_replaced_once_its_mirror_has_no_stream() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    // The coordinator closes its silent connection, and no new one comes about.
+    fleet.fake(0, false).quiet = true;
+    fleet.fake(0, false).connects = false;
+    fleet.run(10_000);
+    assert_eq!(fleet.primary(0), instance_of(0, false), "it still commits");
+    fleet.fake(0, true).stream_age = None;
+    fleet.run(800);
+    assert_eq!(fleet.primary(0), instance_of(0, false));
+    fleet.run(600);
     assert_eq!(fleet.primary(0), instance_of(0, true));
 }
 

@@ -44,6 +44,7 @@ fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
         attempts: 0,
         below_floor: false,
         idle_micros: 0,
+        isolated_micros: 0,
     }
 }
 
@@ -571,6 +572,7 @@ prop_compose! {
         attempts in 0_u32..20,
         below_floor: bool,
         idle_micros in 0_u64..20_000_000,
+        isolated_micros in 0_u64..1_200_000,
     ) -> ReplicaView {
         ReplicaView {
             instance,
@@ -582,6 +584,7 @@ prop_compose! {
             attempts,
             below_floor,
             idle_micros,
+            isolated_micros,
         }
     }
 }
@@ -623,7 +626,8 @@ proptest! {
         );
         // An instance that answers but never serves counts as dead.
         let idle = configured && all[0].health == UP && all[0].idle_micros >= 10_000_000;
-        let stands = if idle { dead(FailureReason::NotServing) } else { all[0].health };
+        let isolated = all[0].health == UP && all[0].isolated_micros >= 1_000_000;
+        let stands = if idle || isolated { dead(FailureReason::NotServing) } else { all[0].health };
         let primary = watched[0].then_some(stands);
         match decide(&sight, &DetectOptions::default()) {
             Decision::Promote { to } => {

@@ -8,22 +8,29 @@
 //! closed port is reported only if every other address refuses too or is silent. An address that is
 //! silent while another one answers is reported, and so is its return. The coordinator's detector
 //! decides whom to probe and what a heartbeat means.
+//!
+//! Clients and replicas use TCP, which a firewall may close alone. So an address that answers
+//! datagrams is dialled every few seconds, and is reported as well if that fails.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::io::{self, ErrorKind};
+use std::mem::take;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use outrigger_cluster::coordinator::Input;
-use outrigger_net::heartbeat::{DATAGRAM_BYTES, Heartbeat, HeartbeatRequest};
+use outrigger_net::heartbeat::{DATAGRAM_BYTES, Heartbeat, HeartbeatRequest, InstancePhase};
 use outrigger_net::transport::Resolver;
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
-use tokio::net::UdpSocket;
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::mpsc::{
     Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
 };
+use tokio::time::{sleep, timeout};
 
 use crate::datagram;
 use crate::error::Error;
@@ -35,6 +42,10 @@ const MAX_QUEUED_REQUESTS: usize = 4;
 const MAX_UNANSWERED: u32 = 3;
 /// Unanswered requests after which an address is reported as silent, if another one answers.
 const SILENT_AFTER: u32 = 5;
+/// The pause between two TCP connections to an address, and the time limit of each.
+const DIAL_INTERVAL: Duration = Duration::from_secs(2);
+/// Failed connections in a row after which an address is reported.
+const CLOSED_AFTER: u32 = 2;
 
 /// Receives the events for the coordinator.
 type EventSink = Arc<dyn Fn(Input) + Send + Sync>;
@@ -146,7 +157,8 @@ impl ProberTask {
         let (source, tell, seals) = (self.source, &self.on_event, &self.keys);
         self.instances.entry(instance).or_insert_with(|| {
             let statuses = vec![AddressStatus::default(); addresses.len()];
-            let status = ProbeStatus { statuses, reported_silent: Vec::new() };
+            let dials = vec![DialStatus::default(); addresses.len()];
+            let status = ProbeStatus { statuses, dials, reported_silent: Vec::new() };
             let whole = Arc::new(SharedStatus {
                 instance,
                 addresses: addresses.clone(),
@@ -165,7 +177,10 @@ impl ProberTask {
                     socket: None,
                     keys: seals,
                 };
-                tokio::spawn(talk.run(queue));
+                let dials = Arc::clone(&talk.shared).dial(at);
+                tokio::spawn(async {
+                    tokio::select! { () = talk.run(queue) => {}, () = dials => {} }
+                });
                 questions
             });
             ProbedInstance { senders: questions.collect(), addresses }
@@ -194,6 +209,12 @@ struct AddressStatus {
     refused: bool,
 }
 
+impl AddressStatus {
+    const fn answers(&self) -> bool {
+        self.unanswered < MAX_UNANSWERED && !self.refused
+    }
+}
+
 /// Returns whether the instance counts as refused: at least one address refuses, and all others
 /// refuse or are silent.
 fn is_refused(statuses: &[AddressStatus]) -> bool {
@@ -203,8 +224,7 @@ fn is_refused(statuses: &[AddressStatus]) -> bool {
 
 /// Returns the addresses that are silent while another one answers.
 fn silent_addresses(statuses: &[AddressStatus]) -> Vec<usize> {
-    let answers =
-        statuses.iter().any(|status| status.unanswered < MAX_UNANSWERED && !status.refused);
+    let answers = statuses.iter().any(AddressStatus::answers);
     let silent = statuses
         .iter()
         .enumerate()
@@ -222,10 +242,47 @@ struct SharedStatus {
 
 struct ProbeStatus {
     statuses: Vec<AddressStatus>,
+    dials: Vec<DialStatus>,
     reported_silent: Vec<String>,
 }
 
+/// The TCP connections to one address.
+#[derive(Clone, Copy, Default)]
+struct DialStatus {
+    /// An open instance has answered a datagram since the last connection.
+    is_due: bool,
+    /// Failed connections in a row.
+    failures: u32,
+}
+
 impl SharedStatus {
+    /// Dials an address for as long as an open instance answers datagrams there. The next datagram
+    /// reports the result.
+    async fn dial(self: Arc<Self>, at: usize) {
+        let Some((_, Some(to))) = self.addresses.get(at) else { return pending().await };
+        loop {
+            sleep(DIAL_INTERVAL).await;
+            let is_due =
+                self.status.lock().dials.get_mut(at).is_some_and(|it| take(&mut it.is_due));
+            let has_failed = is_due
+                && !matches!(timeout(DIAL_INTERVAL, TcpStream::connect(to)).await, Ok(Ok(_)));
+            if let Some(dials) = self.status.lock().dials.get_mut(at) {
+                dials.failures = if has_failed { dials.failures.saturating_add(1) } else { 0 };
+            }
+        }
+    }
+
+    /// Returns the names of which each address is among these.
+    fn names(&self, among: &[usize]) -> Vec<String> {
+        let all = self.addresses.iter().map(|(name, _)| name);
+        let is_among = |name: &&String| {
+            all.clone().enumerate().all(|(at, other)| other != *name || among.contains(&at))
+        };
+        let mut names: Vec<_> = all.clone().filter(is_among).cloned().collect();
+        names.dedup();
+        names
+    }
+
     /// Updates the status of one address and reports the consequences.
     fn update(&self, at: usize, change: impl FnOnce(&mut AddressStatus)) {
         let probe = &mut *self.status.lock();
@@ -238,13 +295,17 @@ impl SharedStatus {
             (self.on_event)(Input::ConnectionRefused { instance: self.instance });
         }
         let silent = silent_addresses(&probe.statuses);
-        // A name is silent only if all of its addresses are.
-        let all = self.addresses.iter().map(|(name, _)| name);
-        let is_silent = |name: &&String| {
-            all.clone().enumerate().all(|(at, other)| other != *name || silent.contains(&at))
+        let mut names = self.names(&silent);
+        let is_closed = |at: &usize| {
+            probe.dials.get(*at).is_some_and(|it| it.failures >= CLOSED_AFTER)
+                && probe.statuses.get(*at).is_some_and(AddressStatus::answers)
         };
-        let mut names: Vec<_> = all.clone().filter(is_silent).cloned().collect();
-        names.dedup();
+        let closed: Vec<_> = (0..self.addresses.len()).filter(is_closed).chain(silent).collect();
+        for name in self.names(&closed) {
+            if !names.contains(&name) {
+                names.push(format!("{name} (TCP; it answers on UDP)"));
+            }
+        }
         if names != probe.reported_silent {
             tracing::warn!(
                 instance = %self.instance, silent = ?names,
@@ -337,6 +398,10 @@ impl AddressProbe {
         match Heartbeat::decode(datagram) {
             Ok(beat) => {
                 self.unanswered = 0;
+                if let Some(dials) = self.shared.status.lock().dials.get_mut(self.index) {
+                    // An instance listens on TCP only once it has recovered its log.
+                    dials.is_due = beat.phase != InstancePhase::Recovering;
+                }
                 self.shared.update(self.index, |status| *status = AddressStatus::default());
                 (self.shared.on_event)(Input::Heartbeat {
                     from: self.shared.instance,
@@ -389,7 +454,7 @@ impl AddressProbe {
 async fn receive(socket: Option<&UdpSocket>, buffer: &mut [u8]) -> io::Result<usize> {
     match socket {
         Some(socket) => socket.recv(buffer).await,
-        None => std::future::pending().await,
+        None => pending().await,
     }
 }
 
@@ -471,7 +536,7 @@ mod tests {
         let reported = loop {
             counter += 1;
             pinging.probe(addresses.clone(), &ping(counter));
-            match heard.recv_timeout(std::time::Duration::from_millis(50)) {
+            match heard.recv_timeout(Duration::from_millis(50)) {
                 Ok(Input::Heartbeat { heartbeat: beat, .. }) => {
                     beats += u64::from(beat.incarnation == 7)
                 }
@@ -488,6 +553,32 @@ mod tests {
         assert!(beats > 0);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn only_an_open_instance_is_reported_for_a_closed_tcp_port() {
+        let port = tokio::net::TcpSocket::new_v4().unwrap();
+        port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let shared = Arc::new(SharedStatus {
+            instance: A,
+            addresses: vec![("sdw1:6000".to_owned(), port.local_addr().ok())],
+            on_event: Arc::new(drop),
+            status: Mutex::new(ProbeStatus {
+                statuses: vec![ANSWERS],
+                dials: vec![DialStatus::default()],
+                reported_silent: Vec::new(),
+            }),
+        });
+        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0));
+        for (is_open, reports) in [(false, 0), (true, 1), (false, 0)] {
+            for _ in 0..20 {
+                shared.status.lock().dials[0].is_due = is_open;
+                timeout(DIAL_INTERVAL / 2, &mut dials).await.unwrap_err();
+            }
+            shared.update(0, |_| {});
+            let expected = vec!["sdw1:6000 (TCP; it answers on UDP)"; reports];
+            assert_eq!(shared.status.lock().reported_silent, expected);
+        }
+    }
+
     #[test]
     fn one_request_reaches_every_last_known_address_of_a_name() {
         let first = Plain::bind("127.0.0.2:0").unwrap();
@@ -498,7 +589,7 @@ mod tests {
         let (prober, _heard) = start(false);
         prober.probe(vec![format!("two.invalid:{port}")], &ping(1));
         for socket in sockets {
-            socket.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
             assert_eq!(socket.recv(&mut [0; SIGNED_BYTES]).unwrap(), DATAGRAM_BYTES);
         }
     }
@@ -561,7 +652,7 @@ mod tests {
             counter += 1;
             pinging.probe(vec![at.clone()], &ping(counter));
             if let Ok(Input::Heartbeat { heartbeat: beat, .. }) =
-                heard.recv_timeout(std::time::Duration::from_millis(50))
+                heard.recv_timeout(Duration::from_millis(50))
             {
                 break beat;
             }

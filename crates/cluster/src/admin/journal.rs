@@ -178,8 +178,12 @@ impl Journal {
             let has_failed = matches!(kind, EventKind::Replaced(_))
                 && self.deaths.remove(&id).is_some()
                 && instance.row.desired_state.should_run();
-            let text = "it counted as dead for a moment";
-            let cause = has_failed.then(|| (Source::PastSymptom, text.to_owned()));
+            let is_isolated = matches!(kind, EventKind::Replaced(_))
+                && before.replica(id).is_some_and(|at| !at.is_reachable)
+                && instance.row.desired_state.should_run();
+            let text = has_failed.then_some("it counted as dead for a moment");
+            let text = text.or(is_isolated.then_some("it had no connection to the coordinator"));
+            let cause = text.map(|text| (Source::PastSymptom, text.to_owned()));
             self.pending.push(PendingEvent { due_micros, shard, kind, notice, cause });
         };
         if let Some(new) =
@@ -240,6 +244,9 @@ impl Journal {
 /// Returns what the state says about the cause of an instance's incident.
 fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
     let is_dead = instance.condition == InstanceCondition::Dead;
+    // The agent of a new host connects only after its first instances have their rows.
+    let is_new = matches!(instance.row.desired_state, DesiredState::New | DesiredState::Rebuild(_));
+    let host = host.filter(|_| !is_new);
     match (&instance.process, instance.row.desired_state) {
         (_, DesiredState::Down) => Some((Source::Order, "an administrator stopped it".to_owned())),
         (_, DesiredState::Removed) => Some((Source::Order, "it is being removed".to_owned())),

@@ -101,7 +101,7 @@ pub enum Request {
         /// The shard.
         shard: ShardId,
     },
-    /// Stop a mirror of a shard with data, until it is recovered.
+    /// Stop a mirror of a shard with data, or a primary that counts as dead, until it is recovered.
     StopMirror {
         /// The instance.
         dbid: Dbid,
@@ -143,6 +143,8 @@ pub enum Request {
         /// Whether it should vote.
         votes: bool,
     },
+    /// Confirm that the votes have followed the connected hosts. It is denied as not ready before.
+    CheckVotes,
     /// Return the history, newest entry last.
     History {
         /// The largest number of entries.
@@ -388,6 +390,7 @@ impl Request {
                 put.text(NAME, MAX_ROW_TEXT_BYTES, host);
                 put.flag(*votes);
             }
+            Self::CheckVotes => put.u8(44),
             Self::History { limit } => {
                 put.u8(13);
                 put.u32(*limit);
@@ -472,6 +475,7 @@ impl Request {
             },
             30 => Self::RemoveHost { host: take.text(NAME, MAX_ROW_TEXT_BYTES)? },
             31 => Self::SetVote { host: take.text(NAME, MAX_ROW_TEXT_BYTES)?, votes: take.flag()? },
+            44 => Self::CheckVotes,
             13 => Self::History { limit: take.u32()? },
             14 => {
                 let (key, value) = rows::take_setting(&mut take)?;

@@ -76,7 +76,7 @@ impl InstanceState {
     /// Returns its name in messages, such as `dbid 3 (sdw2:6000)`.
     #[must_use]
     pub fn label(&self) -> String {
-        format!("dbid {} ({}:{})", self.dbid, self.row.host, self.row.port())
+        self.row.label(self.dbid)
     }
 }
 

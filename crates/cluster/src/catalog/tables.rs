@@ -109,6 +109,11 @@ impl Instance {
         port.and_then(|(_, port)| port.parse().ok()).unwrap_or(0)
     }
 
+    /// Returns its name in messages, such as `dbid 3 (sdw2:6000)`.
+    pub(crate) fn label(&self, dbid: Dbid) -> String {
+        format!("dbid {dbid} ({}:{})", self.host, self.port())
+    }
+
     /// Returns the first address without its port.
     #[must_use]
     pub fn address(&self) -> &str {

@@ -11,6 +11,7 @@ use outrigger_wal::{InstanceId, ShardId};
 use super::connections::Requester;
 use super::event::{Action, Event};
 use super::registration::no_shard;
+use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::admin::{Answer, LossPolicy, Request};
 use crate::authorization::{Command, Principal, is_allowed};
@@ -74,6 +75,12 @@ impl Coordinator {
             Request::DropReplicas { dbids } => self.drop_replicas(requester, &dbids, out),
             Request::RemoveHost { host } => self.remove_host(requester, &host, out),
             Request::SetVote { host, votes } => self.set_vote(requester, (&host, votes), out),
+            Request::CheckVotes => match self.pending_vote_change() {
+                Some(text) => {
+                    self.deny(requester, Denial { reason: DenialReason::NotReady, text }, out);
+                }
+                None => self.respond_done(requester, "no vote is moving".to_owned(), out),
+            },
             Request::History { limit } => {
                 let limit = usize::try_from(limit).unwrap_or(usize::MAX);
                 let rows = self.catalog.read(|state| {
@@ -191,8 +198,9 @@ impl Coordinator {
         let answers = self.detection.is_up(primary);
         if answers || self.is_reachable(shard, primary) {
             return Err(format!(
-                "the primary of content {shard}, {primary}, is alive and in touch with the \
-                 coordinator; stop it first"
+                "the primary of content {shard}, {}, is alive and in touch with the coordinator; \
+                 stop it first",
+                self.catalog.name_of(primary)
             )
             .into());
         }
@@ -209,7 +217,7 @@ impl Coordinator {
         let is_reachable = |instance| self.is_reachable(shard, instance);
         let to = register
             .candidate(is_reachable)
-            .ok_or_else(|| no_candidate(shard, &config, is_reachable))?;
+            .ok_or_else(|| no_candidate(&self.catalog, shard, &config, is_reachable))?;
         let nonce = self.random.next();
         let new = register.promotion(to, nonce).map_err(|conflict| conflict.to_string())?;
         // The register checks this again when the change is applied.
@@ -258,24 +266,23 @@ impl Coordinator {
 
 /// Explains why no replica can be promoted.
 fn no_candidate(
+    catalog: &ServedCatalog,
     shard: ShardId,
     config: &ShardConfig,
     is_reachable: impl Fn(InstanceId) -> bool,
 ) -> Denial {
     let others = config.replicas.iter().filter(|replica| replica.instance != config.primary);
     let why: Vec<_> = others
-        .map(|replica| match (replica.in_sync, is_reachable(replica.instance)) {
-            (false, _) => format!("{} is not in sync and may lack commits", replica.instance),
-            (true, false) => {
-                format!("{} is in sync and not in touch: start it", replica.instance)
-            }
-            (true, true) => format!("{} is in sync and in touch", replica.instance),
+        .map(|replica| {
+            let condition = match (replica.in_sync, is_reachable(replica.instance)) {
+                (false, _) => "not in sync and may lack commits",
+                (true, false) => "in sync and not in touch: start it",
+                (true, true) => "in sync and in touch",
+            };
+            format!("{} is {condition}", catalog.name_of(replica.instance))
         })
         .collect();
     let why = if why.is_empty() { "it has no other replica".to_owned() } else { why.join("; ") };
-    let text = format!(
-        "no replica of content {shard} can be promoted without data loss: \
-                        {why}"
-    );
+    let text = format!("no replica of content {shard} can be promoted without data loss: {why}");
     Denial { reason: DenialReason::DataLoss, text }
 }

@@ -37,6 +37,8 @@ pub(super) struct Detection {
     unreachable_addresses: BTreeMap<InstanceId, Vec<String>>,
     /// How often in a row an instance answered over its connection, and to no datagram.
     link_only: BTreeMap<InstanceId, u32>,
+    /// Since when the primary of a shard has had no connection to the coordinator or its mirrors.
+    isolated_since: BTreeMap<ShardId, Micros>,
     /// Attempts of a mirror to connect that no longer count, because it was readmitted since.
     forgotten_attempts: BTreeMap<InstanceId, u32>,
 }
@@ -51,6 +53,7 @@ impl Detection {
             epochs: BTreeMap::new(),
             unreachable_addresses: BTreeMap::new(),
             link_only: BTreeMap::new(),
+            isolated_since: BTreeMap::new(),
             forgotten_attempts: BTreeMap::new(),
         }
     }
@@ -186,7 +189,8 @@ impl Detection {
     }
 
     pub(super) fn unreachable_addresses(&self, instance: InstanceId) -> Vec<String> {
-        self.unreachable_addresses.get(&instance).cloned().unwrap_or_default()
+        let known = self.unreachable_addresses.get(&instance);
+        known.filter(|_| self.watched.contains_key(&instance)).cloned().unwrap_or_default()
     }
 
     /// Returns the views of a shard's replicas for a decision about it.
@@ -222,6 +226,16 @@ impl Detection {
             *known = (config.epoch, now);
         }
         self.detector.idle_micros(config.primary, known.1)
+    }
+
+    /// Records whether the primary of a shard is isolated, and returns for how long it has been.
+    pub(super) fn isolated_micros(&mut self, shard: ShardId, is_isolated: bool) -> u64 {
+        let now = self.detector.awake();
+        if !is_isolated {
+            self.isolated_since.remove(&shard);
+            return 0;
+        }
+        now.since(*self.isolated_since.entry(shard).or_insert(now))
     }
 
     /// Returns whether an instance is the recorded primary and answers, but does not start to
@@ -291,13 +305,21 @@ fn ping(
 ) -> Option<Action> {
     let config = catalog.config(shard)?;
     let address = config.replica(instance)?.addresses.first()?.clone();
-    let ping = HeartbeatRequest {
+    Some(Action::Ping { address, ping: heartbeat_request(instance, shard, counter, catalog) })
+}
+
+pub(super) fn heartbeat_request(
+    instance: InstanceId,
+    shard: ShardId,
+    counter: u64,
+    catalog: &ServedCatalog,
+) -> HeartbeatRequest {
+    HeartbeatRequest {
         cluster: catalog.identity().cluster,
         shard,
         from: catalog.identity().instance,
         to: instance,
         counter,
         coordinator_epoch: catalog.epoch_number(),
-    };
-    Some(Action::Ping { address, ping })
+    }
 }

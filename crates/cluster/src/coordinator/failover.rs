@@ -8,6 +8,7 @@
 //! Instances without agents have no rows in the catalog. Their shards are watched through
 //! connections only, and an administrator fails them over.
 
+use outrigger_net::heartbeat::InstancePhase;
 use outrigger_net::message::Message;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
@@ -80,7 +81,12 @@ impl Coordinator {
         let register = self.reports.register(shard, &self.catalog);
         let Some(register) = register else { return Decision::Nothing };
         let Some(config) = register.config() else { return Decision::Nothing };
-        let replicas = self.detection.replica_views((shard, config), &register, self.now);
+        let mut replicas = self.detection.replica_views((shard, config), &register, self.now);
+        let isolated_micros =
+            self.detection.isolated_micros(shard, self.is_isolated(shard, config));
+        for primary in replicas.iter_mut().filter(|replica| replica.instance == config.primary) {
+            primary.isolated_micros = isolated_micros;
+        }
         let catalog_trust =
             if self.is_verified(shard) { CatalogTrust::Verified } else { CatalogTrust::Unverified };
         let view = ShardView {
@@ -92,6 +98,16 @@ impl Coordinator {
             now: self.now,
         };
         decide(&view, self.detection.options())
+    }
+
+    /// Returns whether a primary serves according to its heartbeats, but has no connection to this
+    /// coordinator and none to a healthy mirror. It can then neither commit nor remove that mirror.
+    fn is_isolated(&self, shard: ShardId, config: &ShardConfig) -> bool {
+        let beat = |instance| self.detection.observation(instance)?.last_heartbeat;
+        let lacks_stream = |mirror| beat(mirror).is_some_and(|it| it.stream_age_micros.is_none());
+        !self.is_reachable(shard, config.primary)
+            && beat(config.primary).is_some_and(|it| it.phase == InstancePhase::Primary)
+            && self.healthy_mirrors(shard, config).any(lacks_stream)
     }
 
     fn execute(&mut self, shard: ShardId, decision: &Decision, out: &mut Vec<Action>) {

@@ -17,7 +17,6 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 use super::connections::Requester;
 use super::event::Action;
 use super::registration::no_shard;
-use super::replica_reports::ReplicaReports;
 use super::step_down_requests::StepDownRequest;
 use super::{Coordinator, PendingRecord};
 use crate::admin::LossPolicy;
@@ -48,8 +47,9 @@ impl Coordinator {
             whole.into_iter().find(|at| self.may_serve(shard, *at, register.durable_floor(*at)))
         {
             return Err(format!(
-                "{whole} is in sync and up, so no data need be lost; promote without accepting a \
-                 loss, or wait"
+                "{} is in sync and up, so no data need be lost; promote without accepting a loss, \
+                 or wait",
+                self.catalog.name_of(whole)
             )
             .into());
         }
@@ -63,7 +63,7 @@ impl Coordinator {
         let Some(to) = best else {
             return Err(not_ready(format!("no other replica of content {shard} is up; start one")));
         };
-        current_end(&self.reports, shard, to)?;
+        self.current_end(shard, to)?;
         if loss == LossPolicy::Accepted && stepped_down_at.is_none() {
             return self.request_step_down(requester, (shard, config, to), out);
         }
@@ -83,7 +83,7 @@ impl Coordinator {
     ) -> Result<(), Denial> {
         let config = register.config().ok_or_else(|| no_shard(shard))?;
         let missing = self.reports.missing_followers(shard, config);
-        let named: Vec<_> = missing.iter().map(ToString::to_string).collect();
+        let named: Vec<_> = missing.iter().map(|at| self.catalog.name_of(*at)).collect();
         if loss != LossPolicy::AcceptedAndFenced {
             return Err(format!(
                 "the catalog may lack the newest configuration of content {shard}: of its \
@@ -113,7 +113,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> Result<(), Denial> {
         let config = register.config().ok_or_else(|| no_shard(shard))?;
-        let (of, end) = current_end(&self.reports, shard, to)?;
+        let (of, end) = self.current_end(shard, to)?;
         let heard = config
             .replicas
             .iter()
@@ -166,7 +166,7 @@ impl Coordinator {
         let (primary, epoch) = (config.primary, config.epoch);
         let link = self.connections.to(shard, primary).next();
         let link = link.filter(|_| self.is_reachable(shard, primary));
-        let Some(link) = link else { return Err(not_stepped_down(primary).into()) };
+        let Some(link) = link else { return Err(self.not_stepped_down(primary).into()) };
         let timeout_millis = self.catalog.setting("switchover_ms");
         let deadline = self.now.plus(timeout_millis.saturating_mul(2000));
         let request =
@@ -187,32 +187,37 @@ impl Coordinator {
             let (requester, loss) = (request.requester, (shard, LossPolicy::Accepted));
             let result = match request.stepped_down_at {
                 Some(at) if is_current => self.promote_with_loss(requester, loss, Some(at), out),
-                _ => Err(not_stepped_down(request.primary).into()),
+                _ => Err(self.not_stepped_down(request.primary).into()),
             };
             if let Err(text) = result {
                 self.deny(requester, text, out);
             }
         }
     }
+
+    /// S10: returns the epoch and LSN at which the log of a replica ends now. Earlier reports do
+    /// not count: after a rebuild the log may end lower, and the durable floor would be wrong.
+    fn current_end(&self, shard: ShardId, at: InstanceId) -> Result<(u64, Lsn), Denial> {
+        self.reports.log_end(shard, at).ok_or_else(|| {
+            not_ready(format!(
+                "{} has not reported yet where its log of content {shard} ends; try again",
+                self.catalog.name_of(at)
+            ))
+        })
+    }
+
+    fn not_stepped_down(&self, primary: InstanceId) -> String {
+        format!(
+            "the old primary {} has not answered that it stepped down, so its further commits \
+             would be lost too; stop it, and use --old-primary-is-fenced",
+            self.catalog.name_of(primary)
+        )
+    }
 }
 
 /// Replicas connect and report a moment after a coordinator's start, so the command asks again.
 const fn not_ready(text: String) -> Denial {
     Denial { reason: DenialReason::NotReady, text }
-}
-
-/// S10: returns the epoch and LSN at which the log of a replica ends now. Earlier reports do not
-/// count: after a rebuild the log may end lower, and the durable floor would be wrong.
-fn current_end(
-    reports: &ReplicaReports,
-    shard: ShardId,
-    at: InstanceId,
-) -> Result<(u64, Lsn), Denial> {
-    reports.log_end(shard, at).ok_or_else(|| {
-        not_ready(format!(
-            "{at} has not reported yet where its log of content {shard} ends; try again"
-        ))
-    })
 }
 
 /// Describes the possible data loss if a log ends at `end` in the history of epoch `of`. The
@@ -242,11 +247,4 @@ fn describe_loss(
     }
     let bytes = most.since(end);
     format!("at most {bytes} bytes of log are lost: the commits after LSN {end}, {until}")
-}
-
-fn not_stepped_down(primary: InstanceId) -> String {
-    format!(
-        "the old primary {primary} has not answered that it stepped down, so its further commits \
-         would be lost too; stop it, and use --old-primary-is-fenced"
-    )
 }

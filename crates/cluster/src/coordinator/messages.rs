@@ -10,6 +10,7 @@ use outrigger_wal::{InstanceId, ShardId};
 use super::connections::{Peer, Requester};
 use super::event::{Action, Event};
 use super::handshake::{Refusal, refuse};
+use super::mirror_removals::CHECK_OP;
 use super::replica_reports::ReportedProgress;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::catalog::Change;
@@ -37,7 +38,7 @@ impl Coordinator {
                 self.send(link, Message::ConfigUpdate { op, config }, out);
             }
             (Role::Instance, Message::CompareAndSwap { op, expected: seen, new }) => {
-                self.swap_config(Requester { link, op }, (shard, instance), seen, new, out);
+                self.request_swap(Requester { link, op }, (shard, instance), (seen, new), out);
             }
             // The epoch already tells that the log was truncated: it outdates earlier reports.
             (Role::Instance, Message::Report { durable, commit, applied, truncated_to: _ }) => {
@@ -52,6 +53,9 @@ impl Coordinator {
                 if envelope.coordinator_epoch >= self.catalog.epoch_number() {
                     self.reports.add_follower(shard, instance);
                 }
+            }
+            (Role::Instance, Message::Response { op: CHECK_OP, .. }) => {
+                self.primary_answered(link, (shard, instance), out);
             }
             // An answer to a heartbeat request, see `detect`.
             (Role::Instance, Message::Response { body, .. }) => {
@@ -81,7 +85,7 @@ impl Coordinator {
 
     /// Decides a compare-and-swap request. One that cannot win is answered at once, every other one
     /// after the catalog has decided it.
-    fn swap_config(
+    pub(super) fn swap_config(
         &mut self,
         requester: Requester,
         (shard, instance): (ShardId, InstanceId),

@@ -26,6 +26,7 @@
 //! - `caveats`: what cannot be proved about replicas
 //! - `votes`: the voters of the agents; `vote_placement` decides which of them vote
 //! - `detection`: the health of instances
+//! - `mirror_removals`: requests to remove healthy mirrors, until their primary has answered
 //! - `primary_changes`: failover decisions, and the changes of primary that were started
 //! - `pending_records`, `change_batches`: changes on their way through the catalog
 //! - `recovery_schedule`, `switchover_queue`, `step_down_requests`, `standby`, `start_check`:
@@ -62,6 +63,7 @@ mod host_changes;
 mod instance_specs;
 mod lifecycle;
 mod messages;
+mod mirror_removals;
 mod pending_records;
 mod primary_changes;
 mod random_bits;
@@ -185,6 +187,7 @@ pub struct Coordinator {
     verification: Verification,
     caveats: Caveats,
     votes: Votes,
+    mirror_removals: mirror_removals::MirrorRemovals,
     detection: Detection,
     primary_changes: PrimaryChanges,
     records: PendingRecords,
@@ -223,6 +226,7 @@ impl Coordinator {
             verification: Verification::new(),
             caveats: Caveats::default(),
             votes: Votes::default(),
+            mirror_removals: mirror_removals::MirrorRemovals::new(),
             detection: Detection::new(identity.cluster, DetectOptions::default(), now),
             primary_changes: PrimaryChanges::default(),
             records: PendingRecords::new(options.max_pending),
@@ -365,6 +369,7 @@ impl Coordinator {
         self.verification.restart();
         self.caveats = self.catalog.read(Caveats::new);
         self.votes.restart();
+        self.mirror_removals.clear();
         self.primary_changes = PrimaryChanges::default();
         self.recovery = RecoverySchedule::default();
         self.switchovers = SwitchoverQueue::default();

@@ -96,7 +96,7 @@ impl Coordinator {
         }
     }
 
-    /// Stops a mirror whose primary is up.
+    /// Stops a mirror whose primary is up, or any replica that counts as dead.
     pub(super) fn stop_mirror(&mut self, requester: Requester, dbid: Dbid, out: &mut Vec<Action>) {
         if let Some(text) = self.switchovers.busy_reason() {
             return self.deny(requester, Denial { reason: DenialReason::NotReady, text }, out);
@@ -105,7 +105,9 @@ impl Coordinator {
             let row = state.instances.get(&dbid).filter(|row| row.desired_state.should_run())?;
             let primary = state.shards.get(&row.shard)?.register.config()?.primary;
             let is_redundant = primary != row.instance && self.is_reachable(row.shard, primary);
-            is_redundant.then(|| reissue(dbid, row, DesiredState::Down))
+            let known = self.detection.observation(row.instance);
+            let is_dead = known.is_some_and(|known| known.health.is_dead());
+            (is_redundant || is_dead).then(|| reissue(dbid, row, DesiredState::Down))
         });
         let Some(change) = change else {
             let text = format!("dbid {dbid} is no mirror of a running primary; it is not stopped");

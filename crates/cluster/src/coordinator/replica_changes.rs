@@ -57,7 +57,8 @@ impl Coordinator {
             if new.replicas.len() >= most {
                 let text = format!(
                     "content {shard} would have more than {most} replicas, one of them on its \
-                     way out; remove one first"
+                     way out; finish that move with `outrigger recover`, or give up a failed one \
+                     with `outrigger recover -p HOST`"
                 );
                 return self.deny(requester, text, out);
             }

@@ -139,6 +139,12 @@ impl ServedCatalog {
         self.read(|state| state.row_of(instance).map(|(dbid, _)| dbid)).unwrap_or_default()
     }
 
+    /// Returns the name of an instance in messages: its dbid and place, or its id without a row.
+    pub(super) fn name_of(&self, instance: InstanceId) -> String {
+        let name = |state: &CatalogState| state.row_of(instance).map(|(dbid, row)| row.label(dbid));
+        self.read(name).unwrap_or_else(|| instance.to_string())
+    }
+
     /// Returns the dbid of a shard's primary; 0 if it has no row.
     pub(super) fn primary_dbid(&self, shard: ShardId) -> Dbid {
         self.config(shard).map(|config| self.dbid_of(config.primary)).unwrap_or_default()

@@ -116,6 +116,25 @@ impl Coordinator {
         }
     }
 
+    /// Returns why the list of voters is about to change, if it is.
+    pub(super) fn pending_vote_change(&self) -> Option<String> {
+        let list = &self.votes.recorded.as_ref()?.voters;
+        self.catalog.read(|state| {
+            let mut placement = self.vote_placement(state);
+            let lacks_voter = |place: &&Place<'_>| {
+                place.voter.is_none() && self.agents.has_accepted_specs(&place.host.name)
+            };
+            if let Some(place) = placement.places.iter().find(lacks_voter) {
+                return Some(format!("the agent of {} cannot vote yet", place.host.name));
+            }
+            for vote in &mut placement.votes {
+                vote.is_overdue = vote.status != VoteStatus::Voting;
+            }
+            let is_due = state.run_state.is_running() && placement.next_change().is_some();
+            (is_due || list.is_changing()).then(|| "a vote is still moving".to_owned())
+        })
+    }
+
     /// Returns the voters. During a change, those that leave still count.
     pub(super) fn vote_states(&self, state: &CatalogState) -> Vec<VoteState> {
         let vote = |vote: &Vote<'_>| VoteState {

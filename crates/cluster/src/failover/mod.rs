@@ -4,8 +4,8 @@
 //! - Only a member of the recorded in-sync set is promoted (S3), and never one whose log ends below
 //!   its durable floor (S6).
 //! - Nothing is promoted while the catalog is unverified (S8).
-//! - Nothing is promoted while the primary answers, unless it has stepped down (S9) or does not
-//!   start to serve.
+//! - Nothing is promoted while the primary answers, unless it has stepped down (S9), does not
+//!   start to serve, or has lost all connections.
 //! - A decision is only a proposal: the register checks it again, and epochs fence it.
 //! - The same state yields the same decision, so a lost answer costs only a repetition.
 //!
@@ -40,6 +40,10 @@ pub fn decide(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     match seen.health {
         Health::Up if is_idle(view, seen, options) => {
             let since = Micros(view.now.0.saturating_sub(seen.idle_micros));
+            replace_primary(view, (FailureReason::NotServing, since), options)
+        }
+        Health::Up if seen.isolated_micros >= options.timeout().saturating_mul(2) => {
+            let since = Micros(view.now.0.saturating_sub(seen.isolated_micros));
             replace_primary(view, (FailureReason::NotServing, since), options)
         }
         Health::Up => check_mirrors(view, options),

@@ -65,6 +65,9 @@ pub struct ReplicaView {
     /// How long the recorded primary has answered without serving and without progress, in
     /// microseconds. 0 for every other replica.
     pub idle_micros: u64,
+    /// How long the recorded primary has answered datagrams without a connection to the coordinator
+    /// or to a healthy mirror, in microseconds. 0 for every other replica.
+    pub isolated_micros: u64,
 }
 
 /// A change of primary that was started for a shard.
@@ -100,8 +103,8 @@ pub enum SwitchoverAnswer {
 impl ReplicaView {
     /// Returns the views of a shard's replicas, as far as `detector` watches them.
     ///
-    /// The caller fills in what heartbeats do not tell: [`Self::attempts`], [`Self::below_floor`]
-    /// and [`Self::idle_micros`].
+    /// The caller fills in what heartbeats do not tell: [`Self::attempts`], [`Self::below_floor`],
+    /// [`Self::idle_micros`] and [`Self::isolated_micros`].
     #[must_use]
     pub fn of_shard(detector: &Detector, config: &ShardConfig) -> Vec<Self> {
         let view = |instance| {
@@ -128,6 +131,7 @@ impl ReplicaView {
             attempts: 0,
             below_floor: false,
             idle_micros: 0,
+            isolated_micros: 0,
         }
     }
 }

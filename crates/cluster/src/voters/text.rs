@@ -77,9 +77,8 @@ pub(super) fn no_majority(
 pub(super) fn activated(config: &ShardConfig, outcome: ElectionOutcome) -> String {
     let ElectionOutcome { answered, voters, had_majority, was_in_sync } = outcome;
     let mut text = format!(
-        "instance {} is the coordinator in epoch {} (version {}); {answered} of {voters} voters \
-         promised",
-        config.primary, config.epoch, config.version.0
+        "it is the coordinator in epoch {} (version {}); {answered} of {voters} voters promised",
+        config.epoch.number, config.version.0
     );
     if !had_majority {
         text.push_str(

@@ -46,6 +46,8 @@ pub(crate) struct FakeInstance {
     pub(crate) forgets: bool,
     /// Sends heartbeats, but nothing on its connection.
     pub(crate) quiet: bool,
+    /// Opens a connection to the coordinator when it has none.
+    pub(crate) connects: bool,
     /// Its disk probe has not succeeded for a long time.
     pub(crate) disk_hangs: bool,
     pub(crate) flapping: Option<outrigger_net::heartbeat::FlappingReplica>,
@@ -465,6 +467,15 @@ impl Fleet {
                     self.step_down(by);
                 }
             }
+            // The coordinator checks whether a primary that removes a healthy mirror can hear it.
+            Action::Send {
+                link, message: Message::Request { op: op @ u64::MAX, body }, ..
+            } => {
+                let by = self.fakes.values().find(|fake| fake.link == Some(link) && !fake.quiet);
+                if let Some(by) = by.cloned() {
+                    self.send_message(&by, Message::Response { op, body });
+                }
+            }
             Action::SwapCatalogConfig { seen, new } => self.swaps.push((seen, new)),
             Action::CloseLink(link) => {
                 for fake in self.fakes.values_mut().filter(|fake| fake.link == Some(link)) {
@@ -563,6 +574,7 @@ impl Fleet {
             silent: false,
             forgets: false,
             quiet: false,
+            connects: true,
             disk_hangs: false,
             free_mib: None,
             flapping: None,
@@ -640,7 +652,7 @@ impl Fleet {
             if !named {
                 continue;
             }
-            if fake.link.is_none() {
+            if fake.link.is_none() && fake.connects {
                 self.next_link += 1;
                 let link = LinkId(self.next_link);
                 let envelope = self.envelope(&fake, link);

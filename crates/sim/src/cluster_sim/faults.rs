@@ -128,11 +128,17 @@ impl ClusterSim {
         }
         if self.faults.chance(faults.close_channel) {
             let host = self.random_host();
-            let until = self.now.plus(self.faults.range(500_000..8_000_000));
-            let closed = if self.faults.chance(600) {
-                &mut self.datagrams_closed
-            } else {
-                &mut self.agent_ports_closed
+            let micros = self.faults.range(500_000..8_000_000);
+            let until = self.now.plus(micros);
+            let closed = match self.faults.range(0..10) {
+                0..4 => &mut self.datagrams_closed,
+                4..7 => &mut self.agent_ports_closed,
+                _ => {
+                    for other in (0..self.hosts.len()).filter(|other| *other != host) {
+                        self.block_direction(other, host, micros);
+                    }
+                    &mut self.only_datagrams
+                }
             };
             closed.insert(host, until);
             self.counts.count_row(64);
@@ -383,6 +389,7 @@ impl ClusterSim {
         self.trace(|| "all faults end".to_owned());
         self.blocked_directions.clear();
         self.datagrams_closed.clear();
+        self.only_datagrams.clear();
         self.agent_ports_closed.clear();
         self.update_blocked();
         self.network.conditions.slow_per_mille = 0;

@@ -39,7 +39,8 @@ impl ClusterSim {
         let Some(at) = self.node_of(request.to) else { return };
         let (here, there) = (self.nodes[from].host, self.nodes[at].host);
         let is_closed = self.datagrams_closed.get(&there).is_some_and(|until| self.now < *until);
-        if is_closed || !self.can_reach(here, there) {
+        let passes = self.only_datagrams.get(&there).is_some_and(|until| self.now < *until);
+        if is_closed || !(passes || self.can_reach(here, there)) {
             return;
         }
         let node = &self.nodes[at];

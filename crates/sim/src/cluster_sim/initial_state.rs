@@ -64,6 +64,7 @@ impl ClusterSim {
             has_lost_catalog_records: false,
             is_log_tail_unread: false,
             datagrams_closed: BTreeMap::new(),
+            only_datagrams: BTreeMap::new(),
             agent_ports_closed: BTreeMap::new(),
             images: Images::default(),
             last_id: 0,

@@ -105,6 +105,8 @@ pub struct ClusterSim {
     is_log_tail_unread: bool,
     /// Until when no datagram reaches a host.
     datagrams_closed: BTreeMap<usize, Micros>,
+    /// Until when datagrams reach a host that is cut off otherwise.
+    only_datagrams: BTreeMap<usize, Micros>,
     /// Until when no coordinator reaches the agent of a host.
     agent_ports_closed: BTreeMap<usize, Micros>,
     images: images::Images,

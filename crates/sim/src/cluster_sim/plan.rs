@@ -92,7 +92,7 @@ pub struct ClusterFaults {
     pub image: u32,
     /// Gives a host a vote, or takes it.
     pub move_vote: u32,
-    /// Closes one channel to a host: its datagrams, or the port of its agent.
+    /// Closes one channel to a host: its datagrams, the port of its agent, or all of TCP.
     pub close_channel: u32,
     /// Gives the instances of a host another name. The old one leads nowhere.
     pub rename_host: u32,

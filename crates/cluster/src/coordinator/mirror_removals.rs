@@ -1,0 +1,70 @@
+//! Requests of primaries to remove a mirror that the coordinator sees as healthy.
+//!
+//! A primary that sends but does not receive takes its mirrors for lost. Their removal would leave
+//! no replica that can replace it. So the request is decided only after the primary has answered a
+//! heartbeat request on the same connection. Safety does not depend on this: a request may be late.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use outrigger_net::message::Message;
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::core::LinkId;
+use outrigger_wal::{InstanceId, ShardId};
+
+use super::Coordinator;
+use super::connections::Requester;
+use super::detection::heartbeat_request;
+use super::event::Action;
+
+/// Identifies that heartbeat request. Those of failure detection count up from zero.
+pub(super) const CHECK_OP: u64 = u64::MAX;
+
+/// The last request of each shard that waits for the answer of its sender.
+pub(super) type MirrorRemovals = BTreeMap<ShardId, (Requester, ConfigVersion, ShardConfig)>;
+
+impl Coordinator {
+    /// Handles the compare-and-swap request of an instance.
+    pub(super) fn request_swap(
+        &mut self,
+        requester: Requester,
+        (shard, instance): (ShardId, InstanceId),
+        (seen, new): (ConfigVersion, ShardConfig),
+        out: &mut Vec<Action>,
+    ) {
+        let config = self.catalog.config(shard).filter(|config| config.primary == instance);
+        let is_removed = |mirror: InstanceId| !new.is_in_sync(mirror);
+        if !config.is_some_and(|config| self.healthy_mirrors(shard, &config).any(is_removed)) {
+            return self.swap_config(requester, (shard, instance), seen, new, out);
+        }
+        let request = heartbeat_request(instance, shard, 0, &self.catalog);
+        let body = Bytes::copy_from_slice(&request.encode());
+        self.send(requester.link, Message::Request { op: CHECK_OP, body }, out);
+        self.mirror_removals.insert(shard, (requester, seen, new));
+    }
+
+    /// Decides the request of a primary that has answered on this connection.
+    pub(super) fn primary_answered(
+        &mut self,
+        link: LinkId,
+        (shard, instance): (ShardId, InstanceId),
+        out: &mut Vec<Action>,
+    ) {
+        if self.mirror_removals.get(&shard).is_some_and(|(requester, ..)| requester.link == link)
+            && let Some((requester, seen, new)) = self.mirror_removals.remove(&shard)
+        {
+            self.swap_config(requester, (shard, instance), seen, new, out);
+        }
+    }
+
+    /// Returns the in-sync mirrors that are up and connected.
+    pub(super) fn healthy_mirrors(
+        &self,
+        shard: ShardId,
+        config: &ShardConfig,
+    ) -> impl Iterator<Item = InstanceId> {
+        config.in_sync_set().filter(move |at| {
+            *at != config.primary && self.detection.is_up(*at) && self.is_reachable(shard, *at)
+        })
+    }
+}
