@@ -58,6 +58,28 @@ fn an_idle_primary_whose_directory_is_deleted_fails_over_and_is_recovered() {
 }
 
 #[test]
+fn recover_restarts_processes_that_hang() {
+    let standby = "standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
+    let mut cluster = Hosts::cluster((3, 3), &format!("{KEYS}\n{standby}"));
+    let suspend = |cluster: &Hosts, dbid: u16| {
+        cluster
+            .shell(&format!("kill -STOP $(cut -d' ' -f1 data/*/agent/instances/{dbid}.pid)"))
+            .ok();
+    };
+    // The primary of content 1 has lost its mirror, so nothing can replace it.
+    suspend(&cluster, 6);
+    cluster.write(20);
+    // That primary, the mirror of content 0, and the standby.
+    [3, 5, 8].into_iter().for_each(|dbid| suspend(&cluster, dbid));
+    wait_until(|| cluster.ask("state -e").out.matches("= dead: no heartbeat").count() == 3);
+    let said = cluster.ask("recover -a").ok();
+    assert!(said.contains("dbid 3 runs, but counts as dead") && !said.contains("full"), "{said}");
+    cluster.ask("recover -a").ok();
+    cluster.wait_in_sync();
+    cluster.assert_all_rows();
+}
+
+#[test]
 fn a_primary_ends_when_an_old_copy_takes_the_place_of_its_directory() {
     let mut cluster = Hosts::cluster((2, 2), KEYS);
     let (dir, copy) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("copy"));

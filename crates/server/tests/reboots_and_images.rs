@@ -50,6 +50,40 @@ fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vo
     cluster.assert_all_rows();
 }
 
+#[test]
+fn a_second_host_may_be_lost_as_soon_as_the_first_one_is_replaced() {
+    let mut cluster = Hosts::cluster((4, 3), KEYS);
+    cluster.write_cluster_file("cluster4.toml", 4, KEYS);
+    cluster.kill_host(3);
+    cluster.write(20);
+    cluster.ask("recover -p sdw4 --cluster cluster4.toml -a").ok();
+    cluster.kill_host(2);
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
+    let mut cluster = Hosts::cluster((5, 3), KEYS);
+    cluster.write_cluster_file("cluster5.toml", 5, KEYS);
+    cluster.kill_host(3);
+    cluster.write(20);
+    // No directory can be created below a file.
+    cluster.shell("cd data/sdw4 && touch primary mirror").ok();
+    for _ in 0..2 {
+        let ran = cluster.ask("recover -p sdw4 --cluster cluster5.toml -a --timeout 5");
+        assert_eq!(ran.code, Some(1), "{}", ran.err);
+    }
+    cluster.kill_host(4);
+    cluster.wait_for_state("-e", "2 of 3 agents vote");
+    cluster.ask("recover -p sdw5 --cluster cluster5.toml -a").ok();
+    cluster.ask("remove-host sdw3 -a").ok();
+    cluster.ask("remove-host sdw4 -a").ok();
+    cluster.ask("recover -r -a").ok();
+    cluster.wait_in_sync();
+    cluster.assert_all_rows();
+}
+
 /// The old coordinator once commanded again in this situation, and acknowledged rows were lost.
 #[test]
 fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {

@@ -20,6 +20,7 @@ use super::layout::{addresses_of, existing_layout, new_row, next_dbid};
 use super::page::{Cell, Label, Page, Row};
 use super::state::findings;
 use super::state::replicas::{CATALOG, data_pairs};
+use super::votes::wait_for_vote_moves;
 use crate::wait_progress::WaitProgress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -108,6 +109,7 @@ async fn follow(client: &AdminClient) -> Result<Verdict, Error> {
         // An expansion continues under another coordinator, so errors are waited out.
         if client.diagnostics().await.is_some_and(|found| !found.is_expanding) {
             drop(progress);
+            wait_for_vote_moves(client).await;
             client.print_done("the rows are distributed over all contents")?;
             return Ok(Verdict::Good);
         }

@@ -129,6 +129,7 @@ impl AddMirrors {
             client.execute(&Request::Set { key: key.to_owned(), value }).await?;
         }
         let ends = follow(client, &ids, progress_mode(client)).await?;
+        super::votes::wait_for_vote_moves(client).await;
         let (page, wrong) = result_page(&ends);
         page.print(client.json)?;
         Ok(Verdict::good_if(!wrong))

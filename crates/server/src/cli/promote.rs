@@ -3,7 +3,7 @@
 //! No commit is lost without `--accept-data-loss`.
 
 use clap::Args;
-use outrigger_cluster::admin::{Answer, LossPolicy, Request};
+use outrigger_cluster::admin::{Answer, InstanceState, LossPolicy, Request};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::ShardId;
@@ -49,7 +49,8 @@ impl Promote {
             self.confirm.plan(&plan, self.client.json, "Accept the loss of these commits?")?;
         }
         let request = Request::Promote { shard, loss };
-        match process::runtime()?.block_on(self.client.ask_until_ready(&request))? {
+        let runtime = process::runtime()?;
+        match runtime.block_on(self.client.ask_until_ready(&request))? {
             Answer::Promoted { primary, epoch, version, .. } if self.client.json => {
                 print_json(&json!({
                     "content": shard.0,
@@ -59,6 +60,10 @@ impl Promote {
                 }))?;
             }
             Answer::Promoted { primary, epoch, .. } => {
+                let state = runtime.block_on(self.client.state()).ok();
+                let row =
+                    state.iter().flat_map(|it| &it.instances).find(|it| it.row.instance == primary);
+                let primary = row.map_or_else(|| primary.to_string(), InstanceState::label);
                 let epoch = epoch.number;
                 print_line(format_args!(
                     "content {shard}: {primary} is the primary, epoch {epoch}"

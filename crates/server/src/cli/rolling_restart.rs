@@ -9,6 +9,7 @@ use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
 use outrigger_cluster::catalog::tables::DesiredState;
 use outrigger_cluster::{Denial, DenialReason};
 use outrigger_node::error::{Error, Verdict};
+use tokio::time::Instant;
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::hosts::ask_host;
@@ -49,7 +50,8 @@ pub(super) async fn restart(
     for it in &selected {
         let was_primary = is(&client.state().await?, it, |it| it.is_primary());
         if it.row.shard == CATALOG {
-            restart_coordinator(client, &state, it).await?;
+            restart_process(client, &state, it).await?;
+            wait_in_sync(client, it).await?;
         } else if was_primary {
             switch_over(client, it.row.shard).await?;
             restart_mirror(client, it).await?;
@@ -93,7 +95,7 @@ async fn restart_mirror(client: &AdminClient, it: &InstanceState) -> Result<(), 
 }
 
 /// Has the agent restart a coordinator or standby. Clients wait for a coordinator meanwhile.
-async fn restart_coordinator(
+pub(super) async fn restart_process(
     client: &AdminClient,
     state: &ClusterState,
     it: &InstanceState,
@@ -102,11 +104,19 @@ async fn restart_coordinator(
     let host = state.hosts.iter().map(|at| &at.host).find(|host| host.name == it.row.host);
     let host = host.ok_or_else(|| Error::Partial(format!("dbid {dbid} has no host")))?;
     ask_host(client, host, &AgentRequest::SetRunning { dbid, up: false }).await?;
+    let until = Instant::now() + client.timeouts.stall();
     let stopped = loop {
         match ask_host(client, host, &AgentRequest::Watch { known_generation }).await {
             Ok(AgentResponse::Status { generation, instances, .. })
                 if instances.iter().any(|seen| seen.dbid == dbid && runs(&seen.process)) =>
             {
+                if Instant::now() >= until {
+                    break Err(Error::Partial(format!(
+                        "dbid {dbid} has not ended within --timeout; its agent kills it and starts \
+                         it again; if that fails, check the disk of {}",
+                        host.name
+                    )));
+                }
                 known_generation = generation;
             }
             answer => break answer,
@@ -114,8 +124,7 @@ async fn restart_coordinator(
     };
     // ORDER: also after an error, the coordinator must not stay down.
     ask_host(client, host, &AgentRequest::SetRunning { dbid, up: true }).await?;
-    stopped?;
-    wait_in_sync(client, it).await
+    stopped.map(drop)
 }
 
 /// Waits until the instance is in sync, and the coordinator hears all replicas that are.

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterState, Request, VoteState, VoteStatus};
+use outrigger_cluster::admin::{Answer, ClusterState, Request, VoteState, VoteStatus};
+use outrigger_cluster::{Denial, DenialReason};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::AdminClient;
 use super::page::{Label, Page, Row};
+use crate::output::print_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const COLUMNS: &[Label] = &[("Host", "host"), ("Vote", "vote")];
@@ -62,7 +64,8 @@ pub(super) async fn wait_for_voters(
     loop {
         let state = client.state().await?;
         if is_done(&state) {
-            return Ok(state);
+            wait_for_vote_moves(client).await;
+            return client.state().await;
         }
         if Instant::now() >= until {
             return Err(Error::Partial(format!(
@@ -72,6 +75,17 @@ pub(super) async fn wait_for_voters(
             )));
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until the votes have followed a change of the hosts, and warns if they have not.
+///
+/// A host that is lost before that may take the majority with it.
+pub(super) async fn wait_for_vote_moves(client: &AdminClient) {
+    let answer = client.ask_until_ready(&Request::CheckVotes).await;
+    // A coordinator of the release before cannot tell, and denies the request for another reason.
+    if let Ok(Answer::Denied(Denial { reason: DenialReason::NotReady, text })) = answer {
+        print_error(format_args!("warning: {text}; see `outrigger votes`"));
     }
 }
 

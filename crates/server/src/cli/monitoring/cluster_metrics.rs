@@ -5,7 +5,7 @@
 
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use outrigger_cluster::admin::{ClusterState, Diagnostics};
+use outrigger_cluster::admin::{ClusterState, Diagnostics, Subject};
 use outrigger_node::archive::ArchiveReport;
 
 use super::overview::is_available;
@@ -20,6 +20,8 @@ pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String 
     metrics::with_local_recorder(&recorder, || {
         describe();
         record(state);
+        let has_disk_failed = diagnostics.incident(&Subject::CoordinatorDisk).is_some();
+        set("outrigger_cluster_needs_attention", &[], has_problems(state) || has_disk_failed);
         ArchiveReport::of(diagnostics).inspect(record_archive);
     });
     recorder.handle().render()
@@ -27,7 +29,6 @@ pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String 
 
 fn record(state: &ClusterState) {
     set("outrigger_coordinator_epoch", &[], state.coordinator_epoch);
-    set("outrigger_cluster_needs_attention", &[], has_problems(state));
     let votes = state.vote_count();
     set("outrigger_cluster_voters", &[], votes.voters as u64);
     set("outrigger_cluster_votes", &[], votes.voting as u64);
@@ -84,4 +85,21 @@ fn record_archive(report: &ArchiveReport) {
 
 fn set(name: &'static str, labels: &[(&'static str, String)], value: impl Into<u64>) {
     gauge!(name, labels).set(value.into() as f64);
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_cluster::admin::Incident;
+
+    use super::*;
+    use crate::cli::state::tests::sample_clusters::healthy;
+
+    #[test]
+    fn a_cluster_whose_coordinator_cannot_write_needs_attention() {
+        let mut diagnostics = Diagnostics::default();
+        assert!(render(&healthy(), &diagnostics).contains("\noutrigger_cluster_needs_attention 0"));
+        let incident = Incident { since_seconds: 1, is_inherited: false, cause: String::new() };
+        diagnostics.incidents.push((Subject::CoordinatorDisk, incident));
+        assert!(render(&healthy(), &diagnostics).contains("\noutrigger_cluster_needs_attention 1"));
+    }
 }

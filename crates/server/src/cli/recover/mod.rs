@@ -20,9 +20,14 @@ mod streamed_bytes;
 mod without_agents;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::admin::{CaveatKind, ClusterState, RecoverMode, Request};
+use outrigger_cluster::admin::{
+    Answer, CaveatKind, ClusterState, InstanceState, RecoverMode, Request,
+};
+use outrigger_cluster::agent::ProcessState;
+use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::{InstanceId, ShardId};
@@ -34,10 +39,14 @@ use self::removal::wait_until_removed;
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{claim_agents, hosts_from_file};
 use super::page::{Cell, Label, Page, Row};
-use super::state::replicas::{Pair, data_pairs};
+use super::rolling_restart::restart_process;
+use super::state::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
+use super::votes::wait_for_vote_moves;
 use crate::output::{print_error, print_line};
 
-const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Longer than an order needs to reach an agent.
+const STOP_WAIT: Duration = Duration::from_secs(3);
 const RESULT_COLUMNS: &[Label] = &[
     ("Host", "host"),
     ("Port", "port"),
@@ -132,6 +141,7 @@ impl Recover {
             state.shards.iter().filter(|it| it.shard.0 < 0).flat_map(|it| &it.replicas);
         let is_for_all = self.shard.is_none() && self.input.is_none() && self.onto.is_empty();
         if plan.is_empty() && is_for_all && catalog.any(|replica| !replica.in_sync) {
+            self.restart_hung_standby(&state).await?;
             let (shards, mode) = (Vec::new(), RecoverMode::Auto);
             self.client
                 .execute(&Request::RecoverReplicas { shards, mode, max_rate_bytes: 0 })
@@ -169,6 +179,13 @@ impl Recover {
 
     async fn execute(&self, state: &ClusterState, plan: Plan) -> Result<Verdict, Error> {
         claim_agents(&self.client, state, &plan.hosts).await?;
+        let abandoned = plan.abandoned();
+        if !abandoned.is_empty() {
+            // ORDER: a shard has room for only one replacement.
+            self.client.execute(&Request::DropReplicas { dbids: abandoned.clone() }).await?;
+            wait_until_removed(&self.client, &abandoned, &mut Page::default()).await?;
+        }
+        let lingering = self.stop_replicas(&plan.hung()).await?;
         if !plan.rows.is_empty() {
             let (hosts, rows) = (plan.hosts.clone(), plan.rows.clone());
             self.client.execute(&Request::AddReplicas { hosts, rows }).await?;
@@ -180,7 +197,15 @@ impl Recover {
         }
         let mut ends =
             follow(&self.client, &plan.instances_to_follow(), self.progress_mode()).await?;
-        let caveats = self.client.state().await?.caveats;
+        let ClusterState { caveats, instances, .. } = self.client.state().await?;
+        let lingers = |it: &&InstanceState| {
+            lingering.iter().any(|old| old.dbid == it.dbid && old.process == it.process)
+        };
+        for dbid in instances.iter().filter(lingers).map(|it| it.dbid.0) {
+            for end in ends.iter_mut().filter(|end| end.dbid == Some(dbid)) {
+                end.failed = Some("its old process has not ended yet; try again".to_owned());
+            }
+        }
         for caveat in caveats.iter().filter(|caveat| caveat.kind != CaveatKind::NotCompared) {
             for end in ends.iter_mut().filter(|end| end.dbid == Some(caveat.dbid.0)) {
                 end.failed = Some(caveat.text.clone());
@@ -195,9 +220,51 @@ impl Recover {
         for caveat in caveats {
             page.remark("caveats", format!("warning: {}; see `outrigger state -e`", caveat.text));
         }
-        wait_until_removed(&self.client, &plan.replaced(&ends), &mut page).await?;
+        let removed = [plan.replaced(&ends), abandoned].concat();
+        wait_until_removed(&self.client, &removed, &mut page).await?;
+        wait_for_vote_moves(&self.client).await;
         page.print(self.client.json)?;
         Ok(Verdict::good_if(!wrong))
+    }
+
+    /// Restarts a standby that runs without a connection to the coordinator.
+    async fn restart_hung_standby(&self, state: &ClusterState) -> Result<(), Error> {
+        let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);
+        let is_hung = |it: &&ReplicaEntry<'_>| {
+            !it.is_alive() && matches!(it.process(), Some(ProcessState::Running { .. }))
+        };
+        match catalog.iter().flat_map(Pair::mirrors).find(is_hung).and_then(|it| it.instance) {
+            Some(standby) => {
+                print_error(format_args!(
+                    "restarting the standby, which runs without a connection"
+                ));
+                restart_process(&self.client, state, standby).await
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Has these replicas stopped. Returns those whose processes have not ended after a moment.
+    async fn stop_replicas(&self, dbids: &[Dbid]) -> Result<Vec<InstanceState>, Error> {
+        let mut stopping = Vec::new();
+        for &dbid in dbids {
+            let answer = self.client.ask_until_ready(&Request::StopMirror { dbid }).await?;
+            stopping.extend(matches!(answer, Answer::Done { .. }).then_some(dbid));
+        }
+        // An agent that gets the order to start before it has acted would stop nothing.
+        let until = Instant::now() + STOP_WAIT;
+        while !stopping.is_empty() {
+            sleep(POLL_INTERVAL).await;
+            let mut running = self.client.state().await?.instances;
+            running.retain(|it| {
+                stopping.contains(&it.dbid)
+                    && matches!(it.process, Some(ProcessState::Running { .. }))
+            });
+            if running.is_empty() || Instant::now() >= until {
+                return Ok(running);
+            }
+        }
+        Ok(Vec::new())
     }
 
     fn progress_mode(&self) -> ProgressMode {
@@ -321,10 +388,8 @@ pub(super) fn result_page(ends: &[RecoveryResult]) -> (Page, bool) {
 }
 
 /// Returns the ids of these replicas.
-fn ids<'a>(
-    replicas: impl IntoIterator<Item = &'a super::state::replicas::ReplicaEntry<'a>>,
-) -> Vec<InstanceId> {
-    replicas.into_iter().map(super::state::replicas::ReplicaEntry::id).collect()
+fn ids<'a>(replicas: impl IntoIterator<Item = &'a ReplicaEntry<'a>>) -> Vec<InstanceId> {
+    replicas.into_iter().map(ReplicaEntry::id).collect()
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! The plan of `outrigger recover`.
 //!
 //! Planning changes nothing. A replica that is already being replaced is followed, not replaced
-//! again.
+//! again. Only `-p` gives up a replacement, if it has failed and its host is not named.
 
 use std::collections::BTreeSet;
 
-use outrigger_cluster::admin::{ClusterState, RecoverMode};
+use outrigger_cluster::admin::{ClusterState, InstanceCondition, RecoverMode};
+use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{self, Dbid, Instance, PreferredRole};
 use outrigger_cluster::placement::{
     HostSpec, InstanceLocation, MirrorMove, move_mirrors, recovery_target,
@@ -34,12 +35,16 @@ struct Item {
     target: Option<(InstanceLocation, Option<InstanceId>)>,
     /// The recovery has already begun.
     in_progress: bool,
+    /// Its process runs, but counts as dead.
+    is_hung: bool,
 }
 
 /// The replicas to recover, and the catalog entries that this needs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
     items: Vec<Item>,
+    /// Replacements that failed before they were in sync.
+    abandoned: Vec<Item>,
     /// Hosts that are not in the catalog yet.
     pub(super) hosts: Vec<tables::Host>,
     /// Rows for the replicas in new places.
@@ -63,7 +68,9 @@ impl Plan {
             known = hosts_from_file(path)?.1;
         }
         if !recover.onto.is_empty() {
+            let retried = plan.take_failed_replacements(recover, &pairs);
             plan.place_onto(recover, state, &known)?;
+            plan.items.extend(retried);
         }
         plan.make_rows(recover, state, known)?;
         Ok(plan)
@@ -132,6 +139,21 @@ impl Plan {
             plan.items.push(item);
         }
         Ok(plan)
+    }
+
+    /// Abandons the failed replacements, and returns those whose hosts are named again instead.
+    fn take_failed_replacements(&mut self, recover: &Recover, pairs: &[Pair<'_>]) -> Vec<Item> {
+        let failed: Vec<_> =
+            pairs.iter().filter_map(|pair| failed_replacement(pair, &recover.onto)).collect();
+        let taken = self.items.extract_if(.., |item| failed.contains(&item.instance));
+        let (retried, abandoned) = taken.partition(|item| recover.onto.contains(&item.place.host));
+        self.abandoned = abandoned;
+        for item in &mut self.items {
+            if self.abandoned.iter().any(|newer| newer.shard == item.shard) {
+                (item.target, item.in_progress) = (None, false);
+            }
+        }
+        retried
     }
 
     /// Assigns the failed replicas of each host to another host.
@@ -221,12 +243,22 @@ impl Plan {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.items.is_empty()
+        self.items.is_empty() && self.abandoned.is_empty()
     }
 
     /// Returns whether the plan does more than follow what has already begun.
     pub(super) fn changes_something(&self) -> bool {
-        self.items.iter().any(|item| !item.in_progress)
+        !self.abandoned.is_empty() || self.items.iter().any(|item| !item.in_progress)
+    }
+
+    pub(super) fn abandoned(&self) -> Vec<Dbid> {
+        self.abandoned.iter().map(|item| item.dbid).collect()
+    }
+
+    /// Returns the replicas whose processes must end before they can be recovered in place.
+    pub(super) fn hung(&self) -> Vec<Dbid> {
+        let hung = self.items.iter().filter(|item| item.is_hung && item.target.is_none());
+        hung.map(|item| item.dbid).collect()
     }
 
     /// Returns the shards whose replicas are recovered in place, by mode.
@@ -270,6 +302,15 @@ impl Plan {
     /// Returns the plan in the form of WarehousePG's gprecoverseg.
     pub(super) fn page(&self) -> Page {
         let mut page = Page::default();
+        for Item { dbid, shard, place, .. } in &self.abandoned {
+            let host = &place.host;
+            page.line(format!(
+                "content {shard}: the failed replacement dbid {dbid} on {host} is removed"
+            ));
+        }
+        for dbid in self.hung() {
+            page.line(format!("dbid {dbid} runs, but counts as dead; its process is restarted"));
+        }
         let count = self.items.len();
         for (at, item) in self.items.iter().enumerate() {
             page.line(format!("Recovery {} of {count}", at + 1)).rule();
@@ -312,6 +353,18 @@ fn needs_recovery(replica: &ReplicaEntry<'_>) -> bool {
         && (!replica.in_sync() || !replica.is_alive())
 }
 
+/// Returns the newer of two mirrors if it has failed, and the primary can do without it. On the
+/// `named` hosts it is enough that it does not copy anything.
+fn failed_replacement(pair: &Pair<'_>, named: &[String]) -> Option<InstanceId> {
+    let mirrors: Vec<_> = pair.mirrors().filter(|mirror| !mirror.is_being_removed()).collect();
+    let newer = mirrors.iter().max_by_key(|mirror| mirror.dbid()).filter(|_| mirrors.len() > 1)?;
+    let has_failed = newer.is_excluded()
+        || matches!(newer.process(), None | Some(ProcessState::Exited { .. }))
+        || named.iter().any(|host| host == newer.host());
+    let is_idle = !newer.in_sync() && !newer.is_recovering();
+    (has_failed && is_idle && pair.primary()?.is_alive()).then(|| newer.id())
+}
+
 fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Option<Item> {
     // A replica with a higher dbid is already replacing this one.
     let newer = pair.mirrors().filter(|other| {
@@ -331,6 +384,8 @@ fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Optio
         source: pair.primary().filter(|_| !replica.is_primary()).map(place_of),
         target: newer.map(|other| (place_of(other), ids([other]).first().copied())),
         in_progress: newer.is_some() || (replica.is_recovering() && mode == RecoverMode::Auto),
+        is_hung: replica.instance.is_some_and(|it| it.condition == InstanceCondition::Dead)
+            && matches!(replica.process(), Some(ProcessState::Running { .. })),
     })
 }
 

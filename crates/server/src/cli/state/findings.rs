@@ -239,13 +239,22 @@ fn instance(state: &ClusterState, replica: &ReplicaEntry<'_>) -> Option<Finding>
         };
         let replace = "`outrigger remove-standby`, then `outrigger init-standby --host HOST`";
         let next = match (is_standby, replica.process()) {
-            (true, Some(ProcessState::Running { .. })) => format!("if it stays out: {replace}"),
+            (true, Some(ProcessState::Running { .. })) => {
+                format!("`outrigger recover`; if it stays out: {replace}")
+            }
             (true, _) => format!("{first}`outrigger start`; or {replace}"),
             (false, _) => format!("{first}`outrigger recover`"),
         };
         let runs = matches!(replica.process(), Some(ProcessState::Running { .. }))
             && replica.condition() != InstanceCondition::Dead;
-        (if runs { "runs, but is left out" } else { "is down" }, next)
+        match (runs, replica.in_sync() && !is_standby) {
+            (true, true) => (
+                "has no connection to the coordinator",
+                format!("if it lasts, check that {host} reaches the coordinator's TCP port"),
+            ),
+            (true, false) => ("runs, but is left out", next),
+            (false, _) => ("is down", next),
+        }
     } else if !replica.in_sync() {
         ("is catching up", WAIT.to_owned())
     } else {
@@ -272,7 +281,7 @@ fn network(replica: &ReplicaEntry<'_>) -> Option<Finding> {
         subject: Subject::Network(instance.dbid),
         what: "an instance is reachable on some of its paths only".to_owned(),
         place: replica.label(),
-        why: format!("no heartbeats from {}", instance.unreachable_addresses.join(", ")),
+        why: format!("no answer from {}", instance.unreachable_addresses.join(", ")),
         next: format!("check that network, and open port {} for TCP and UDP", replica.port()),
     })
 }
