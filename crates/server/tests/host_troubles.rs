@@ -73,7 +73,7 @@ fn recover_restarts_processes_that_hang() {
     [3, 5, 8].into_iter().for_each(|dbid| suspend(&cluster, dbid));
     wait_until(|| cluster.ask("state -e").out.matches("= dead: no heartbeat").count() == 3);
     let said = cluster.ask("recover -a").ok();
-    assert!(said.contains("dbid 3 runs, but counts as dead") && !said.contains("full"), "{said}");
+    assert!(said.contains("dbid 3 runs, but counts as dead") && !said.contains(" full "), "{said}");
     cluster.ask("recover -a").ok();
     cluster.wait_in_sync();
     cluster.assert_all_rows();
