@@ -100,12 +100,12 @@ impl Coordinator {
         decide(&view, self.detection.options())
     }
 
-    /// Returns whether a primary serves according to its heartbeats, but has no connection to this
-    /// coordinator and none to a healthy mirror. It can then neither commit nor remove that mirror.
+    /// Returns whether a primary serves according to its heartbeats, but hears neither this
+    /// coordinator nor a healthy mirror over TCP. It can then neither commit nor remove the mirror.
     fn is_isolated(&self, shard: ShardId, config: &ShardConfig) -> bool {
         let beat = |instance| self.detection.observation(instance)?.last_heartbeat;
         let lacks_stream = |mirror| beat(mirror).is_some_and(|it| it.stream_age_micros.is_none());
-        !self.is_reachable(shard, config.primary)
+        (!self.is_reachable(shard, config.primary) || self.awaits_answer(shard))
             && beat(config.primary).is_some_and(|it| it.phase == InstancePhase::Primary)
             && self.healthy_mirrors(shard, config).any(lacks_stream)
     }

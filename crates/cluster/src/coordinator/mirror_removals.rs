@@ -57,6 +57,15 @@ impl Coordinator {
         }
     }
 
+    /// Returns whether the primary has not answered on a connection that is still open.
+    pub(super) fn awaits_answer(&self, shard: ShardId) -> bool {
+        let waiting = self.mirror_removals.get(&shard);
+        waiting.is_some_and(|(requester, seen, _)| {
+            self.connections.peer(requester.link).is_some()
+                && self.catalog.config(shard).is_some_and(|config| config.version == *seen)
+        })
+    }
+
     /// Returns the in-sync mirrors that are up and connected.
     pub(super) fn healthy_mirrors(
         &self,
