@@ -79,7 +79,7 @@ fn a_primary_that_sends_and_hears_nothing_cannot_remove_the_mirror_that_replaces
 #[test]
 fn a_primary_that_hears_only_datagrams_is_replaced_while_its_connection_is_open() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
-    (fleet.fake(0, false).quiet, fleet.fake(0, true).stream_age) = (true, None);
+    (fleet.fake(0, false).quiet, fleet.fake(0, true).stream_age) = (true, Some(700_000));
     remove_mirror(&mut fleet);
     fleet.run(1_400);
     assert_eq!(fleet.primary(0), instance_of(0, true));

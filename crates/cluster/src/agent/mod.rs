@@ -183,6 +183,13 @@ pub enum Action {
     },
 }
 
+/// Returns whether an instance has the directory of one that was removed.
+fn succeeds(new: &InstanceSpec, old: &InstanceSpec) -> bool {
+    old.desired_state == DesiredState::Removed
+        && new.desired_state != DesiredState::Removed
+        && new.data_dir == old.data_dir
+}
+
 /// The process of an instance, as the agent tracks it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct LocalProcess {
@@ -253,6 +260,8 @@ impl Agent {
             } else if carried_out && spec.desired_state.should_run() {
                 let text = "it was not running when its agent started".to_owned();
                 local.process = ProcessState::Exited { cause: ExitCause::Interrupted, text };
+            } else if carried_out && self.state.specs.values().any(|other| succeeds(other, spec)) {
+                local.process = ProcessState::Removed;
             } else if carried_out && spec.desired_state == DesiredState::Removed {
                 // The previous agent may have ended before the data was removed and reported. The
                 // removal runs again.
@@ -352,10 +361,12 @@ impl Agent {
                     self.respond_when_saved(op, AgentResponse::Accepted { number }, out);
                 }
             }
-            AgentRequest::SetRunning { dbid, up } => match self.state.specs.get_mut(&dbid) {
+            AgentRequest::SetRunning { dbid, up } => match self.state.specs.get(&dbid) {
                 Some(spec) if spec.shard.0 < 0 => {
                     let up_already = spec.desired_state.should_run() && self.is_running(dbid);
+                    // A later standby may have the directory and the port of a removed one.
                     if up != up_already
+                        && spec.desired_state != DesiredState::Removed
                         && let Some(spec) = self.state.specs.get_mut(&dbid)
                     {
                         spec.desired_state = if up { DesiredState::Up } else { DesiredState::Down };

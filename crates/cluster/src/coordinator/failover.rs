@@ -104,7 +104,10 @@ impl Coordinator {
     /// coordinator nor a healthy mirror over TCP. It can then neither commit nor remove the mirror.
     fn is_isolated(&self, shard: ShardId, config: &ShardConfig) -> bool {
         let beat = |instance| self.detection.observation(instance)?.last_heartbeat;
-        let lacks_stream = |mirror| beat(mirror).is_some_and(|it| it.stream_age_micros.is_none());
+        let grace = self.detection.options().mirror_grace();
+        let lacks_stream = |mirror| {
+            beat(mirror).is_some_and(|it| it.stream_age_micros.is_none_or(|age| age >= grace))
+        };
         (!self.is_reachable(shard, config.primary) || self.awaits_answer(shard))
             && beat(config.primary).is_some_and(|it| it.phase == InstancePhase::Primary)
             && self.healthy_mirrors(shard, config).any(lacks_stream)
