@@ -106,7 +106,9 @@ async fn catalog_instances(
 ) -> Result<Vec<(Dbid, bool)>, Error> {
     match ask_host(client, host, &AgentRequest::Watch { known_generation: 0 }).await? {
         AgentResponse::Status { instances, .. } => {
-            let catalogs = instances.iter().filter(|seen| seen.shard == CATALOG);
+            let catalogs = instances
+                .iter()
+                .filter(|seen| seen.shard == CATALOG && seen.process != ProcessState::Removed);
             let runs = |process: &ProcessState| {
                 matches!(process, ProcessState::Running { .. } | ProcessState::Starting)
             };

@@ -6,7 +6,7 @@ use outrigger_cluster::agent::{
     AgentRequest, AgentResponse, DataDirState, InstanceInventory, ProcessState,
 };
 use outrigger_cluster::catalog::CatalogBackup;
-use outrigger_cluster::catalog::tables::Host;
+use outrigger_cluster::catalog::tables::{DesiredState, Host};
 use outrigger_cluster::placement::CATALOG;
 use outrigger_node::agent_rpc::ask_agent;
 
@@ -69,7 +69,9 @@ impl HostSurvey {
     pub(crate) fn coordinators(&self) -> impl Iterator<Item = (&Host, &InstanceInventory)> {
         let hosts = self.hosts.iter();
         let all = hosts.flat_map(|(host, found)| found.iter().flatten().map(move |at| (host, at)));
-        all.filter(|(_, instance)| instance.spec.shard == CATALOG)
+        all.filter(|(_, at)| {
+            at.spec.shard == CATALOG && at.spec.desired_state != DesiredState::Removed
+        })
     }
 
     /// Returns the coordinator according to the newest control file, if its agent answers.
