@@ -407,6 +407,28 @@ fn an_administrator_may_start_only_coordinators_directly() {
 }
 
 #[test]
+fn a_removed_standby_never_touches_the_directory_of_its_successor() {
+    let standby = |wanted, id| InstanceSpec {
+        shard: ShardId(-1),
+        instance: InstanceId(id),
+        ..order(wanted, 2)
+    };
+    let mut host = Host::claimed();
+    host.ask(want_all(3, vec![(ONE, standby(DesiredState::Removed, 0xA))]));
+    host.step(Input::Removed { dbid: ONE });
+    host.ask(want_all(3, vec![(Dbid(9), standby(DesiredState::Up, 0xB))]));
+    assert_eq!(host.asked(), ["remove 2", "start 9 Up"]);
+    host.ask(AgentRequest::SetRunning { dbid: ONE, up: true });
+    assert_eq!(host.asked(), [""; 0]);
+
+    let (mut restarted, mut out) = (Host::with(host.disk.clone()), Vec::new());
+    restarted.agent.start(&[], &mut out);
+    restarted.take(out);
+    restarted.save();
+    assert_eq!(restarted.asked(), ["start 9 Up"]);
+}
+
+#[test]
 fn only_data_directories_of_stopped_instances_are_checked() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
