@@ -272,7 +272,7 @@ impl SharedStatus {
         }
     }
 
-    /// Returns the names of which each address is among these.
+    /// Returns the configured names whose IP addresses all have one of these indexes.
     fn names(&self, among: &[usize]) -> Vec<String> {
         let all = self.addresses.iter().map(|(name, _)| name);
         let is_among = |name: &&String| {

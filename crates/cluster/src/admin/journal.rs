@@ -178,11 +178,12 @@ impl Journal {
             let has_failed = matches!(kind, EventKind::Replaced(_))
                 && self.deaths.remove(&id).is_some()
                 && instance.row.desired_state.should_run();
-            let is_isolated = matches!(kind, EventKind::Replaced(_))
+            let was_disconnected = matches!(kind, EventKind::Replaced(_))
                 && before.replica(id).is_some_and(|at| !at.is_reachable)
                 && instance.row.desired_state.should_run();
             let text = has_failed.then_some("it counted as dead for a moment");
-            let text = text.or(is_isolated.then_some("it had no connection to the coordinator"));
+            let text =
+                text.or(was_disconnected.then_some("it had no connection to the coordinator"));
             let cause = text.map(|text| (Source::PastSymptom, text.to_owned()));
             self.pending.push(PendingEvent { due_micros, shard, kind, notice, cause });
         };

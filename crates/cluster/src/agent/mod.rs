@@ -184,7 +184,7 @@ pub enum Action {
 }
 
 /// Returns whether an instance has the directory of one that was removed.
-fn succeeds(new: &InstanceSpec, old: &InstanceSpec) -> bool {
+fn reuses_directory(new: &InstanceSpec, old: &InstanceSpec) -> bool {
     old.desired_state == DesiredState::Removed
         && new.desired_state != DesiredState::Removed
         && new.data_dir == old.data_dir
@@ -260,7 +260,9 @@ impl Agent {
             } else if carried_out && spec.desired_state.should_run() {
                 let text = "it was not running when its agent started".to_owned();
                 local.process = ProcessState::Exited { cause: ExitCause::Interrupted, text };
-            } else if carried_out && self.state.specs.values().any(|other| succeeds(other, spec)) {
+            } else if carried_out
+                && self.state.specs.values().any(|other| reuses_directory(other, spec))
+            {
                 local.process = ProcessState::Removed;
             } else if carried_out && spec.desired_state == DesiredState::Removed {
                 // The previous agent may have ended before the data was removed and reported. The

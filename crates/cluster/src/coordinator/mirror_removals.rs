@@ -17,7 +17,7 @@ use super::connections::Requester;
 use super::detection::heartbeat_request;
 use super::event::Action;
 
-/// Identifies that heartbeat request. Those of failure detection count up from zero.
+/// The id of the heartbeat request before a removal. Failure detection uses small ids.
 pub(super) const CHECK_OP: u64 = u64::MAX;
 
 /// The last request of each shard that waits for the answer of its sender.

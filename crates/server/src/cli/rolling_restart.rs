@@ -50,7 +50,7 @@ pub(super) async fn restart(
     for it in &selected {
         let was_primary = is(&client.state().await?, it, |it| it.is_primary());
         if it.row.shard == CATALOG {
-            restart_process(client, &state, it).await?;
+            restart_coordinator(client, &state, it).await?;
             wait_in_sync(client, it).await?;
         } else if was_primary {
             switch_over(client, it.row.shard).await?;
@@ -95,7 +95,7 @@ async fn restart_mirror(client: &AdminClient, it: &InstanceState) -> Result<(), 
 }
 
 /// Has the agent restart a coordinator or standby. Clients wait for a coordinator meanwhile.
-pub(super) async fn restart_process(
+pub(super) async fn restart_coordinator(
     client: &AdminClient,
     state: &ClusterState,
     it: &InstanceState,

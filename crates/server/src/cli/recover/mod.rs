@@ -39,7 +39,7 @@ use self::removal::wait_until_removed;
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{claim_agents, hosts_from_file};
 use super::page::{Cell, Label, Page, Row};
-use super::rolling_restart::restart_process;
+use super::rolling_restart::restart_coordinator;
 use super::state::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use super::votes::wait_for_vote_moves;
 use crate::output::{print_error, print_line};
@@ -238,7 +238,7 @@ impl Recover {
                 print_error(format_args!(
                     "restarting the standby, which runs without a connection"
                 ));
-                restart_process(&self.client, state, standby).await
+                restart_coordinator(&self.client, state, standby).await
             }
             None => Ok(()),
         }

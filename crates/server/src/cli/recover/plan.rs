@@ -353,8 +353,8 @@ fn needs_recovery(replica: &ReplicaEntry<'_>) -> bool {
         && (!replica.in_sync() || !replica.is_alive())
 }
 
-/// Returns the newer of two mirrors if it has failed, and the primary can do without it. On the
-/// `named` hosts it is enough that it does not copy anything.
+/// Returns the newer of two mirrors if it has failed, and the primary can do without it. A mirror
+/// on one of the `named` hosts counts as failed whenever it is not recovering.
 fn failed_replacement(pair: &Pair<'_>, named: &[String]) -> Option<InstanceId> {
     let mirrors: Vec<_> = pair.mirrors().filter(|mirror| !mirror.is_being_removed()).collect();
     let newer = mirrors.iter().max_by_key(|mirror| mirror.dbid()).filter(|_| mirrors.len() > 1)?;
