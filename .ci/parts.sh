@@ -33,6 +33,7 @@ published=(-p outrigger-wal -p outrigger-net -p outrigger-replica -p outrigger-a
   -p outrigger-cluster -p outrigger-node -p outrigger)
 
 report=()
+failed=()
 failures=0
 
 # part NAME COMMAND...: runs a part, times it, remembers how it ended; what comes behind it runs
@@ -43,8 +44,8 @@ part() {
   echo "=== $name"
   # Not in a condition: there `set -e` would be off inside the part.
   set +e
-  (set -euo pipefail; "$@") 2>&1
-  code=$?
+  (set -euo pipefail; "$@") 2>&1 | tee "$scratch/part-$name.txt"
+  code=${PIPESTATUS[0]}
   set -e
   ended "$name" "$code" $((SECONDS - began))
 }
@@ -54,6 +55,7 @@ ended() {
   local verdict=ok
   if [[ $2 -ne 0 ]]; then
     verdict="FAILED ($2)"
+    failed+=("$1")
     failures=$((failures + 1))
   fi
   report+=("$(awk -v s="$3" -v n="$1" -v v="$verdict" \
@@ -70,7 +72,7 @@ beside() {
     renice -n 19 "$BASHPID" >/dev/null 2>&1 || true
     began=$SECONDS code=0
     set +e
-    (set -euo pipefail; "$@") >"$scratch/beside-$name.txt" 2>&1
+    (set -euo pipefail; "$@") >"$scratch/part-$name.txt" 2>&1
     code=$?
     echo "$code $((SECONDS - began))" >"$scratch/beside-$name.end"
   ) &
@@ -80,15 +82,20 @@ joined() {
   local name=$1 code=1 seconds=0
   echo "=== $name"
   wait
-  [[ ! -f $scratch/beside-$name.txt ]] || cat "$scratch/beside-$name.txt"
+  [[ ! -f $scratch/part-$name.txt ]] || cat "$scratch/part-$name.txt"
   [[ ! -f $scratch/beside-$name.end ]] || read -r code seconds <"$scratch/beside-$name.end"
   ended "$name" "$code" "$seconds"
 }
 
-# Prints each part's time and end.
+# Prints each part's time and end. The last lines of failed parts are repeated, because a log may be
+# kept only from its end.
 print_report() {
+  local name line
+  for name in "${failed[@]}"; do
+    echo "=== the last lines of $name"
+    tail -n 25 "$scratch/part-$name.txt" | cut -c -700 || true
+  done
   echo "=== parts"
-  local line
   for line in "${report[@]}"; do echo "$line"; done
   awk -v s=$SECONDS 'BEGIN { printf "%6.1f min  in all\n", s / 60 }'
 }
@@ -167,9 +174,10 @@ expect() {
 # demo_once ARGUMENTS...: one run of the demo, which must prove what it promises, within two
 # minutes.
 demo_once() {
-  local out=$scratch/demo.txt json missed code=0 ok=0
-  # What the demo leaves behind in its TMPDIR must be nothing.
-  TMPDIR=$tmp limit 120 "$CARGO_TARGET_DIR/release/outrigger" demo --json "$@" >"$out" || code=$?
+  local out=$scratch/demo.txt own json missed code=0 ok=0
+  # The demo must leave nothing behind. Other parts share $tmp, so it gets a folder of its own.
+  own=$(mktemp -d -p "$tmp" demo-XXX)
+  TMPDIR=$own limit 120 "$CARGO_TARGET_DIR/release/outrigger" demo --json "$@" >"$out" || code=$?
   if [[ $code -ne 0 ]]; then
     cat "$out"
     echo "demo: exit code $code"
@@ -196,12 +204,11 @@ demo_once() {
     ok=1
   fi
   processes_left || ok=1
-  if [[ -n $(ls -A "$tmp") ]]; then
-    echo "demo: left behind: $(ls -A "$tmp")"
-    rm -rf "$tmp"
-    mkdir "$tmp"
+  if [[ -n $(ls -A "$own") ]]; then
+    echo "demo: left behind: $(ls -A "$own")"
     ok=1
   fi
+  rm -rf "$own"
   return $ok
 }
 
