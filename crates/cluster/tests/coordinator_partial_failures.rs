@@ -140,3 +140,23 @@ fn recover_right_behind_the_stop_of_a_host_brings_its_mirror_back() {
     fleet.run(2_000);
     assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
 }
+
+#[test]
+fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
+    for (pause_millis, loses_host) in [(0, false), (2_000, false), (2_000, true)] {
+        let (mut fleet, mirror) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+        let host = fleet.host_of(mirror);
+        fleet.kill(mirror);
+        fleet.run(pause_millis);
+        fleet.done(&RECOVER);
+        fleet.run(2_000);
+        assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
+        if loses_host {
+            fleet.lose_host(&host)
+        } else {
+            fleet.kill(mirror)
+        }
+        fleet.run(2_000);
+        assert!(fleet.config(0).is_excluded(instance_of(0, true)), "{pause_millis} {loses_host}");
+    }
+}

@@ -32,7 +32,7 @@ const READMISSION_MICROS: u64 = 10_000_000;
 #[derive(Debug, Default)]
 pub(super) struct RecoverySchedule {
     excluded_since: BTreeMap<InstanceId, Micros>,
-    /// The replicas that an administrator has just readmitted.
+    /// The replicas that an administrator has just started while they still counted as in sync.
     readmitted: BTreeMap<(ShardId, InstanceId), Micros>,
     /// When the replicas of each shard were last readmitted.
     readmitted_at: BTreeMap<ShardId, Micros>,
@@ -134,9 +134,15 @@ impl RecoverySchedule {
         due
     }
 
-    /// Records that an administrator has readmitted a replica.
+    /// Records that an administrator has started a replica that still counts as in sync.
     pub(super) fn record_readmission(&mut self, shard: ShardId, instance: InstanceId, now: Micros) {
         self.readmitted.insert((shard, instance), now);
+    }
+
+    /// Forgets the readmissions of replicas that have failed since. A new failure needs a new
+    /// decision of an administrator.
+    pub(super) fn forget_failed_readmissions(&mut self, has_failed: impl Fn(InstanceId) -> bool) {
+        self.readmitted.retain(|(_, instance), _| !has_failed(*instance));
     }
 
     /// Returns the shards with a replica that was excluded again right after its readmission: the

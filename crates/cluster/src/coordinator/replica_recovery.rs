@@ -74,7 +74,10 @@ impl Coordinator {
             match change {
                 Change::PutInstance { dbid, row } => {
                     self.recovery.forget(*dbid);
-                    self.recovery.record_readmission(row.shard, row.instance, self.now);
+                    let config = self.catalog.config(row.shard);
+                    if config.is_some_and(|config| config.is_in_sync(row.instance)) {
+                        self.recovery.record_readmission(row.shard, row.instance, self.now);
+                    }
                 }
                 Change::SwapConfig { new, .. } => self.detection.forget_flapping(new),
                 _ => {}
@@ -156,6 +159,15 @@ impl Coordinator {
         let (verification, catalog, reports) = (&self.verification, &self.catalog, &self.reports);
         let asked_for =
             self.recovery.take_verified(|shard| verification.is_verified(shard, catalog, reports));
+        let agents = &self.agents;
+        self.recovery.forget_failed_readmissions(|instance| {
+            catalog.read(|state| {
+                state
+                    .row_of(instance)
+                    .and_then(|(dbid, row)| exit_cause(agents, dbid, row))
+                    .is_some()
+            })
+        });
         let again = self.recovery.excluded_again(
             |shard, instance| {
                 catalog.config(shard).is_some_and(|config| config.is_excluded(instance))
@@ -250,12 +262,17 @@ fn exited_replicas(
             well.insert(*dbid);
             continue;
         }
-        let seen = agents.status(*dbid, row).filter(|seen| seen.run == row.run);
-        if let Some(ProcessState::Exited { cause, .. }) = seen.map(|seen| &seen.process) {
-            found.push((*dbid, row.clone(), *cause));
-        }
+        found.extend(exit_cause(agents, *dbid, row).map(|cause| (*dbid, row.clone(), cause)));
     }
     (found, well)
+}
+
+/// Returns why the process of an instance has ended, if it ran under the current number.
+fn exit_cause(agents: &Agents, dbid: Dbid, row: &Instance) -> Option<ExitCause> {
+    match agents.status(dbid, row).filter(|seen| seen.run == row.run)?.process {
+        ProcessState::Exited { cause, .. } => Some(cause),
+        _ => None,
+    }
 }
 
 /// Returns the change that excludes a replica.
