@@ -9,12 +9,13 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_replica::control::ControlError;
+use outrigger_replica::control::{ControlError, Identity};
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
 use outrigger_wal::disk::plain::{self, OpenFolder};
 
+use crate::config::IdentityConfig;
 use crate::error::Error;
 use crate::process::replica_error;
 
@@ -26,6 +27,30 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Entries that exist before the control file does. Until then they hold nothing that was
 /// acknowledged.
 const PARTIAL_ENTRIES: [&str; 3] = ["wal", "store", "control-new"];
+
+/// Returns the identity in a data directory, which must be the one that an agent has assigned.
+///
+/// # Errors
+/// The directory holds no instance, or another one, as after disks were mounted in the wrong order.
+pub(crate) fn read_identity(
+    dir: &Path,
+    assigned: Option<IdentityConfig>,
+) -> Result<Identity, Error> {
+    let found = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
+    match assigned.filter(|assigned| assigned.instance != found.instance) {
+        None => Ok(found),
+        Some(assigned) => Err(Error::File {
+            what: "holds another instance",
+            path: dir.to_owned(),
+            cause: io::Error::other(format!(
+                "{} of content {}, not {} of content {}",
+                found.instance, found.shard, assigned.instance, assigned.shard
+            )),
+            advice: "mount the right disk there; if it is lost, move this directory aside and run \
+                     `outrigger recover`",
+        }),
+    }
+}
 
 /// Prepares the directory and returns the instance id to use: that of an earlier unfinished
 /// `--init`, else `wanted`, else a new one. Returns `None` if an earlier `--init` had completed

@@ -270,7 +270,7 @@ fn open(
     let dir = &config.data_dir;
     let listen = ports.bound();
     let failed = |error| replica_error(dir, error);
-    let identity = Replica::read_identity(dir).map_err(failed)?;
+    let identity = data_dir::read_identity(dir, config.identity)?;
     let lock = crate::process::lock_replica(dir)?;
     data_dir::finish(dir)?;
     identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;

@@ -304,6 +304,11 @@ impl ChildProcesses {
                     }
                 }
             }
+            if let Some(report) = &mut report
+                && let Some(cause) = obstacles::missing_inodes(&data_dir)
+            {
+                report.error = format!("{cause}: {}", report.error);
+            }
             let mut event = exit_event(dbid, child.wait(), report);
             if let Input::Exited { cause: cause @ ExitCause::Failed, text, .. } = &mut event
                 && let Some(obstacle) = obstacles::find(&data_dir)

@@ -24,14 +24,15 @@ pub(super) fn find(dir: &Path) -> Option<Error> {
 /// Returns an error that says so if the disk of a directory is full.
 pub(super) fn full_disk(dir: &Path) -> Option<Error> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
-    let what = if disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES {
-        "its disk is full"
-    } else if disk.f_files > 0 && disk.f_favail == 0 {
-        "its disk has no inodes left (`df -i`)"
-    } else {
-        return None;
-    };
+    let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES;
+    let what = is_full.then_some("its disk is full").or_else(|| missing_inodes(dir))?;
     Some(Error::file(what, dir, ErrorKind::StorageFull.into()))
+}
+
+/// Says so if the disk of a directory has no free inodes. A process sees only a full disk then.
+pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
+    let disk = statvfs(dir).ok()?;
+    (disk.f_files > 0 && disk.f_favail == 0).then_some("its disk has no inodes left (`df -i`)")
 }
 
 fn search(path: &Path) -> Option<Error> {

@@ -253,7 +253,7 @@ fn open(
     start_router: StartRouter,
 ) -> Result<OpenCoordinator, Error> {
     let dir = &config.data_dir;
-    let identity = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
+    let identity = data_dir::read_identity(dir, config.identity)?;
     if identity.shard != CATALOG {
         return Err(Error::Path {
             path: dir.clone(),
