@@ -100,7 +100,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | Request::RecoverReplicas { .. }
             | Request::Rebalance
             | Request::Switchover { .. }
-            | Request::StopMirror { .. }
+            | Request::StopReplica { .. }
             | Request::Readdress { .. }
             | Request::Start
             | Request::Stop { .. }

@@ -74,7 +74,6 @@ fn recover_restarts_processes_that_hang() {
     wait_until(|| cluster.ask("state -e").out.matches("= dead: no heartbeat").count() == 3);
     let said = cluster.ask("recover -a").ok();
     assert!(said.contains("dbid 3 runs, but counts as dead") && !said.contains(" full "), "{said}");
-    cluster.ask("recover -a").ok();
     cluster.wait_in_sync();
     cluster.assert_all_rows();
 }
@@ -242,4 +241,23 @@ fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
     assert!(said.contains(&format!("on sdw1 may take port {port}")), "{said}");
     assert!(said.contains("192.0.2.99 is no address of sdw2"), "{said}");
     assert!(!cluster.path("data/sdw1/coordinator").exists());
+}
+
+#[test]
+fn instances_whose_disks_are_swapped_say_so_and_keep_their_data() {
+    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    cluster.write(20);
+    cluster.ask("stop --host sdw2 -a").ok();
+    let (one, other) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path(MIRROR));
+    let swap = || renameat_with(CWD, &one, CWD, &other, RenameFlags::EXCHANGE).unwrap();
+    let inodes = || [&one, &other].map(|dir| dir.join("wal").metadata().unwrap().ino());
+    let before = inodes();
+    swap();
+    let says = "holds another instance";
+    wait_until(|| cluster.ask("recover -a --timeout 2").out.matches(says).count() == 2);
+    swap();
+    cluster.write(20);
+    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    assert_eq!(inodes(), before);
+    cluster.assert_all_rows();
 }

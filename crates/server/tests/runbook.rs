@@ -277,7 +277,9 @@ fn a_lost_or_corrupt_standby_is_replaced() {
     gone.run(&mut cluster, "start --agent");
     cluster.wait_for_state("-e", refused_to_open);
     let shown = gone.run(&mut cluster, "state -f");
-    assert!(shown.contains("not running") && !shown.contains("streaming"), "{shown}");
+    assert!(!shown.contains("streaming"), "{shown}");
+    // Its agent tries again and again, so at times it has a process.
+    cluster.wait_for_state("-f", "not running");
     // A standby that cannot open cannot become the coordinator, not even by force. The cluster
     // works without it.
     for force in ["", "--force"] {
@@ -439,6 +441,21 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
 }
 
 #[test]
+fn added_hosts_have_their_rows_and_votes_when_expand_ends() {
+    let mut cluster = Hosts::new((5, 3), &mirrored());
+    (1..=3).for_each(|host| cluster.start_agent(host));
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.write(200);
+    cluster.write_cluster_file("cluster.toml", 5, &mirrored());
+    let mut added = situation("Add hosts");
+    added.run(&mut cluster, "agent --config /data/sdw4");
+    added.run(&mut cluster, "agent --config /data/sdw5");
+    added.run(&mut cluster, "expand");
+    assert!(added.run(&mut cluster, "votes").contains("5 of 5"));
+    cluster.assert_all_rows();
+}
+
+#[test]
 fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
     let mut cluster = Hosts::cluster((4, 4), &mirrored());
     // The mirror of shard 1 misses some writes; then its primary is lost with its disk.
@@ -536,10 +553,9 @@ fn every_runbook_situation_is_tested() {
 }
 
 /// Commands that no situation uses, and the files that test them.
-const ELSEWHERE: [(&str, &str); 8] = [
+const ELSEWHERE: [(&str, &str); 7] = [
     ("group", include_str!("group_commands.rs")),
     ("compare", include_str!("replica_comparison.rs")),
-    ("expand", include_str!("cluster_expansion.rs")),
     ("wal", include_str!("wal_dump_and_verify.rs")),
     ("store", include_str!("basic_cluster.rs")),
     ("coordinator", include_str!("init_interruption.rs")),

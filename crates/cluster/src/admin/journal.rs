@@ -252,6 +252,10 @@ fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
         (_, DesiredState::Down) => Some((Source::Order, "an administrator stopped it".to_owned())),
         (_, DesiredState::Removed) => Some((Source::Order, "it is being removed".to_owned())),
         (Some(ProcessState::Exited { text, .. }), _) => Some((Source::Process, text.clone())),
+        // Commands stop a standby through its agent, so the catalog does not know of that.
+        (Some(ProcessState::Stopped), DesiredState::Up) if instance.row.shard == CATALOG => {
+            Some((Source::Order, "an administrator stopped it".to_owned()))
+        }
         // A new coordinator has not reached any agent yet.
         _ if host.is_some_and(|host| is_dead || !host.is_inherited) => {
             Some((Source::Host, format!("host {} stopped answering", instance.row.host)))

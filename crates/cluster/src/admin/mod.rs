@@ -102,7 +102,7 @@ pub enum Request {
         shard: ShardId,
     },
     /// Stop a mirror of a shard with data, or a primary that counts as dead, until it is recovered.
-    StopMirror {
+    StopReplica {
         /// The instance.
         dbid: Dbid,
     },
@@ -359,7 +359,7 @@ impl Request {
                 put.u8(32);
                 put.i32(shard.0);
             }
-            Self::StopMirror { dbid } => {
+            Self::StopReplica { dbid } => {
                 put.u8(33);
                 put.u16(dbid.0);
             }
@@ -462,7 +462,7 @@ impl Request {
             },
             8 => Self::Rebalance,
             32 => Self::Switchover { shard: take.shard()? },
-            33 => Self::StopMirror { dbid: Dbid(take.u16()?) },
+            33 => Self::StopReplica { dbid: Dbid(take.u16()?) },
             9 => Self::Start,
             10 => Self::Stop { host: take.option(|take| take.text(NAME, MAX_ROW_TEXT_BYTES))? },
             28 => Self::Readdress { hosts: rows::take_hosts(&mut take)? },

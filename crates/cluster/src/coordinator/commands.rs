@@ -67,7 +67,7 @@ impl Coordinator {
             Request::Diagnostics => self.deny(requester, "this coordinator has no journal", out),
             Request::Rebalance => self.rebalance(requester, out),
             Request::Switchover { shard } => self.plan_switchover(requester, shard, out),
-            Request::StopMirror { dbid } => self.stop_mirror(requester, dbid, out),
+            Request::StopReplica { dbid } => self.stop_replica(requester, dbid, out),
             Request::Start => self.start(requester, out),
             Request::Stop { host } => self.stop(requester, host, out),
             Request::Readdress { hosts } => self.readdress(requester, &hosts, out),

@@ -97,7 +97,7 @@ impl Coordinator {
     }
 
     /// Stops a mirror whose primary is up, or any replica that counts as dead.
-    pub(super) fn stop_mirror(&mut self, requester: Requester, dbid: Dbid, out: &mut Vec<Action>) {
+    pub(super) fn stop_replica(&mut self, requester: Requester, dbid: Dbid, out: &mut Vec<Action>) {
         if let Some(text) = self.switchovers.busy_reason() {
             return self.deny(requester, Denial { reason: DenialReason::NotReady, text }, out);
         }

@@ -97,7 +97,11 @@ impl Expand {
         if self.no_wait || !self.client.json {
             self.client.print_done(text)?;
         }
-        if self.no_wait { Ok(Verdict::Good) } else { follow(&self.client).await }
+        if !self.no_wait {
+            return follow(&self.client).await;
+        }
+        wait_for_vote_moves(&self.client).await;
+        Ok(Verdict::Good)
     }
 }
 

@@ -80,7 +80,7 @@ const fn runs(process: &ProcessState) -> bool {
 
 async fn restart_mirror(client: &AdminClient, it: &InstanceState) -> Result<(), Error> {
     let (dbid, failure) = (it.dbid, format!("dbid {} did not stop", it.dbid));
-    let stop = async |_: &ClusterState| match client.ask(&Request::StopMirror { dbid }).await {
+    let stop = async |_: &ClusterState| match client.ask(&Request::StopReplica { dbid }).await {
         Ok(Answer::Done { .. }) => Some(Ok(())),
         Ok(Answer::Denied(Denial { reason: DenialReason::NotReady, .. })) => None,
         answer => Some(answer.and_then(|answer| Err(answer_error(answer)))),

@@ -157,7 +157,15 @@ impl Recover {
         if plan.changes_something() {
             self.confirm.plan(&plan.page(), self.client.json, "Recover these segments?")?;
         }
-        self.execute(&state, plan).await
+        let verdict = self.execute(&state, plan).await?;
+        if is_for_all && let Some(before) = hung_standby(&state) {
+            // A standby that had just started has connected by now.
+            let state = self.client.state().await?;
+            if hung_standby(&state).is_some_and(|now| now.process == before.process) {
+                self.restart_hung_standby(&state).await?;
+            }
+        }
+        Ok(verdict)
     }
 
     /// Refuses a content or a host that does not exist, even if there is nothing to recover.
@@ -227,28 +235,17 @@ impl Recover {
         Ok(Verdict::good_if(!wrong))
     }
 
-    /// Restarts a standby that runs without a connection to the coordinator.
     async fn restart_hung_standby(&self, state: &ClusterState) -> Result<(), Error> {
-        let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);
-        let is_hung = |it: &&ReplicaEntry<'_>| {
-            !it.is_alive() && matches!(it.process(), Some(ProcessState::Running { .. }))
-        };
-        match catalog.iter().flat_map(Pair::mirrors).find(is_hung).and_then(|it| it.instance) {
-            Some(standby) => {
-                print_error(format_args!(
-                    "restarting the standby, which runs without a connection"
-                ));
-                restart_coordinator(&self.client, state, standby).await
-            }
-            None => Ok(()),
-        }
+        let Some(standby) = hung_standby(state) else { return Ok(()) };
+        print_error(format_args!("restarting the standby, which runs without a connection"));
+        restart_coordinator(&self.client, state, standby).await
     }
 
     /// Has these replicas stopped. Returns those whose processes have not ended after a moment.
     async fn stop_replicas(&self, dbids: &[Dbid]) -> Result<Vec<InstanceState>, Error> {
         let mut stopping = Vec::new();
         for &dbid in dbids {
-            let answer = self.client.ask_until_ready(&Request::StopMirror { dbid }).await?;
+            let answer = self.client.ask_until_ready(&Request::StopReplica { dbid }).await?;
             stopping.extend(matches!(answer, Answer::Done { .. }).then_some(dbid));
         }
         // An agent that gets the order to start before it has acted would stop nothing.
@@ -360,6 +357,15 @@ impl Recover {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Returns the standby if it runs without a connection to the coordinator.
+fn hung_standby(state: &ClusterState) -> Option<&InstanceState> {
+    let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG)?;
+    let is_hung = |it: &&ReplicaEntry<'_>| {
+        !it.is_alive() && matches!(it.process(), Some(ProcessState::Running { .. }))
+    };
+    catalog.mirrors().find(is_hung)?.instance
 }
 
 /// Returns a page with the results, and whether any recovery failed.

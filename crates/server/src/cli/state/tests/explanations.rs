@@ -1,6 +1,7 @@
 //! Tests of events and findings, over successive states of a cluster.
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics, Journal, Subject};
+use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
 
 use super::super::{findings, problems};
@@ -35,6 +36,29 @@ fn a_primary_that_is_stopped_after_its_switchover_has_not_failed() {
     instance(&mut stopped, 2).row.desired_state = DesiredState::Down;
     let (_, lines) = observe(&[&healthy(), &stopped, &stopped, &stopped]);
     assert!(lines[0].contains("switchover") && lines[1].contains("administrator"), "{lines:?}");
+}
+
+#[test]
+fn a_standby_that_is_stopped_through_its_agent_has_not_failed() {
+    let mut stopped = healthy();
+    instance(&mut stopped, 6).process = Some(ProcessState::Stopped);
+    with_replica(&mut stopped, 6, |it| (it.in_sync, it.is_reachable) = (false, false));
+    let (_, lines) = observe(&[&healthy(), &stopped, &stopped, &stopped]);
+    assert!(lines[0].ends_with("left the in-sync set: an administrator stopped it"), "{lines:?}");
+}
+
+#[test]
+fn a_primary_without_a_connection_is_named_before_and_after_its_replacement() {
+    let mut before = healthy();
+    with_replica(&mut before, 2, |replica| replica.is_reachable = false);
+    let mut page = Page::default();
+    findings::add(&mut page, &before, &Diagnostics::default());
+    assert!(page.text().contains("has no connection to the coordinator"), "{}", page.text());
+    let mut after = before.clone();
+    let new = instance(&mut after, 4).row.instance;
+    with_replica(&mut after, 4, |_| {}).primary = new;
+    let (_, lines) = observe(&[&before, &after, &after, &after]);
+    assert!(lines[0].contains("failover") && lines[0].contains("no connection"), "{lines:?}");
 }
 
 #[test]
