@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from signal import SIGCONT, SIGHUP, SIGKILL, SIGSTOP, SIGTERM
 
-from machines import Machine, shell, wait_until
+from machines import INODES, Machine, shell, wait_until
 
 DAYS = []
 day = DAYS.append
@@ -199,6 +199,35 @@ def a_disk_is_full(cluster):
 
 
 @day
+def a_disk_has_no_inodes(cluster):
+    machine = cluster.any_machine()
+    shell(f"mkdir {machine.disk}/filler; cd {machine.disk}/filler; ! touch {{1..{INODES}}}")
+    last_a_while(cluster)
+    machine.power_off()
+    machine.boot()
+    last_a_while(cluster)
+    said = cluster.type("state -e", may_fail=True).stdout
+    shell(f"rm -r {machine.disk}/filler")
+    assert "disk is full" not in said or "df -i" in said, said
+
+
+@day
+def two_disks_are_swapped(cluster):
+    machine = cluster.random.choice(cluster.machines[2:])
+    one, other = (it["datadir"] for at in range(4) for it in cluster.replicas(at)
+                  if it["host"] == machine.name)
+    swap = f"mv {one} {one}.old; mv {other} {one}; mv {one}.old {other}"
+    machine.power_off()
+    shell(swap)
+    machine.boot()
+    wait_until("`state -e` names the cause",
+               lambda: "holds another instance" in cluster.type("state -e", may_fail=True).stdout)
+    machine.power_off()
+    shell(swap)
+    machine.boot()
+
+
+@day
 def a_disk_hangs(cluster):
     disk = cluster.any_machine().disk
     shell(f"fsfreeze -f {disk}; trap 'fsfreeze -u {disk}' EXIT; sleep {cluster.random.uniform(1, 5)}")
@@ -258,3 +287,15 @@ def the_program_is_replaced(cluster):
     cluster.type(f"restart --host {machine.name} -a")
     machine.end_agent(SIGHUP)
     machine.boot()
+
+
+def two_hosts_are_added(cluster):
+    """The last day: the others count on four contents."""
+    last = cluster.machines[-1].number
+    added = [Machine(last + 1), Machine(last + 2)]
+    cluster.machines += added
+    cluster.publish()
+    for machine in added:
+        cluster.type(f"cert tls --host {machine.name}")
+        machine.boot()
+    cluster.type("expand cluster.toml -a")

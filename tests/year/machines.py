@@ -7,6 +7,8 @@ import subprocess
 import time
 from pathlib import Path
 
+INODES = 6144
+
 
 def shell(line):
     done = subprocess.run(["bash", "-ec", line], capture_output=True, text=True)
@@ -28,8 +30,8 @@ class Machine:
         shell(f"""n={self.name}
             ip netns add $n; ip link add $n type veth peer name eth0 netns $n
             ip link set $n master switch up; ip -n $n link set lo up; ip -n $n link set eth0 up
-            mkdir $n; truncate -s 3G $n.img; mkfs.ext4 -qm0 $n.img; mount -o loop $n.img $n
-            rm $n.img""")
+            mkdir $n; truncate -s 3G $n.img; mkfs.ext4 -qm0 -N {INODES} $n.img
+            mount -o loop $n.img $n; rm $n.img""")
         Path(f"{self.name}.toml").write_text(
             f'data_dir = "{self.disk}/agent"\nlisten = "0.0.0.0:7070"\n'
             f'tls = "{Path.cwd()}/tls/host-{self.name}"\n')
