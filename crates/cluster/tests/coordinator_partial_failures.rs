@@ -160,3 +160,17 @@ fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
         assert!(fleet.config(0).is_excluded(instance_of(0, true)), "{pause_millis} {loses_host}");
     }
 }
+
+#[test]
+fn recover_right_behind_the_crash_of_a_mirror_brings_it_back() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.shrinks = false;
+    fleet.kill(dbid_of(0, true));
+    fleet.done(&RECOVER);
+    (fleet.shrinks, fleet.fake(0, true).silent) = (true, true);
+    fleet.run(200);
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    fleet.fake(0, true).silent = false;
+    fleet.run(2_000);
+    assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
+}

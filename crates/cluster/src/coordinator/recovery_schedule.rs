@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use crate::agent::ExitCause;
-use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
+use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 
 /// The pause before a replica is started again. It doubles with every failure, up to
 /// [`MAX_PAUSE_MICROS`].
@@ -32,8 +32,9 @@ const READMISSION_MICROS: u64 = 10_000_000;
 #[derive(Debug, Default)]
 pub(super) struct RecoverySchedule {
     excluded_since: BTreeMap<InstanceId, Micros>,
-    /// The replicas that an administrator has just started while they still counted as in sync.
-    readmitted: BTreeMap<(ShardId, InstanceId), Micros>,
+    /// The replicas that an administrator has just started while they still counted as in sync:
+    /// when, and under which number.
+    readmitted: BTreeMap<(ShardId, InstanceId), (Micros, u64)>,
     /// When the replicas of each shard were last readmitted.
     readmitted_at: BTreeMap<ShardId, Micros>,
     attempts: BTreeMap<Dbid, Attempts>,
@@ -135,14 +136,19 @@ impl RecoverySchedule {
     }
 
     /// Records that an administrator has started a replica that still counts as in sync.
-    pub(super) fn record_readmission(&mut self, shard: ShardId, instance: InstanceId, now: Micros) {
-        self.readmitted.insert((shard, instance), now);
+    pub(super) fn record_readmission(&mut self, row: &Instance, now: Micros) {
+        self.readmitted.insert((row.shard, row.instance), (now, row.run));
     }
 
     /// Forgets the readmissions of replicas that have failed since. A new failure needs a new
-    /// decision of an administrator.
-    pub(super) fn forget_failed_readmissions(&mut self, has_failed: impl Fn(InstanceId) -> bool) {
-        self.readmitted.retain(|(_, instance), _| !has_failed(*instance));
+    /// decision of an administrator. `failed_run` returns the number of a process that has ended.
+    pub(super) fn forget_failed_readmissions(
+        &mut self,
+        failed_run: impl Fn(InstanceId) -> Option<u64>,
+    ) {
+        self.readmitted.retain(|(_, instance), (_, run)| {
+            failed_run(*instance).is_none_or(|failed| failed < *run)
+        });
     }
 
     /// Returns the shards with a replica that was excluded again right after its readmission: the
@@ -153,7 +159,7 @@ impl RecoverySchedule {
         now: Micros,
     ) -> BTreeSet<ShardId> {
         let mut shards = BTreeSet::new();
-        self.readmitted.retain(|(shard, instance), since| {
+        self.readmitted.retain(|(shard, instance), (since, _)| {
             let is_recent = now.since(*since) < READMISSION_MICROS;
             let is_out = is_recent && is_excluded(*shard, *instance);
             if is_out {

@@ -76,7 +76,7 @@ impl Coordinator {
                     self.recovery.forget(*dbid);
                     let config = self.catalog.config(row.shard);
                     if config.is_some_and(|config| config.is_in_sync(row.instance)) {
-                        self.recovery.record_readmission(row.shard, row.instance, self.now);
+                        self.recovery.record_readmission(row, self.now);
                     }
                 }
                 Change::SwapConfig { new, .. } => self.detection.forget_flapping(new),
@@ -162,10 +162,8 @@ impl Coordinator {
         let agents = &self.agents;
         self.recovery.forget_failed_readmissions(|instance| {
             catalog.read(|state| {
-                state
-                    .row_of(instance)
-                    .and_then(|(dbid, row)| exit_cause(agents, dbid, row))
-                    .is_some()
+                let (dbid, row) = state.row_of(instance)?;
+                exit_cause(agents, dbid, row).map(|_| row.run)
             })
         });
         let again = self.recovery.excluded_again(
