@@ -2,7 +2,7 @@
 
     python3 tests/year/year.py target/release/outrigger [--days 365] [--seed N] [--only EVENT]
 
-On the last day two hosts are added, so that rows of the whole year move.
+Without --only, two hosts are added on the last day, so that rows of the whole year move.
 It fails if an acknowledged row is lost, or if the runbook's commands do not restore the cluster.
 It needs root, ip, nft and loop devices, and runs in namespaces of its own.
 """
@@ -53,7 +53,8 @@ def run_year(cluster, days, events):
     acknowledged, deck = {}, []
     for number in range(1, days + 1):
         deck = deck or cluster.random.sample(events, len(events))
-        event, began = deck.pop() if number < days else two_hosts_are_added, time.monotonic()
+        is_last = number == days and events == DAYS
+        event, began = two_hosts_are_added if is_last else deck.pop(), time.monotonic()
         print(f"day {number}: {event.__name__}", end="", flush=True)
         acknowledged |= run_day(cluster, number, event)
         print(f", {time.monotonic() - began:.1f} s", flush=True)

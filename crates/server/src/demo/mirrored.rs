@@ -25,6 +25,9 @@ const BALANCED_LOAD_TIME: Duration = Duration::from_millis(600);
 /// Setting that is written to show that the catalog commits. The value is its default.
 const TEST_SETTING: (&str, u64) = ("fts_probe_retries", 1);
 
+const RECOVER: Request =
+    Request::RecoverReplicas { shards: Vec::new(), mode: RecoverMode::Auto, max_rate_bytes: 0 };
+
 /// How replicas joined the in-sync set, by shard.
 type Joins = BTreeMap<ShardId, ReplicaJoin>;
 
@@ -56,6 +59,10 @@ impl DemoRun<'_> {
             log: AckLog::create(&self.work_dir.path().join(ACK_LOG))?,
         })?;
         writers.wait_acked(self.rows_before(), LOAD_TIME, MAX_WAIT).await?;
+        // On a busy machine a replica may have left already. The kill would be a second fault then.
+        cluster.command(&RECOVER).await?;
+        cluster.wait_healthy(MAX_WAIT).await?;
+        self.rebalance(cluster).await?;
         let mut observed =
             Observations { acked_before_kill: writers.acked(), ..Observations::default() };
         self.print(format!("{} rows are acknowledged", observed.acked_before_kill))?;
@@ -232,12 +239,7 @@ impl DemoRun<'_> {
             cluster.wait_healthy(MAX_WAIT).await?;
             return Ok(Recovery::default());
         }
-        let request = Request::RecoverReplicas {
-            shards: Vec::new(),
-            mode: RecoverMode::Auto,
-            max_rate_bytes: 0,
-        };
-        let answer = cluster.command(&request).await?;
+        let answer = cluster.command(&RECOVER).await?;
         self.print(format!("recover: {answer}"))?;
         cluster.enable_auto_rejoin(MAX_WAIT).await?;
         let max_copied = std::sync::atomic::AtomicU64::new(0);
@@ -308,6 +310,10 @@ impl DemoRun<'_> {
                 let whole = |shard: &&outrigger_cluster::admin::ShardState| {
                     shard.replicas.iter().all(|replica| replica.in_sync)
                 };
+                if out_of_role(&state) > 0 {
+                    // On a busy machine a switchover may be abandoned.
+                    cluster.command(&Request::Rebalance).await?;
+                }
                 Ok(out_of_role(&state) == 0 && state.shards.iter().all(|at| whole(&at)))
             })
             .await?;

@@ -228,10 +228,11 @@ pub(crate) fn cluster_file(home: &Path, hosts: &[Vec<String>], standby: Option<&
 
 /// A coordinator, a primary and an in-sync mirror.
 pub(crate) struct Cluster {
-    pub(crate) home: tempfile::TempDir,
     pub(crate) coordinator: Process,
     pub(crate) primary: Process,
     pub(crate) mirror: Process,
+    /// Dropped after the processes that write in it.
+    pub(crate) home: tempfile::TempDir,
 }
 
 impl Cluster {

@@ -160,9 +160,11 @@ impl Recover {
         let verdict = self.execute(&state, plan).await?;
         if is_for_all && let Some(before) = hung_standby(&state) {
             // A standby that had just started has connected by now.
-            let state = self.client.state().await?;
-            if hung_standby(&state).is_some_and(|now| now.process == before.process) {
-                self.restart_hung_standby(&state).await?;
+            if let Ok(state) = self.client.state().await
+                && hung_standby(&state).is_some_and(|now| now.process == before.process)
+                && let Err(error) = self.restart_hung_standby(&state).await
+            {
+                print_error(format_args!("warning: the standby was not restarted: {error}"));
             }
         }
         Ok(verdict)
