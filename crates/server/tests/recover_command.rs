@@ -110,8 +110,9 @@ fn recover_with_kills(cluster: &Hosts, dbid: u16, kills: u64) -> Value {
             .lines()
             .last()
             .map_or(Value::Null, |line| serde_json::from_str(line).unwrap_or(Value::Null));
-        ran.code == Some(0) && cluster.ask("state -e").code == Some(0)
+        ran.code == Some(0)
     });
+    cluster.wait_in_sync();
     found
 }
 

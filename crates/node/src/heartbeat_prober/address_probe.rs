@@ -102,7 +102,7 @@ impl AddressProbe {
         match Heartbeat::decode(datagram) {
             Ok(beat) => {
                 self.unanswered = 0;
-                self.reachability.record_heartbeat(self.index, beat.phase);
+                self.reachability.record_heartbeat(self.index, beat.incarnation, beat.phase);
                 (self.reachability.on_event)(Input::Heartbeat { from: instance, heartbeat: beat });
             }
             Err(error) => {

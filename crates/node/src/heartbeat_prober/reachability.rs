@@ -78,6 +78,8 @@ struct ProbeStatus {
 /// The TCP connections to one address.
 #[derive(Clone, Copy, Default)]
 struct DialStatus {
+    /// The process that has answered the last datagram. Failures count for one process only.
+    incarnation: u64,
     /// An open instance has answered a datagram since the last connection.
     is_due: bool,
     /// Failed connections in a row.
@@ -106,10 +108,13 @@ impl Reachability {
         self.update(at, |status| status.refused = true);
     }
 
-    pub(super) fn record_heartbeat(&self, at: usize, phase: InstancePhase) {
+    pub(super) fn record_heartbeat(&self, at: usize, incarnation: u64, phase: InstancePhase) {
         if let Some(dials) = self.status.lock().dials.get_mut(at) {
-            // An instance listens on TCP only once it has recovered its log.
-            dials.is_due = phase != InstancePhase::Recovering;
+            if dials.incarnation != incarnation {
+                *dials = DialStatus { incarnation, ..DialStatus::default() };
+            }
+            // An instance listens on TCP only between the recovery of its log and its shutdown.
+            dials.is_due = !matches!(phase, InstancePhase::Recovering | InstancePhase::Down);
         }
         self.update(at, |status| *status = AddressStatus::default());
     }
@@ -181,6 +186,8 @@ impl Reachability {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpSocket;
+
     use super::*;
 
     const ANSWERS: AddressStatus = AddressStatus { unanswered: 1, refused: false };
@@ -209,12 +216,28 @@ mod tests {
         assert_eq!(silent_addresses(&[REFUSES, SAYS_NOTHING]), [0; 0]);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn only_an_open_instance_is_reported_for_a_closed_tcp_port() {
-        let port = tokio::net::TcpSocket::new_v4().unwrap();
+    /// Returns an instance whose TCP port refuses connections for as long as the socket lives.
+    fn with_closed_port() -> (Arc<Reachability>, TcpSocket) {
+        let port = TcpSocket::new_v4().unwrap();
         port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let addresses = vec![("sdw1:6000".to_owned(), port.local_addr().ok())];
-        let shared = Reachability::new(InstanceId(3), addresses, Arc::new(drop));
+        (Reachability::new(InstanceId(3), addresses, Arc::new(drop)), port)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn processes_that_end_one_after_the_other_are_no_closed_tcp_port() {
+        let (shared, _port) = with_closed_port();
+        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0));
+        for incarnation in 1..20 {
+            shared.record_heartbeat(0, incarnation, InstancePhase::Mirror);
+            assert_eq!(shared.status.lock().reported_silent, [""; 0]);
+            timeout(DIAL_INTERVAL / 2, &mut dials).await.unwrap_err();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_open_instance_is_reported_for_a_closed_tcp_port() {
+        let (shared, _port) = with_closed_port();
         let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0));
         for (is_open, reports) in [(false, 0), (true, 1), (false, 0)] {
             for _ in 0..20 {
