@@ -25,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Longer than the coordinator needs to try the next way of recovery.
 const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than a process runs that cannot start.
+const FAILED_START_TIME: Duration = Duration::from_secs(2);
 /// Longer than the coordinator needs to connect to an agent that was just started.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -110,6 +112,8 @@ struct ReplicaProgress {
     seen: BTreeSet<(u64, u64, String)>,
     last: Option<Instant>,
     was_readmitted: bool,
+    /// When it was last seen without a process, and how that had ended.
+    last_exit: Option<(Instant, String)>,
 }
 
 impl ReplicaProgress {
@@ -121,8 +125,17 @@ impl ReplicaProgress {
         needs
     }
 
+    /// Returns how its process has just ended. The agent's next attempt hides that for a moment.
+    fn recent_exit(&self, now: Instant) -> Option<&String> {
+        let (at, reason) = self.last_exit.as_ref()?;
+        (now < *at + FAILED_START_TIME).then_some(reason)
+    }
+
     /// Records the present state. Returns when something new was last seen.
     fn record(&mut self, replica: &ReplicaEntry<'_>) -> Instant {
+        if let Some(ProcessState::Exited { .. }) = replica.process() {
+            self.last_exit = Some((Instant::now(), replica.symptom()));
+        }
         let copied = match replica.process() {
             Some(ProcessState::Rebuilding { done_bytes, .. }) => *done_bytes,
             _ => 0,
@@ -276,7 +289,8 @@ pub(in crate::cli) async fn follow(
                 && since.elapsed() >= stall_timeout(replica, stall_limit)
             {
                 let seconds = stall_timeout(replica, stall_limit).as_secs_f64();
-                let mut why = format!("no progress for {seconds} s: {how}");
+                let last_exit = progress.get(&id).and_then(|it| it.recent_exit(Instant::now()));
+                let mut why = format!("no progress for {seconds} s: {}", last_exit.unwrap_or(how));
                 if replica.is_alive()
                     && let Some(cause) = known_cause(client, replica).await
                 {
@@ -374,6 +388,21 @@ mod tests {
         let replica = replicas_by_id(&state)[&InstanceId(2)];
         let status = LagTracker::default().status(&replica);
         assert_eq!(progress_line(&replica, &status), "sdw1 (dbid 2): dead: refused");
+    }
+
+    #[test]
+    fn the_reason_of_a_process_outlasts_the_next_attempt_to_start_it() {
+        let (mut progress, mut retry) =
+            (ReplicaProgress::default(), sample_clusters::failed_over());
+        let instance = sample_clusters::instance(&mut retry, 2);
+        (instance.process, instance.health_text) =
+            (Some(ProcessState::Starting), "dead".to_owned());
+        let before = Instant::now();
+        for state in [sample_clusters::failed_over(), retry] {
+            progress.record(&replicas_by_id(&state)[&InstanceId(2)]);
+        }
+        assert_eq!(progress.recent_exit(before).unwrap(), "dead: refused");
+        assert_eq!(progress.recent_exit(Instant::now() + FAILED_START_TIME), None);
     }
 
     #[test]
