@@ -214,14 +214,15 @@ impl ActivateStandby {
         self.confirm.plan(&plan, client.json, "Activate the standby?")?;
         let request = Request::Activate { force: self.force };
         let time_limit = client.timeouts.stall();
+        // A coordinator that is forced still answers in its old epoch for a moment.
+        let old_epoch = if self.force { self.serving_epoch().await } else { None };
         let text = match ask(&self.standby, &request, time_limit).await? {
             Answer::Done { text } => text,
             answer => return Err(answer_error(answer)),
         };
         let until = Instant::now() + time_limit;
         loop {
-            let serves = ask(&self.standby, &Request::State, client.timeouts.response()).await;
-            if let Ok(Answer::State(_)) = serves {
+            if self.serving_epoch().await > old_epoch {
                 client.print_done(&format!("{} serves now: {text}", self.standby))?;
                 return Ok(Verdict::Good);
             }
@@ -232,6 +233,14 @@ impl ActivateStandby {
                 )));
             }
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the epoch in which the process serves as the coordinator, if it does.
+    async fn serving_epoch(&self) -> Option<u64> {
+        match ask(&self.standby, &Request::State, self.client.timeouts.response()).await {
+            Ok(Answer::State(state)) => Some(state.coordinator_epoch),
+            _ => None,
         }
     }
 }
