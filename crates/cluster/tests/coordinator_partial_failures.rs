@@ -174,3 +174,16 @@ fn recover_right_behind_the_crash_of_a_mirror_brings_it_back() {
     fleet.run(2_000);
     assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
 }
+
+#[test]
+fn a_mirror_that_is_stopped_soon_after_its_recovery_stays_stopped() {
+    let (mut fleet, dbid) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+    fleet.shrinks = false;
+    fleet.kill(dbid);
+    fleet.done(&RECOVER);
+    fleet.run(2_000);
+    fleet.shrinks = true;
+    fleet.done(&Request::StopReplica { dbid });
+    fleet.run(2_000);
+    assert!(!fleet.running(dbid));
+}

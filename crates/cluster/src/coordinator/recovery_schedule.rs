@@ -140,14 +140,14 @@ impl RecoverySchedule {
         self.readmitted.insert((row.shard, row.instance), (now, row.run));
     }
 
-    /// Forgets the readmissions of replicas that have failed since. A new failure needs a new
-    /// decision of an administrator. `failed_run` returns the number of a process that has ended.
-    pub(super) fn forget_failed_readmissions(
+    /// Forgets the readmissions of replicas that have failed or were stopped since. `ended_run`
+    /// returns the number under which that has happened.
+    pub(super) fn forget_outdated_readmissions(
         &mut self,
-        failed_run: impl Fn(InstanceId) -> Option<u64>,
+        ended_run: impl Fn(InstanceId) -> Option<u64>,
     ) {
         self.readmitted.retain(|(_, instance), (_, run)| {
-            failed_run(*instance).is_none_or(|failed| failed < *run)
+            ended_run(*instance).is_none_or(|ended| ended < *run)
         });
     }
 

@@ -160,10 +160,11 @@ impl Coordinator {
         let asked_for =
             self.recovery.take_verified(|shard| verification.is_verified(shard, catalog, reports));
         let agents = &self.agents;
-        self.recovery.forget_failed_readmissions(|instance| {
+        self.recovery.forget_outdated_readmissions(|instance| {
             catalog.read(|state| {
                 let (dbid, row) = state.row_of(instance)?;
-                exit_cause(agents, dbid, row).map(|_| row.run)
+                let has_exited = exit_cause(agents, dbid, row).is_some();
+                (has_exited || !row.desired_state.should_run()).then_some(row.run)
             })
         });
         let again = self.recovery.excluded_again(
