@@ -27,7 +27,8 @@ impl Coordinator {
             ClusterRunState::Stopped | ClusterRunState::ShutDown { .. } => {}
         }
         if self.start_check.is_some() {
-            return self.deny(requester, "a start is already under way".to_owned(), out);
+            let text = "a start is already under way".to_owned();
+            return self.deny(requester, Denial { reason: DenialReason::NotReady, text }, out);
         }
         // A process that is still stopping would report a failure, and the new cluster would shut
         // down again.

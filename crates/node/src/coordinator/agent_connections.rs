@@ -56,12 +56,15 @@ impl AgentConnections {
 
     /// Connects to these agents and disconnects from all others.
     pub(super) fn set_agents(&mut self, agents: Vec<(String, Vec<String>)>) {
-        self.connections.retain(|host, kept| {
-            agents.iter().any(|(name, addresses)| name == host && *addresses == kept.addresses)
-        });
+        self.connections.retain(|host, _| agents.iter().any(|(name, _)| name == host));
         for (host, addresses) in agents {
-            if self.connections.contains_key(&host) {
+            if self.connections.get(&host).is_some_and(|kept| kept.addresses == addresses) {
                 continue;
+            }
+            if self.connections.remove(&host).is_some() {
+                // Otherwise the coordinator would wait for ever for answers on the old connection.
+                let lost = Input::AgentConnection { host: host.clone(), connected: false };
+                drop(self.events.send(LoopEvent::Coordinator(lost)));
             }
             let (requests, queue) = unbounded_channel();
             let (log_lines, lines) = channel(MAX_WAITING_EVENTS);
@@ -221,5 +224,22 @@ impl ConnectionTask {
             broken = watching => broken,
             broken = asking => broken,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_is_replaced_for_a_new_address_is_reported_as_lost() {
+        let (events, mut queue) = unbounded_channel();
+        let mut connections = AgentConnections::new(ClusterId(1), events);
+        for address in ["127.0.0.1:1", "127.0.0.1:1", "127.0.0.2:1"] {
+            connections.set_agents(vec![("sdw1".to_owned(), vec![address.to_owned()])]);
+        }
+        let Ok(LoopEvent::Coordinator(event)) = queue.try_recv() else { panic!("no event") };
+        assert!(matches!(event, Input::AgentConnection { connected: false, .. }));
+        assert!(queue.try_recv().is_err());
     }
 }
