@@ -125,12 +125,8 @@ fn recover_begins_a_new_count_for_a_flapping_mirror() {
     assert_eq!(fleet.history("MTU"), 2);
 }
 
-#[test]
-fn recover_right_behind_the_stop_of_a_host_brings_its_mirror_back() {
-    let mut fleet = Fleet::with_cluster(1, 2, true);
-    fleet.shrinks = false;
-    fleet.done(&Request::Stop { host: Some(fleet.host_of(dbid_of(0, true))) });
-    fleet.run(100);
+/// Recovers a mirror that is down and still counts as in sync.
+fn assert_recovers_before_its_removal(fleet: &mut Fleet) {
     fleet.done(&RECOVER);
     // Only now does the primary give up on the mirror, which is still starting.
     (fleet.shrinks, fleet.fake(0, true).silent) = (true, true);
@@ -139,6 +135,15 @@ fn recover_right_behind_the_stop_of_a_host_brings_its_mirror_back() {
     fleet.fake(0, true).silent = false;
     fleet.run(2_000);
     assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
+}
+
+#[test]
+fn recover_right_behind_the_stop_of_a_host_brings_its_mirror_back() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.shrinks = false;
+    fleet.done(&Request::Stop { host: Some(fleet.host_of(dbid_of(0, true))) });
+    fleet.run(100);
+    assert_recovers_before_its_removal(&mut fleet);
 }
 
 #[test]
@@ -166,13 +171,7 @@ fn recover_right_behind_the_crash_of_a_mirror_brings_it_back() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
     fleet.shrinks = false;
     fleet.kill(dbid_of(0, true));
-    fleet.done(&RECOVER);
-    (fleet.shrinks, fleet.fake(0, true).silent) = (true, true);
-    fleet.run(200);
-    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
-    fleet.fake(0, true).silent = false;
-    fleet.run(2_000);
-    assert!(fleet.config(0).is_in_sync(instance_of(0, true)));
+    assert_recovers_before_its_removal(&mut fleet);
 }
 
 #[test]
