@@ -24,6 +24,16 @@ const SCHEME: &str = "outrigger";
 /// Longest name of a host, an administrator or a client, in bytes.
 pub const MAX_NAME_BYTES: usize = 64;
 
+/// The upper bits of every [`agent_id`]. The ids of instances are random, so none has them all.
+const AGENT_PREFIX: u128 = u128::MAX << 32;
+
+/// Returns the id by which a `Hello` names the agent of a host. It is unique only together with the
+/// id of the cluster.
+#[must_use]
+pub fn agent_id(host: &str) -> InstanceId {
+    InstanceId(AGENT_PREFIX | u128::from(crc32fast::hash(host.as_bytes())))
+}
+
 /// An authenticated party.
 ///
 /// ```
@@ -106,7 +116,9 @@ impl PeerIdentity {
                     || (*from == no_instance && matches!(role, Role::Client | Role::Operator))
             }
             (Self::Instance { id, .. }, Message::Welcome { from, .. }) => from == id,
-            (Self::Host(_), Message::Welcome { from, .. }) => *from == no_instance,
+            (Self::Host(_), Message::Welcome { from, .. }) => {
+                *from == no_instance || from.0 & AGENT_PREFIX == AGENT_PREFIX
+            }
             (_, Message::Hello { role, from, .. }) => {
                 *from == no_instance && matches!(role, Role::Client | Role::Operator)
             }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_cluster::authorization::{Command, Principal, is_allowed};
-use outrigger_net::handshake::{LocalIdentity, check_hello};
+use outrigger_net::handshake::{LocalIdentity, check_hello, is_named};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::transport::ConnectionId;
 use outrigger_replica::runtime::{ClientHandle, ConnectionHandle, ConnectionHandler};
@@ -58,6 +58,7 @@ impl ClientPort {
 
     fn handshake(&self, connection: &ConnectionHandle, mut envelope: Envelope, hello: &Message) {
         let table = Arc::clone(&self.tables.borrow());
+        let is_named = is_named(&envelope, hello);
         if envelope.cluster == ClusterId::default() {
             envelope.cluster = table.cluster;
         }
@@ -81,7 +82,7 @@ impl ClientPort {
         let answer = Envelope { cluster: table.cluster, shard: CATALOG, ..envelope };
         match checked {
             Ok(negotiated) => {
-                let client = connection.client(answer, Role::Client);
+                let client = connection.client(answer, Role::Client, is_named);
                 self.clients.lock().insert(connection.id(), client.clone());
                 self.requests.connected(&client);
                 let welcome = Message::Welcome {

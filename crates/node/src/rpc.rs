@@ -61,6 +61,7 @@ pub struct RpcTarget {
 /// Connection that has completed its handshake.
 #[derive(Debug)]
 pub struct RpcConnection {
+    instance: InstanceId,
     shared: Arc<Shared>,
     reader_task: AbortHandle,
     writer_task: AbortHandle,
@@ -131,8 +132,9 @@ impl RpcConnection {
                 check_identity(target, identity, &frame.message)?;
             }
             match frame.map(|frame| (frame.envelope, frame.message)) {
-                Some((peer_envelope, Message::Welcome { .. })) => {
-                    Ok((connection, peer_envelope, envelope.session, address))
+                Some((peer_envelope, Message::Welcome { from, .. })) => {
+                    check_names(target, peer_envelope.cluster, from)?;
+                    Ok((connection, peer_envelope, from, envelope.session, address))
                 }
                 Some((_, Message::Refuse { text, .. })) => {
                     Err(RpcError(format!("refused: {text}")))
@@ -143,7 +145,7 @@ impl RpcConnection {
                 )),
             }
         };
-        let (mut connection, peer_envelope, session, address) =
+        let (mut connection, peer_envelope, instance, session, address) =
             timeout(HANDSHAKE_TIMEOUT, handshake)
                 .await
                 .map_err(|_| RpcError("no handshake within 3 s".to_owned()))??;
@@ -164,10 +166,20 @@ impl RpcConnection {
         let writer_task =
             tokio::spawn(write_requests(Arc::clone(&shared), connection.writer, queue, keepalive))
                 .abort_handle();
-        let mut rpc = Self { shared, reader_task, writer_task, path_task: None };
+        let mut rpc = Self { instance, shared, reader_task, writer_task, path_task: None };
         let alternatives = target.addresses.iter().filter(|other| **other != address);
         rpc.set_alternatives(alternatives.cloned().collect());
         Ok(rpc)
+    }
+
+    /// Returns the cluster of the process that answered; nil if it belongs to none yet.
+    pub fn cluster(&self) -> ClusterId {
+        self.shared.envelope.cluster
+    }
+
+    /// Returns the instance that answered; nil if the process is none.
+    pub const fn instance(&self) -> InstanceId {
+        self.instance
     }
 
     /// Closes the connection if a response is due, the server is silent, and one of these addresses
@@ -276,6 +288,24 @@ pub fn hello(target: &RpcTarget) -> Result<(Envelope, Message), RpcError> {
         history: History::default(),
     };
     Ok((envelope, hello))
+}
+
+/// Checks that the `Welcome` comes from the cluster and the instance that were named.
+fn check_names(
+    target: &RpcTarget,
+    cluster: ClusterId,
+    instance: InstanceId,
+) -> Result<(), RpcError> {
+    if target.cluster != ClusterId::default() && cluster != target.cluster {
+        return Err(RpcError(format!("cluster {cluster} answered instead of {}", target.cluster)));
+    }
+    if target.instance != InstanceId::default() && instance != target.instance {
+        return Err(RpcError(format!(
+            "instance {instance} answered instead of {}",
+            target.instance
+        )));
+    }
+    Ok(())
 }
 
 /// Checks by its certificate that the server is the one that was asked for.

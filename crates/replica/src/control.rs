@@ -369,15 +369,24 @@ impl ControlFile {
         }
     }
 
+    /// Replaces the contents of both slots, which are of `generation` now.
+    pub(crate) fn replace(
+        &self,
+        disk: &mut BlockingDisk<'_>,
+        generation: u64,
+    ) -> Result<(), ControlError> {
+        for slot in SLOTS {
+            disk.replace(FileId::ControlNew, slot, self.encode(generation.saturating_add(1)))?;
+        }
+        Ok(())
+    }
+
     /// Creates the control file of a new instance.
     ///
     /// # Errors
     /// [`ControlError::Io`].
     pub fn create(&self, disk: &mut BlockingDisk<'_>) -> Result<(), ControlError> {
-        for slot in SLOTS {
-            disk.replace(FileId::ControlNew, slot, self.encode(1))?;
-        }
-        Ok(())
+        self.replace(disk, 0)
     }
 }
 

@@ -83,6 +83,14 @@ pub fn check_hello(
     negotiate(&local.capabilities, capabilities, blocks)
 }
 
+/// Returns whether a `Hello` names both a cluster and an instance. If [`check_hello`] has accepted
+/// it, they are those of this side.
+#[must_use]
+pub fn is_named(envelope: &Envelope, hello: &Message) -> bool {
+    envelope.cluster != ClusterId::default()
+        && matches!(hello, Message::Hello { to, .. } if *to != InstanceId::default())
+}
+
 /// Checks the answer to `hello`, which was sent in the envelope `sent`.
 ///
 /// # Errors

@@ -105,6 +105,10 @@ pub async fn connect_to_any_with(
 
 /// Connects to `host:port`, at the first address of the host that answers.
 pub(super) async fn connect(address: &str, options: &TcpOptions) -> io::Result<TcpStream> {
+    if Resolver::system().is_retired(address) {
+        let text = "the cluster has moved away from this address";
+        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text));
+    }
     let mut attempts = Vec::new();
     for to in Resolver::system().resolve(address).await? {
         attempts.push(connect_to(to, options));

@@ -4,7 +4,7 @@
 //! in a thread of its own, and there is at most one for each name. Only the first one is waited for
 //! to its end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -25,6 +25,7 @@ type LookUp = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
 pub struct Resolver {
     look_up: Box<LookUp>,
     names: Mutex<BTreeMap<String, Entry>>,
+    retired: Mutex<BTreeSet<String>>,
     wake_threads: Condvar,
     wake_tasks: Notify,
 }
@@ -51,6 +52,7 @@ impl Resolver {
         Arc::new(Self {
             look_up: Box::new(look_up),
             names: Mutex::default(),
+            retired: Mutex::default(),
             wake_threads: Condvar::new(),
             wake_tasks: Notify::new(),
         })
@@ -59,6 +61,17 @@ impl Resolver {
     /// Sets the addresses of a name until a look-up of it succeeds.
     pub fn remember(&self, name: &str, addresses: Vec<IpAddr>) {
         self.lock().entry(name.to_owned()).or_default().addresses = addresses;
+    }
+
+    /// Sets the addresses that this process must not contact, exactly as they are spelled. A peer
+    /// has moved away from each, and whatever answers there now may be its copy.
+    pub fn set_retired(&self, addresses: BTreeSet<String>) {
+        *self.retired.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+    }
+
+    /// Returns whether an address is among those of [`Self::set_retired`].
+    pub fn is_retired(&self, address: &str) -> bool {
+        self.retired.lock().unwrap_or_else(PoisonError::into_inner).contains(address)
     }
 
     /// Returns the last known addresses at once, and starts a look-up if they are old.

@@ -264,7 +264,7 @@ impl EventLoop {
                     Message::Request { op, body } if is_backup_request(body) => {
                         let role = self.client_roles.get(&link).copied().unwrap_or(Role::Client);
                         return self.backups.request(
-                            &connection.client(envelope, role),
+                            &connection.client(envelope, role, true),
                             *op,
                             body.clone(),
                         );

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::frame::{Limits, encode, encode_response};
-use outrigger_net::message::{Envelope, Message, Role};
+use outrigger_net::message::{Envelope, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::transport::{ConnectionId, Outbox};
 
@@ -26,6 +26,7 @@ pub struct ClientHandle {
     pub(super) outbox: Outbox,
     pub(super) envelope: Envelope,
     pub(super) role: Role,
+    pub(super) is_named: bool,
 }
 
 impl ClientHandle {
@@ -47,6 +48,15 @@ impl ClientHandle {
         self.role
     }
 
+    /// Returns whether the client's `Hello` named both this cluster and this instance.
+    ///
+    /// A client that left a name out may have reached this process by mistake, so it should be
+    /// served only what it needs to find out whom it has reached.
+    #[must_use]
+    pub const fn is_named(&self) -> bool {
+        self.is_named
+    }
+
     /// Returns the size of the answers that the client has not received yet, in bytes.
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
@@ -61,6 +71,16 @@ impl ClientHandle {
     /// Closes the connection after the queued answers are sent.
     pub fn hang_up(&self) {
         self.outbox.close();
+    }
+
+    /// Tells a client that is not [named](Self::is_named) why it is not served, and closes the
+    /// connection.
+    pub fn refuse_unnamed(&self) {
+        let text = "the connection does not name the cluster and the instance that it wants";
+        let refusal =
+            Message::Refuse { reason: RefusalReason::WrongInstance, text: text.to_owned() };
+        ConnectionHandle { outbox: self.outbox.clone() }.send(&self.envelope, &refusal);
+        self.hang_up();
     }
 
     /// Answers the request `op`. Nothing happens if the client is gone.
@@ -132,10 +152,11 @@ impl ConnectionHandle {
         }
     }
 
-    /// Returns the handle of a client whose handshake the caller has checked.
+    /// Returns the handle of a client whose handshake the caller has checked. `is_named` is the
+    /// result of [`is_named`](outrigger_net::handshake::is_named) for its `Hello`.
     #[must_use]
-    pub fn client(&self, envelope: Envelope, role: Role) -> ClientHandle {
-        ClientHandle { outbox: self.outbox.clone(), envelope, role }
+    pub fn client(&self, envelope: Envelope, role: Role, is_named: bool) -> ClientHandle {
+        ClientHandle { outbox: self.outbox.clone(), envelope, role, is_named }
     }
 
     /// Sends keepalives with this envelope from now on, whenever the connection is quiet.

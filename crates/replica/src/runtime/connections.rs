@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::frame::{Frame, Limits, encode};
-use outrigger_net::handshake::{LocalIdentity, check_hello};
+use outrigger_net::handshake::{LocalIdentity, check_hello, is_named};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_net::transport::{
@@ -484,7 +484,8 @@ impl Connections {
             outbox.set_keepalive(keepalive);
         }
         let Message::Hello { role, .. } = hello else { return None };
-        Some(ClientHandle { outbox: outbox.clone(), envelope: answer, role: *role })
+        let is_named = is_named(envelope, hello);
+        Some(ClientHandle { outbox: outbox.clone(), envelope: answer, role: *role, is_named })
     }
 
     fn on_request(&self, client: &ClientHandle, message: Message) {

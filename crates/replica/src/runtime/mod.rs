@@ -264,6 +264,18 @@ impl Replica {
         open::control(data_dir)
     }
 
+    /// Durably assigns a stopped instance to another cluster, so that a copy of a data directory
+    /// can no longer be mistaken for its original. The log and the store stay as they are.
+    ///
+    /// # Errors
+    /// The directory is in use, holds no complete instance, or cannot be written.
+    pub fn set_cluster(
+        data_dir: &Path,
+        cluster: outrigger_wal::ClusterId,
+    ) -> Result<(), ReplicaError> {
+        open::set_cluster(data_dir, cluster)
+    }
+
     /// Opens an instance: recovers its log, listens, and becomes mirror or primary as
     /// `config_store` says. `service` handles client connections, if there are any.
     ///

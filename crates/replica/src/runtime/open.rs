@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use outrigger_wal::disk::{Dir, DiskExt, FileId, MethodConstraints, select_method_cached};
-use outrigger_wal::{Compress, CreateOptions, Error, Lsn, Micros, create};
+use outrigger_wal::{ClusterId, Compress, CreateOptions, Error, Lsn, Micros, create};
 
 use super::apply_thread::Applier;
 use super::client_service::ClientService;
@@ -117,6 +117,17 @@ pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
     let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(control_error(data_dir))?;
     disk.close();
     Ok(control)
+}
+
+pub(super) fn set_cluster(data_dir: &Path, cluster: ClusterId) -> Result<(), ReplicaError> {
+    let _lock = lock(data_dir)?;
+    let mut disk = disk(data_dir, false)?;
+    let (generation, mut control) =
+        ControlFile::read(&mut disk.blocking()).map_err(control_error(data_dir))?;
+    control.identity.cluster = cluster;
+    control.replace(&mut disk.blocking(), generation).map_err(control_error(data_dir))?;
+    disk.close();
+    Ok(())
 }
 
 pub(super) fn lock(data_dir: &Path) -> Result<DirLock, ReplicaError> {
