@@ -5,7 +5,7 @@
 pub use outrigger_cluster::local::LocalCluster;
 pub use outrigger_node::cluster_instance::ClusterInstance;
 pub use outrigger_node::error::Error;
-pub use outrigger_node::group::{Node, NodeConfig, NodeRole, NodeStatus, WriteError};
+pub use outrigger_node::group::{InitError, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 pub use outrigger_node::state_machine::{
     MachineStore, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
 };
@@ -28,6 +28,7 @@ pub mod wal {
 
 /// One replica of one shard: its reads, its status, and the store of its configuration.
 pub mod replica {
+    pub use outrigger_net::message::RebuildRisk;
     pub use outrigger_net::shard_config::{
         AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
     };
@@ -36,8 +37,9 @@ pub mod replica {
     pub use outrigger_replica::control::Identity;
     pub use outrigger_replica::core::Role;
     pub use outrigger_replica::runtime::{
-        AtLimit, ClientHandle, ClientService, ConfigSink, ConfigStore, InvalidToken, PauseAt,
-        ReadToken, RequestHandler, SlotBudget, SlotStatus, Status, StreamStatus,
+        AtLimit, BaseBackupNeed, ClientHandle, ClientService, ConfigSink, ConfigStore,
+        InvalidToken, PauseAt, ReadToken, RequestHandler, SlotBudget, SlotStatus, Status,
+        StreamStatus,
     };
 }
 

@@ -54,6 +54,9 @@ impl Group {
         command.arg("--dir").arg(self.dir.path().join(at.to_string()));
         command.args(["--address", &self.peers[at], "--peers", &self.peers.join(",")]);
         command.args(["--clients", &self.clients[at]]).stdin(Stdio::null());
+        if at == 2 && !self.dir.path().join("2").exists() {
+            command.arg("--init");
+        }
         if self.tls {
             let authority = CertificateAuthority::open(&self.dir.path().join("authority")).unwrap();
             let host = Subject { kind: "host", name: format!("db{at}") };

@@ -119,7 +119,7 @@ async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
     let peers = addresses();
     let mut nodes = Vec::new();
     for peer in &peers {
-        let config = NodeConfig::new(dir.join(peer), peer, &peers);
+        let config = NodeConfig::new(dir.join(peer), peer, &peers).with_init(true);
         nodes.push(Node::<Accounts>::open(config).await?);
     }
     wait_for(&nodes[0], |status| status.in_sync == 2).await?;
@@ -290,7 +290,8 @@ async fn calm(node: &Node<Accounts>, time: Duration) -> Result<Row, Error> {
 async fn failovers(dir: &Path, runs: u32) -> Result<Row, Error> {
     std::fs::create_dir_all(dir).map_err(|cause| Error::file("cannot be made", dir, cause))?;
     let peers = addresses();
-    let witness = Node::<Accounts>::open(NodeConfig::new(dir.join("2"), &peers[2], &peers));
+    let witness = NodeConfig::new(dir.join("2"), &peers[2], &peers).with_init(true);
+    let witness = Node::<Accounts>::open(witness);
     let mut processes = Vec::new();
     for at in 0..2 {
         processes.push(start_node(dir, &peers, at).await?);

@@ -133,6 +133,17 @@ pub enum RefusalReason {
     Other(u8),
 }
 
+/// Whether the data of a replica may be replaced by a base backup of its primary.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
+pub enum RebuildRisk {
+    /// The primary has every record that the replica knows to be committed.
+    #[default]
+    None,
+    /// The replica has commits that the primary lacks, or may have them. It can be their last copy,
+    /// so only an administrator may give it up.
+    LosesCommits,
+}
+
 /// A message. Only `Data` is followed by blocks, exactly as they are on disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -190,8 +201,10 @@ pub enum Message {
     /// The two logs have no common point to continue from; the replica must be rebuilt from a base
     /// backup.
     NeedsBaseBackup {
-        /// Cause, for people.
+        /// The reason.
         text: String,
+        /// What replacing the replica's data would cost.
+        risk: RebuildRisk,
     },
     /// A restarted primary requests log that a replica has beyond the primary's own end (S5). The
     /// answer is `Data`.

@@ -17,7 +17,7 @@ use outrigger_wal::format::Block;
 use outrigger_wal::{InstanceId, Lsn, Micros, RunningHash};
 
 use crate::handshake::{Verdict, compare, find_divergence};
-use crate::message::{History, Message, SessionId};
+use crate::message::{History, Message, RebuildRisk, SessionId};
 
 /// State of the stream to one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,8 +71,13 @@ pub enum AckError {
 pub enum WelcomeOutcome {
     /// Send `Start` with this LSN and the primary's running hash there.
     Start(Lsn),
-    /// The replica needs a base backup, for this reason.
-    NeedsBaseBackup(String),
+    /// The replica cannot continue from its log.
+    NeedsBaseBackup {
+        /// The reason.
+        text: String,
+        /// What replacing its data would cost.
+        risk: RebuildRisk,
+    },
 }
 
 /// Replication stream to one replica.
@@ -213,10 +218,10 @@ impl Sender {
                 self.stage = Stage::NeedsBaseBackup;
                 let divergence =
                     find_divergence(primary, replica).map(|divergence| format!("; {divergence}"));
-                return WelcomeOutcome::NeedsBaseBackup(format!(
-                    "{reason}{}",
-                    divergence.unwrap_or_default()
-                ));
+                return WelcomeOutcome::NeedsBaseBackup {
+                    text: format!("{reason}{}", divergence.unwrap_or_default()),
+                    risk: reason.risk(primary, replica),
+                };
             }
         };
         self.stage = Stage::Starting;

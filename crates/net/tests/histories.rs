@@ -2,7 +2,7 @@
 //! blocks, whose common prefix is found block by block.
 
 use outrigger_net::handshake::{Divergence, RebuildReason, Verdict, compare, find_divergence};
-use outrigger_net::message::History;
+use outrigger_net::message::{History, RebuildRisk};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
 use proptest::prelude::*;
@@ -34,6 +34,24 @@ fn an_empty_replica_starts_at_zero_unless_the_log_was_recycled() {
     primary.start = lsn(2);
     let reason = RebuildReason::Recycled { divergence: Lsn::ZERO, start: lsn(2) };
     assert_eq!(compare(&primary, &History::default()), needs_base_backup(reason));
+}
+
+#[test]
+fn a_rebuild_is_free_of_risk_only_if_the_replica_is_known_to_be_behind() {
+    let risk = |primary: &History, replica: &History| match compare(primary, replica) {
+        Verdict::NeedsBaseBackup { reason } => reason.risk(primary, replica),
+        verdict => panic!("{verdict:?}"),
+    };
+    let committed = |epochs, end| History { commit: lsn(end), ..history(epochs, end) };
+    let recycled = History { start: lsn(20), ..history(&[(1, 7, 1), (5, 9, 10)], 30) };
+    assert_eq!(risk(&recycled, &History::default()), RebuildRisk::None);
+    assert_eq!(risk(&recycled, &committed(&[(1, 7, 1)], 10)), RebuildRisk::None);
+    assert_eq!(risk(&recycled, &committed(&[(1, 7, 1)], 11)), RebuildRisk::LosesCommits);
+
+    let forgetful = History { start: lsn(20), ..history(&[(5, 9, 10)], 30) };
+    assert_eq!(risk(&forgetful, &committed(&[(2, 7, 3)], 10)), RebuildRisk::None);
+    assert_eq!(risk(&forgetful, &committed(&[(2, 7, 3)], 11)), RebuildRisk::LosesCommits);
+    assert_eq!(risk(&forgetful, &committed(&[(6, 7, 3)], 5)), RebuildRisk::LosesCommits);
 }
 
 #[test]

@@ -165,7 +165,7 @@ impl RebuildSignal {
             // The primary may have said so before the event handler was installed.
             if config.identity.is_some()
                 && status.role == Role::Mirror
-                && let Some(mut cause) = status.needs_base_backup
+                && let Some(mut cause) = status.needs_base_backup.map(|need| need.reason)
             {
                 if let Some(difference) = describe_divergence(replica).await {
                     cause.push_str(&format!("; {difference}"));

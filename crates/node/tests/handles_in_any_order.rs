@@ -43,6 +43,7 @@ impl Group<'_> {
         let mut config =
             NodeConfig::new(self.dir.join(at.to_string()), &self.peers[at], &self.peers);
         config.write_timeout_millis = 500;
+        config.init = true;
         // A dropped node may still hold its files for a moment.
         let until = std::time::Instant::now() + TIMEOUT;
         let node = loop {
@@ -96,6 +97,10 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
     let nodes = (0..3).map(|_| Mutex::default()).collect();
     let group = Group { dir: dir.path(), peers, nodes };
     (0..3).for_each(|at| group.open(at));
+    let until = std::time::Instant::now() + TIMEOUT;
+    while let Err(error) = group.node(0).unwrap().init_blocking() {
+        assert!(std::time::Instant::now() < until, "{error}");
+    }
     let (stop, acked) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for thread in 0..4_u64 {

@@ -184,7 +184,7 @@ fn a_replica_with_a_corrupt_store_stops_following_and_requests_a_rebuild() {
     let told = Arc::new(AtomicBool::new(false));
     let tell = Arc::clone(&told);
     b.on_event(move |event| {
-        if matches!(event, Event::NeedsBaseBackup { text } if text.contains("corrupt")) {
+        if matches!(event, Event::NeedsBaseBackup { text, .. } if text.contains("corrupt")) {
             tell.store(true, Ordering::SeqCst);
         }
         true

@@ -128,7 +128,7 @@ fn an_absent_mirror_never_fills_the_disk_of_its_primary_and_is_told_to_rebuild()
     let mirror = open(&dir.path().join("b"), port, &register, budget);
     let needs = loop {
         let event = told.recv_timeout(TIMEOUT).expect("the primary reports it");
-        if let Event::NeedsBaseBackup { text } = event {
+        if let Event::NeedsBaseBackup { text, .. } = event {
             break text;
         }
     };

@@ -1,4 +1,4 @@
-//! `outrigger group` shows a group of nodes, switches it over, and replaces one of its nodes.
+//! `outrigger group` founds a group of nodes, shows it, switches it over, and replaces one of its nodes.
 
 use outrigger_node::group::{Node, NodeConfig};
 use outrigger_node::state_machine::StateMachine;
@@ -40,7 +40,13 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     };
     assert!(group(&["state"]).error(2).contains("no node answers"));
     let [first, _second, third] = [0, 1, 2].map(|at| open(at, &peers[..3]));
+    let empty = group(&["state"]);
+    assert_eq!(empty.code, Some(1));
+    assert!(empty.out.contains("outrigger group init"), "{}", empty.out);
+    group(&["init"]).ok();
     wait_for_roles(["primary", "mirror", "witness"]);
+    let again = group(&["init"]);
+    assert!(again.out.contains("was founded before"), "{}", again.out);
     assert_eq!(third.write_blocking(5), Ok(5));
 
     assert!(group(&["switchover", "--to", &peers[2]]).error(2).contains("no mirror"));
@@ -52,6 +58,16 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let state = group(&["state"]);
     assert_eq!(state.code, Some(1));
     assert!(state.out.contains(&format!("group remove-node {}", peers[0])), "{}", state.out);
+
+    // A node of another group takes its address.
+    let config = NodeConfig::new(dir.path().join("other"), &peers[0], &peers[..1]);
+    let stranger = Node::<Counter>::open_blocking(config).unwrap();
+    stranger.init_blocking().unwrap();
+    let (state, other) = (group(&["state"]), stranger.status().borrow().group.unwrap());
+    let finding = format!("{} belongs to another group, {other}", peers[0]);
+    assert!(state.code == Some(1) && state.out.contains(&finding), "{}", state.out);
+    assert!(group(&["switchover", "--to", &peers[0]]).error(2).contains("no node of this group"));
+    assert!(group(&["add-node", &peers[0]]).error(2).contains("another group"));
     group(&["remove-node", &peers[0]]).ok();
 
     let fourth = open(3, &peers[2..]);

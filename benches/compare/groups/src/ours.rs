@@ -31,6 +31,7 @@ pub(crate) async fn start(dir: PathBuf, replicas: usize) -> Result<Box<dyn Group
     for (number, peer) in peers.iter().enumerate() {
         let mut config = NodeConfig::new(dir.join(number.to_string()), peer, &peers);
         config.replicas = replicas;
+        config.init = true;
         nodes.push(Node::open(config).await?);
     }
     let mut primary = None;

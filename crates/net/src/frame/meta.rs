@@ -9,7 +9,9 @@ use outrigger_wal::Lsn;
 
 use crate::codec::{CodecError, FieldReader, FieldWriter};
 use crate::error::Error;
-use crate::message::{Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId};
+use crate::message::{
+    Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
+};
 
 /// Largest number of epochs that are sent; older ones are left out.
 pub const MAX_EPOCHS: usize = 256;
@@ -152,7 +154,10 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
             out.flag(*in_sync);
         }
         Message::Ready { at } => out.u64(at.0),
-        Message::NeedsBaseBackup { text } => out.truncated_text(TEXT, MAX_TEXT_BYTES, text),
+        Message::NeedsBaseBackup { text, risk } => {
+            out.flag(*risk == RebuildRisk::LosesCommits);
+            out.truncated_text(TEXT, MAX_TEXT_BYTES, text);
+        }
         Message::Fetch { from, to } => {
             out.u64(from.0);
             out.u64(to.0);
@@ -256,7 +261,10 @@ fn take_message(kind: u8, reader: &mut FieldReader<'_>) -> Result<Message, Error
         }
         4 => Message::Start { from: reader.lsn()?, hash: reader.hash()?, in_sync: reader.flag()? },
         5 => Message::Ready { at: reader.lsn()? },
-        6 => Message::NeedsBaseBackup { text: reader.text(TEXT, MAX_TEXT_BYTES)? },
+        6 => Message::NeedsBaseBackup {
+            risk: if reader.flag()? { RebuildRisk::LosesCommits } else { RebuildRisk::None },
+            text: reader.text(TEXT, MAX_TEXT_BYTES)?,
+        },
         7 => Message::Fetch { from: reader.lsn()?, to: reader.lsn()? },
         DATA => take_data(reader)?,
         9 => Message::Commit { commit: reader.lsn()?, retain_from: reader.lsn()? },

@@ -12,7 +12,7 @@ use std::fmt;
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{Epoch, Lsn};
 
-use crate::message::History;
+use crate::message::{History, RebuildRisk};
 
 /// How a replica can follow a primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,6 +88,25 @@ impl RebuildReason {
             self,
             Self::MalformedHistory | Self::BelowCommit { .. } | Self::HashMismatch { .. }
         )
+    }
+
+    /// Returns what a rebuild for this reason would cost. The histories are the ones that
+    /// [`compare`] was given.
+    #[must_use]
+    pub fn risk(&self, primary: &History, replica: &History) -> RebuildRisk {
+        // Without a common epoch, the replica is only known to be behind if its whole history
+        // precedes the oldest epoch that the primary remembers.
+        let is_older = match (replica.epochs.last(), primary.epochs.first()) {
+            (Some(last), Some(first)) => {
+                last.epoch.number < first.epoch.number && replica.commit <= first.start
+            }
+            _ => replica.commit == Lsn::ZERO,
+        };
+        if self.is_alarm() || (*self == Self::NoCommonEpoch && !is_older) {
+            RebuildRisk::LosesCommits
+        } else {
+            RebuildRisk::None
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use outrigger_net::frame::encode;
 use outrigger_net::message::{
-    Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
+    Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
 };
 use outrigger_net::shard_config::{
     AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
@@ -149,7 +149,10 @@ pub(crate) fn all() -> Vec<(&'static str, Message, Vec<Bytes>)> {
             Message::Start { from: Lsn(4096), hash: RunningHash(u128::MAX), in_sync: true },
         ),
         plain("ready", Message::Ready { at: Lsn(4096) }),
-        plain("needs_copy", Message::NeedsBaseBackup { text: "too old".into() }),
+        plain(
+            "needs_copy",
+            Message::NeedsBaseBackup { text: "too old".into(), risk: RebuildRisk::LosesCommits },
+        ),
         plain("fetch", Message::Fetch { from: Lsn(4096), to: Lsn(u64::MAX) }),
         ("data", data, body),
         plain(

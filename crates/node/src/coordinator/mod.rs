@@ -341,7 +341,7 @@ fn open(
         let serving = match event {
             Event::Serving { epoch } => Some(Some(*epoch)),
             Event::SteppedDown { .. } => Some(None),
-            Event::NeedsBaseBackup { text } => {
+            Event::NeedsBaseBackup { text, .. } => {
                 return tell.send(LoopEvent::StandbyCannotFollow(text.clone())).is_ok();
             }
             _ => None,

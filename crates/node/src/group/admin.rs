@@ -1,21 +1,23 @@
 //! Administration of a group from outside, as `outrigger group` does it.
 //!
 //! Every node reports its own state. A report never changes anything, and each change can be
-//! repeated.
+//! repeated. A change goes to the node that gave a report, by its group and instance, so it cannot
+//! reach another one that has the same address by then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use outrigger_wal::{ClusterId, InstanceId};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::NodeRole;
-use super::member::Member;
-use super::protocol::{MemberChange, NodeRequest, NodeResponse, ask};
+use super::local_node::LocalNode;
+use super::protocol::{MemberChange, NodeRequest, NodeResponse, anybody_at, ask, target};
 use crate::error::Error;
 use crate::release::Release;
-use crate::rpc::RpcError;
+use crate::rpc::{RpcError, RpcTarget};
 
 /// Time that a node has for its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,58 +28,83 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct NodeReport {
     /// The address by which its group knows it.
     pub address: String,
+    group: Option<u128>,
+    instance: u128,
     /// Its role.
     pub role: NodeRole,
     /// The number of the newest epoch that it knows.
     pub epoch: u64,
     /// The LSN up to which it has applied commands.
     pub applied: u64,
-    /// The addresses of all nodes of the group.
+    /// The addresses of all nodes of the group; for an empty node, those of its peers.
     pub members: Vec<String>,
     /// The addresses of the nodes that hold the data, and whether each is in sync.
     pub replicas: BTreeMap<String, bool>,
     /// Why it has failed or cannot write, as text for people.
     pub trouble: Option<String>,
+    /// What it waits for before it can work.
+    pub waiting: Option<String>,
     /// The version of Outrigger in its program.
     pub version: String,
 }
 
 impl NodeReport {
-    pub(super) fn of(member: &Member) -> Self {
-        let (node, replica) = (member.status.borrow().clone(), member.replica.status());
-        let replicas = replica.config.iter().flat_map(|config| &config.replicas);
+    pub(super) fn of(local: &LocalNode) -> Self {
+        let (node, config) = (local.status.borrow().clone(), local.shard_config());
+        let replica = local.member().map(|member| member.replica.status());
+        let replicas = config.iter().flat_map(|config| &config.replicas);
         let replicas = replicas.filter_map(|it| Some((it.addresses.first()?.clone(), it.in_sync)));
+        // The status of the node follows that of its replica a moment later.
+        let is_serving = replica.as_ref().is_some_and(|it| it.serving_epoch.is_some());
+        let members = local.members();
         Self {
-            address: member.config.address.clone(),
-            // The status of the node follows that of its replica a moment later.
-            role: if replica.serving_epoch.is_some() { NodeRole::Primary } else { node.role },
-            epoch: replica.epoch.number.max(node.epoch),
-            applied: replica.applied.0,
-            members: member.members(),
+            address: local.config.address.clone(),
+            group: local.group().map(|group| group.0),
+            instance: local.instance.0,
+            role: if is_serving { NodeRole::Primary } else { node.role },
+            epoch: replica.as_ref().map_or(0, |it| it.epoch.number).max(node.epoch),
+            applied: replica.map_or(0, |it| it.applied.0),
+            members: if members.is_empty() { local.config.peers.clone() } else { members },
             replicas: replicas.collect(),
             trouble: node.failed.or(node.disk_full),
+            waiting: node.waiting,
             version: Release::own().version,
         }
     }
+
+    /// Returns the id of its group; `None` if the node is empty.
+    #[must_use]
+    pub fn group(&self) -> Option<ClusterId> {
+        self.group.map(ClusterId)
+    }
+
+    fn target(&self) -> RpcTarget {
+        let addresses = vec![self.address.clone()];
+        target(addresses, self.group().unwrap_or_default(), InstanceId(self.instance))
+    }
 }
+
+type Reports = BTreeMap<String, Result<NodeReport, String>>;
 
 /// The reports of all nodes of a group.
 #[derive(Clone, Debug)]
 pub struct GroupState {
-    /// Each node by its address: its report, or why it gave none.
+    /// Each node by its address: its report, or why it gave none. A node of another group is here
+    /// too, if it was asked or has the address of a member.
     pub nodes: BTreeMap<String, Result<NodeReport, String>>,
-    /// The report of the newest epoch, of its primary if that answers.
+    /// The group's report of the newest epoch, of its primary if that answers.
     pub newest: NodeReport,
 }
 
 impl GroupState {
-    /// Asks these nodes, and then the other members of their group.
+    /// Asks these nodes, and then the other members of their group. If they belong to several
+    /// groups, it is the one to which most of them belong.
     ///
     /// # Errors
     /// None of these nodes answers.
     pub async fn read(peers: &[String]) -> Result<Self, Error> {
         let mut nodes = reports(peers.to_vec()).await;
-        let Some(known) = newest(&nodes) else {
+        let Some(mut known) = representative(&nodes) else {
             let causes = nodes.into_values().filter_map(Result::err);
             return Err(Error::Peer {
                 address: peers.join(","),
@@ -86,11 +113,31 @@ impl GroupState {
                 advice: "give the nodes' own addresses with --peers, and --tls if they use it",
             });
         };
-        let others = known.members.iter().filter(|address| !nodes.contains_key(*address));
-        nodes.extend(reports(others.cloned().collect()).await);
-        let newest = newest(&nodes).unwrap_or(known);
-        nodes.retain(|address, report| report.is_ok() || newest.members.contains(address));
-        Ok(Self { nodes, newest })
+        // An empty node only names its peers, which may name further members.
+        for _ in 0..if known.group.is_some() { 1 } else { 2 } {
+            let others = known.members.iter().filter(|address| !nodes.contains_key(*address));
+            nodes.extend(reports(others.cloned().collect()).await);
+            let of_group = nodes.values().flatten().filter(|node| node.group == known.group);
+            let newest = match known.group {
+                Some(_) => of_group.max_by_key(|node| recency(node)).cloned(),
+                None => representative(&nodes),
+            };
+            known = newest.unwrap_or(known);
+        }
+        // A node may have been asked under another name than the one by which its group knows it.
+        let rename = |(asked, report): (String, Result<NodeReport, String>)| match &report {
+            Ok(node) if node.group == known.group => (node.address.clone(), report),
+            _ => (asked, report),
+        };
+        let (answered, silent): (Vec<_>, Vec<_>) =
+            nodes.into_iter().map(rename).partition(|(_, report)| report.is_ok());
+        let silent = silent.into_iter().filter(|(address, _)| known.members.contains(address));
+        Ok(Self { nodes: silent.chain(answered).collect(), newest: known })
+    }
+
+    /// Returns the reports of the nodes that belong to the group.
+    pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.nodes.values().flatten().filter(|node| node.group == self.newest.group)
     }
 
     /// Returns the address of the primary, if it answers.
@@ -120,39 +167,71 @@ impl GroupState {
         self.change(MemberChange::Remove { address }, limit).await
     }
 
+    /// Founds a group, as [`Node::init`](super::Node::init) does. The nodes limit the time.
+    ///
+    /// # Errors
+    /// A peer does not answer, is not empty, or has other settings.
+    pub async fn init(&self) -> Result<(), Error> {
+        let empty = self.nodes.values().flatten().find(|node| node.group.is_none());
+        execute(&empty.unwrap_or(&self.newest).target(), &NodeRequest::Init, Duration::MAX).await
+    }
+
+    /// Makes the mirror at `address` the primary. Writes wait meanwhile, and none fails.
+    ///
+    /// # Errors
+    /// The node is no mirror of this group that is in sync, does not answer, or does not catch up.
+    pub async fn switch_over(&self, address: &str, limit: Duration) -> Result<(), Error> {
+        self.check_unambiguous()?;
+        let mirror = self.reports().find(|node| node.address == address);
+        let mirror = mirror.ok_or_else(|| Error::Denied {
+            text: format!("no node of this group answers at {address}"),
+        })?;
+        execute(&mirror.target(), &NodeRequest::TakeOver, limit).await
+    }
+
     async fn change(&self, change: MemberChange, limit: Duration) -> Result<(), Error> {
-        let primary = self.primary().ok_or_else(|| Error::Denied {
+        self.check_unambiguous()?;
+        self.primary().ok_or_else(|| Error::Denied {
             text: "the group has no primary; see `outrigger group state`".to_owned(),
         })?;
-        execute(primary, &NodeRequest::Change(change), limit).await
+        execute(&self.newest.target(), &NodeRequest::Change(change), limit).await
+    }
+
+    /// Refuses a change if a node of another group answers at an address that this group does not
+    /// claim. Somebody has named that node, and may mean its group.
+    fn check_unambiguous(&self) -> Result<(), Error> {
+        let outside = self.nodes.iter().filter(|(at, _)| !self.newest.members.contains(at));
+        let mut groups = outside.filter_map(|(at, node)| Some((at, node.as_ref().ok()?.group()?)));
+        match groups.find(|(_, group)| Some(*group) != self.newest.group()) {
+            Some((address, group)) => Err(Error::Denied {
+                text: format!(
+                    "{address} belongs to group {group}, and {} to another one; name the nodes of \
+                     one group only",
+                    self.newest.address
+                ),
+            }),
+            None => Ok(()),
+        }
     }
 }
 
-/// Makes the mirror at `address` the primary. Writes wait meanwhile, and none fails.
-///
-/// # Errors
-/// The node is no mirror in sync, does not answer, or does not catch up.
-pub async fn switch_over(address: &str, limit: Duration) -> Result<(), Error> {
-    execute(address, &NodeRequest::TakeOver, limit).await
-}
-
-async fn execute(address: &str, request: &NodeRequest, limit: Duration) -> Result<(), Error> {
-    let (what, cause) = match ask_within(address, request, limit).await {
+async fn execute(node: &RpcTarget, request: &NodeRequest, limit: Duration) -> Result<(), Error> {
+    let (what, cause) = match ask_within(node, request, limit).await {
         Ok(NodeResponse::Changed) => return Ok(()),
         Ok(NodeResponse::Refused(cause) | NodeResponse::NotWritten(cause)) => ("refused", cause),
         Ok(NodeResponse::InDoubt(cause)) | Err(cause) => ("the outcome is unknown", cause),
         Ok(_) => ("the outcome is unknown", "it sent an unexpected answer".to_owned()),
     };
     let advice = "see `outrigger group state`, then repeat the command";
-    Err(Error::Peer { address: address.to_owned(), what, cause, advice })
+    Err(Error::Peer { address: node.addresses.join(", "), what, cause, advice })
 }
 
-async fn reports(addresses: Vec<String>) -> BTreeMap<String, Result<NodeReport, String>> {
+async fn reports(addresses: Vec<String>) -> Reports {
     let mut asked = JoinSet::new();
     for address in addresses {
         asked.spawn(async move {
-            match ask_within(&address, &NodeRequest::Report, REPORT_TIMEOUT).await {
-                Ok(NodeResponse::Report(report)) => (report.address.clone(), Ok(report)),
+            match ask_within(&anybody_at(&address), &NodeRequest::Report, REPORT_TIMEOUT).await {
+                Ok(NodeResponse::Report(report)) => (address, Ok(report)),
                 Ok(_) => (address, Err("it sent an unexpected answer".to_owned())),
                 Err(cause) => (address, Err(cause)),
             }
@@ -161,15 +240,27 @@ async fn reports(addresses: Vec<String>) -> BTreeMap<String, Result<NodeReport, 
     asked.join_all().await.into_iter().collect()
 }
 
-fn newest(nodes: &BTreeMap<String, Result<NodeReport, String>>) -> Option<NodeReport> {
-    nodes.values().flatten().max_by_key(|it| (it.epoch, it.role == NodeRole::Primary)).cloned()
+/// Returns the newest report of the group to which most of these nodes belong.
+fn representative(nodes: &Reports) -> Option<NodeReport> {
+    let answers = || nodes.values().flatten();
+    let weight = |node: &&NodeReport| {
+        let companions = answers().filter(|other| other.group == node.group).count();
+        let claimed = node.members.iter().filter(|address| nodes.contains_key(*address)).count();
+        (node.group.is_some(), companions, claimed, node.role == NodeRole::Primary)
+    };
+    let group = answers().max_by_key(weight)?.group;
+    answers().filter(|node| node.group == group).max_by_key(|node| recency(node)).cloned()
+}
+
+fn recency(node: &NodeReport) -> (u64, bool) {
+    (node.epoch, node.role == NodeRole::Primary)
 }
 
 async fn ask_within(
-    address: &str,
+    node: &RpcTarget,
     request: &NodeRequest,
     limit: Duration,
 ) -> Result<NodeResponse, String> {
-    let answer = timeout(limit, ask(vec![address.to_owned()], request)).await;
+    let answer = timeout(limit, ask(node, request)).await;
     answer.map_err(|_| format!("no answer within {limit:?}"))?.map_err(|RpcError(cause)| cause)
 }

@@ -1,14 +1,23 @@
 //! The archive of a group, and the restore of a new group from one.
 //!
-//! Only the first node restores. It is the first primary, and the others get a base backup from it.
+//! Only the first peer restores, and only when it founds the group. It is the first primary, and
+//! the others get a base backup from it.
 
-use outrigger_archive::restore::{OpenStore, STAGING_DIR, create_replica, is_staged, stage};
+use std::path::Path;
+
+use outrigger_archive::restore::{self, STAGING_DIR, create_replica, is_staged};
 use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Inventory, Location};
 use outrigger_replica::control::Identity;
+use outrigger_wal::disk::plain::{move_to, remove_all};
 
 use super::config::{NodeConfig, Restore};
+use crate::application::OpenStore;
 use crate::config::archive::options;
 use crate::error::Error;
+
+/// The directory in which the first state waits for the founding. Until then the node is empty, and
+/// may still join a group instead.
+pub(super) const FOUNDING_DIR: &str = "founding";
 
 /// Returns the archive that a node writes, with its options.
 pub(super) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOptions)>, Error> {
@@ -25,35 +34,47 @@ pub(super) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOption
     )))
 }
 
-/// Creates the replica of a node that has none, if it is the one to restore. Returns whether it is.
-pub(super) fn restore(
-    config: &NodeConfig,
-    identity: Identity,
-    open: OpenStore<'_>,
-) -> Result<bool, Error> {
-    let dir = &config.data_dir;
-    let is_first = config.peers.first() == Some(&config.address);
-    let Some(Restore { from, to, key_file }) = config.restore.clone().filter(|_| is_first) else {
-        if dir.join(STAGING_DIR).exists() {
-            let cause = "holds an unfinished restore".to_owned();
-            return Err(Error::Path {
-                path: dir.clone(),
-                cause,
-                advice: "give the option `restore` again, or remove the directory",
-            });
-        }
-        return Ok(false);
+/// Reads the first state of a new group from its archive, if it has one. An interrupted call
+/// resumes.
+pub(super) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
+    let (dir, staging) = (&config.data_dir, config.data_dir.join(FOUNDING_DIR));
+    let unusable = |cause: &str, advice| {
+        Err(Error::Path { path: dir.clone(), cause: cause.to_owned(), advice })
     };
-    if !(is_staged(dir) && dir.join("store").exists()) {
-        let archive = Archive::open(&Location { url: from, key_file })?;
-        let plan = Inventory::read(&archive)?.plan(&to)?;
-        let [shard] = plan.shards.as_slice() else {
-            let cause = "the archive has several shards; restore it with `outrigger restore`";
-            return Err(ArchiveError::NotRestorable(cause.to_owned()).into());
-        };
-        tracing::info!(time = %plan.time, bytes = shard.bytes(), "restoring from the archive");
-        stage(&archive, shard, dir, open, &[], &mut |_| {})?;
+    let Restore { from, to, key_file } = match config.restore.clone() {
+        None if staging.exists() => {
+            let advice = "give the option `restore` again, or remove the directory";
+            return unusable("holds an unfinished restore", advice);
+        }
+        None => return Ok(()),
+        Some(_) if dir.join("store").exists() => {
+            let advice = "a restore overwrites nothing, so choose an empty directory";
+            return unusable("has a store from a start without `restore`", advice);
+        }
+        Some(restore) => restore,
+    };
+    let archive = Archive::open(&Location { url: from, key_file })?;
+    let plan = Inventory::read(&archive)?.plan(&to)?;
+    let [shard] = plan.shards.as_slice() else {
+        let cause = "the archive has several shards, so only a cluster can be restored from it";
+        return Err(ArchiveError::NotRestorable(cause.to_owned()).into());
+    };
+    tracing::info!(time = %plan.time, bytes = shard.bytes(), "restoring from the archive");
+    Ok(restore::stage(&archive, shard, &staging, &**open_store, &[], &mut |_| {})?)
+}
+
+/// Creates the replica of a founder from what [`stage`] has read. Returns `false` if the group
+/// begins with the empty state. The call can be repeated after a crash.
+pub(super) fn create_restored_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
+    let staging = dir.join(FOUNDING_DIR);
+    let failed = |cause| Error::file("cannot be moved", &staging, std::io::Error::other(cause));
+    if is_staged(&staging) {
+        move_to(&staging.join(STAGING_DIR), &dir.join(STAGING_DIR)).map_err(failed)?;
     }
+    if !is_staged(dir) {
+        return Ok(false);
+    }
+    remove_all(&staging).map_err(failed)?;
     create_replica(dir, identity)?;
     Ok(true)
 }

@@ -19,6 +19,9 @@ struct Arguments {
     /// The addresses of all nodes, in the same order on each
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', required = true)]
     peers: Vec<String>,
+    /// Found a new group with these peers, which must all be empty; give it once, to one node
+    #[arg(long)]
+    init: bool,
     /// The address at which this node serves clients
     #[arg(long, value_name = "HOST:PORT")]
     clients: Option<String>,
@@ -57,12 +60,16 @@ impl NodeConfig {
             )
         };
         let starts = [1, 2, 3].map(start).join("\n");
-        let help = format!("Three nodes on this machine, each in a terminal of its own:\n{starts}");
+        let help = format!(
+            "Three nodes on this machine, each in a terminal of its own. The last option founds \
+             their group,\nso leave it out after the first start:\n{starts} --init"
+        );
         let matches = Arguments::command().after_help(help).get_matches();
         let Arguments {
             dir,
             address,
             peers,
+            init,
             clients,
             replicas,
             tls,
@@ -73,6 +80,7 @@ impl NodeConfig {
         } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         let restore = restore_from.map(|url| Restore::new(Location::new(url), restore_to));
         Self {
+            init,
             client_address: clients,
             archive,
             restore,

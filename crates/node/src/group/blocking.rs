@@ -3,7 +3,7 @@
 use outrigger_archive::ArchiveError;
 use outrigger_replica::runtime::{ReadLevel, ReplicaError};
 
-use super::{Node, WriteError};
+use super::{InitError, Node, WriteError};
 use crate::error::Error;
 use crate::state_machine::ReplicatedState;
 
@@ -12,6 +12,11 @@ use crate::state_machine::ReplicatedState;
 /// # Panics
 /// If it is called in an async task.
 impl<S: ReplicatedState> Node<S> {
+    /// As [`Node::init`].
+    pub fn init_blocking(&self) -> Result<(), InitError> {
+        self.block_on(self.init())
+    }
+
     /// As [`Node::write`].
     pub fn write_blocking(&self, command: S::Command) -> Result<S::Reply, WriteError> {
         self.block_on(self.write(command))

@@ -6,10 +6,11 @@ use std::time::Duration;
 use outrigger_archive::{Location, Target};
 use outrigger_net::transport::TcpOptions;
 use outrigger_replica::runtime::{SlotBudget, SyncLevel};
-use outrigger_wal::{ClusterId, Compress};
+use outrigger_wal::Compress;
 use serde::Deserialize;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::xxh3_64;
 
+use super::protocol::FoundingTerms;
 use super::tuning;
 use crate::config::archive;
 use crate::error::Error;
@@ -42,6 +43,13 @@ pub struct NodeConfig {
     /// nodes survive the loss of one. A node that is added later needs its own address and
     /// that of one running node.
     pub peers: Vec<String>,
+    /// Whether this node founds a group with its peers as soon as all of them answer and are empty,
+    /// as [`Node::init`](super::Node::init) does. A member of a group ignores it.
+    ///
+    /// Set it for the first start only. If it stays, nodes that have lost their disks found a
+    /// second, empty group beside the survivors of the first. Default `false`.
+    #[serde(default)]
+    pub init: bool,
     /// The address to listen on. Default: `address`.
     #[serde(default)]
     pub listen: Option<String>,
@@ -102,8 +110,8 @@ pub struct NodeConfig {
     /// The number of snapshots that stay, however old they are. Default 2.
     #[serde(default = "archive::keep_snapshots")]
     pub archive_keep_snapshots: usize,
-    /// The first state of a new group, the same on each node. A node that has files ignores it.
-    /// Default: the empty state.
+    /// The first state of a new group, the same on each node. It is read when the group is
+    /// founded, and ignored from then on. Default: the empty state.
     pub restore: Option<Restore>,
 }
 
@@ -169,6 +177,7 @@ impl NodeConfig {
             address: address.into(),
             previous_address: None,
             peers: peers.into_iter().map(Into::into).collect(),
+            init: false,
             listen: None,
             replicas: replicas(),
             takeover_millis: takeover_millis(),
@@ -191,6 +200,7 @@ impl NodeConfig {
     }
 
     builders! {
+        with_init(init: bool) => init;
         with_listen(listen: impl Into<String>) => Some(listen.into());
         with_client_address(client_address: impl Into<String>) => Some(client_address.into());
         with_previous_address(previous_address: impl Into<String>) => Some(previous_address.into());
@@ -212,16 +222,15 @@ impl NodeConfig {
         with_restore(restore: Restore) => Some(restore);
     }
 
-    /// Returns the place of this node in `peers`.
-    pub(super) fn position(&self) -> Result<usize, Error> {
+    pub(super) fn check(&self) -> Result<(), Error> {
         let invalid = |cause: String| Error::Path {
             path: self.data_dir.clone(),
             cause,
             advice: "correct the configuration of the node",
         };
-        let position = self.peers.iter().position(|peer| *peer == self.address);
-        let position =
-            position.ok_or_else(|| invalid(format!("{} is not one of the peers", self.address)))?;
+        if !self.peers.contains(&self.address) {
+            return Err(invalid(format!("{} is not one of the peers", self.address)));
+        }
         let twice = self
             .peers
             .iter()
@@ -239,18 +248,19 @@ impl NodeConfig {
         if self.sync_level < SyncLevel::Durable {
             return Err(invalid("a reply needs the sync level durable or applied".to_owned()));
         }
-        Ok(position)
+        let listen = [self.listen().to_owned()];
+        crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
+        super::archive::open(self).map(drop)
     }
 
-    /// Returns the id of a new group with these peers. A restored group has another one than its
-    /// source.
-    pub(super) fn first_cluster(&self) -> ClusterId {
-        let source = self
-            .restore
-            .as_ref()
-            .map(|it| format!(" from {} at {}", it.from, it.to))
-            .unwrap_or_default();
-        ClusterId(xxh3_128(format!("outrigger group {}{source}", self.peers.join(" ")).as_bytes()))
+    pub(super) fn listen(&self) -> &str {
+        self.listen.as_ref().unwrap_or(&self.address)
+    }
+
+    pub(super) fn founding_terms(&self) -> FoundingTerms {
+        let hash = |it: &Restore| xxh3_64(format!("{} {}", it.from, it.to).as_bytes());
+        let restore = self.restore.as_ref().map(hash);
+        FoundingTerms { peers: self.peers.clone(), replicas: self.replicas, restore }
     }
 
     pub(super) const fn write_timeout(&self) -> Duration {

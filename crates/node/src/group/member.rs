@@ -1,126 +1,92 @@
-//! A node without its state machine: its replica, its vote, and its view of the group.
+//! The open replica of a node, with the tasks that connect it to its group.
 
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_archive::Archiver;
-use outrigger_cluster::dual_slot_file::FileSlots;
+use outrigger_cluster::Denial;
 use outrigger_cluster::voters::membership::{self, MemberStep, NodeIdentity};
-use outrigger_cluster::voters::{
-    Acceptor, QuorumOptions, RegisterValue, VoterFile, VoterId, VoterRequest,
-};
-use outrigger_cluster::{CodecError, Denial};
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_cluster::voters::{QuorumOptions, RegisterValue, VoterList};
+use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
-use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{
-    ClientService, ConfigStore, Replica, ReplicaOptions, RequestHandler, Status,
+    BaseBackupNeed, ClientService, ConfigStore, Replica, ReplicaOptions, RequestHandler, Status,
 };
-use outrigger_replica::store::{StateStore, StoreError};
-use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
+use outrigger_replica::store::StateStore;
+use outrigger_wal::InstanceId;
+use outrigger_wal::disk::lock::DirLock;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 
+use super::NodeRole;
 use super::config::NodeConfig;
-use super::formation::{FormationStep, known_elsewhere, next_step};
+use super::formation::{Findings, FormationStep, Membership, next_step};
+use super::local_node::LocalNode;
 use super::protocol::{
-    Description, MemberChange, NodeRequest, NodeResponse, SHARD, VoteState, ask,
+    DESCRIBE_TIMEOUT, Description, MemberChange, NodeRequest, NodeResponse, Survey, ask,
+    ask_to_describe, describe,
 };
-use super::replacement::Replacement;
 use super::requests::NodeRequests;
-use super::{NodeRole, NodeStatus};
 use crate::backup_service::{BackupThread, RequestDispatcher};
-use crate::data_dir;
 use crate::error::Error;
-use crate::identity::{self, ProcessKind};
 use crate::process::{close_replica, replica_error};
 use crate::repair_worker::RepairWorker;
 use crate::voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterEvent};
-use crate::voter_host::VoterHost;
+use crate::{data_dir, identity};
 
 /// Interval at which the replica's view of its primary is reported to the voters' client.
 const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which a primary shows the voters that it is alive.
 const ALIVE_MILLIS: u64 = 100;
-/// Pause between two steps of the formation.
-const FORMATION_INTERVAL: Duration = Duration::from_millis(50);
-/// Pause before a node that is no member asks again to be accepted.
-const REJOIN_INTERVAL: Duration = Duration::from_millis(500);
-/// Time limit of one question about a node.
-const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause before a question to another node is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Rate at which old log is checked, in bytes per second.
 const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
 
-/// The vote of this node; `None` until it is created.
-pub(super) type SharedVote = Arc<Mutex<Option<VoterHost>>>;
-
 pub(super) struct Member {
-    pub(super) config: Arc<NodeConfig>,
-    position: usize,
+    pub(super) local: Arc<LocalNode>,
     pub(super) replica: Replica,
     voters: Arc<VoterClient>,
-    vote: SharedVote,
-    pub(super) status: watch::Sender<NodeStatus>,
     /// The latest value that the voters have recorded, as far as this node knows.
     value: Arc<watch::Sender<Option<RegisterValue>>>,
     /// A primary, and the address at which it serves clients.
     client_address: Mutex<Option<(Option<String>, Option<String>)>>,
-    /// Whether the voters have recorded this node.
-    is_member: AtomicBool,
-    /// Whether they have recorded others only.
-    is_outsider: AtomicBool,
-    /// How the replica has to be replaced, if it has to be.
-    pub(super) replacement: watch::Sender<Option<Replacement>>,
-    /// These threads end when this is dropped.
+    /// What the voters have recorded of this node; `None` until it has begun to ask them.
+    membership: Mutex<Option<Membership>>,
+    /// The addresses of the nodes that are being added.
+    invited: Mutex<Vec<String>>,
+    pub(super) rebuild: watch::Sender<Option<RebuildDemand>>,
+    /// These threads exit when this is dropped.
     threads: Mutex<Option<(RepairWorker, BackupThread)>>,
     pub(super) archiver: Mutex<Option<Arc<Archiver>>>,
 }
 
+/// Says that the replica cannot follow the recorded primary.
+#[derive(Clone, Debug)]
+pub(super) struct RebuildDemand {
+    pub(super) need: BaseBackupNeed,
+    pub(super) primary: ReplicaInfo,
+}
+
 impl Member {
-    /// Opens the replica and the vote, and creates the replica first if the directory is empty.
-    /// `open_store` is called after the directory is locked. The tasks run on `tasks`.
-    pub(super) fn open<T: StateStore + 'static>(
-        config: Arc<NodeConfig>,
-        status: watch::Sender<NodeStatus>,
-        tasks: &Handle,
+    /// Opens the replica, and starts its tasks on the current runtime.
+    pub(super) fn open(
+        local: Arc<LocalNode>,
+        lock: DirLock,
+        store: Arc<dyn StateStore>,
         requests: Arc<NodeRequests>,
-        open_store: impl Fn(&Path) -> Result<T, StoreError>,
-    ) -> Result<(Arc<Self>, Arc<T>), Error> {
-        let position = config.position()?;
-        let listen = config.listen.clone().unwrap_or_else(|| config.address.clone());
-        let tls = config.tls.as_ref();
-        identity::check_exposure(std::slice::from_ref(&listen), tls, config.plaintext)?;
-        let dir = &config.data_dir;
+    ) -> Result<Arc<Self>, Error> {
+        let (config, dir) = (&local.config, &local.config.data_dir);
         let failed = |error| replica_error(dir, error);
-        let archive = super::archive::open(&config)?;
-        data_dir::create_dir(dir)?;
-        if !dir.join("control-0").exists() {
-            // A vote without a replica still belongs to its group.
-            let group = open_vote(dir)?.map(|vote| vote.acceptor().cluster());
-            let identity = new_identity(group.unwrap_or_else(|| config.first_cluster()))?;
-            let open = |dir: &Path| Ok(Arc::new(open_store(dir)?) as Arc<dyn StateStore>);
-            if group.is_some() || !super::archive::restore(&config, identity, &open)? {
-                Replica::init(dir, identity).map_err(failed)?;
-            }
-        }
-        let lock = crate::process::lock_replica(dir)?;
+        let archive = super::archive::open(config)?;
         let identity = Replica::read_identity(dir).map_err(failed)?;
-        identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;
-        let folder = dir.join("store");
-        let store =
-            Arc::new(open_store(&folder).map_err(|error| Error::Store { dir: folder, error })?);
-        let vote = Arc::new(Mutex::new(open_vote(dir)?));
-        requests.set_vote(&vote);
         let value = Arc::new(watch::Sender::new(None));
-        let voters = voter_client(&config, identity, Arc::clone(&value))?;
+        let voters = voter_client(config, identity, Arc::clone(&value))?;
         let dispatcher = RequestDispatcher::new(requests);
-        let mut options = ReplicaOptions::new(dir, listen);
+        let mut options = ReplicaOptions::new(dir, config.listen());
         options.core.replica_stall_millis = crate::process::UNWATCHED_STALL_MILLIS;
         // A primary that has just taken over must not wait long for the one that it replaces.
         options.core.startup_grace_millis = options.core.replica_grace_millis;
@@ -133,83 +99,44 @@ impl Member {
         let replica = Replica::open_locked(
             lock,
             options,
-            Arc::clone(&store) as Arc<dyn StateStore>,
+            Arc::clone(&store),
             Arc::clone(&voters) as Arc<_>,
             ClientService::Requests(Arc::clone(&dispatcher) as Arc<dyn RequestHandler>),
         )
         .map_err(failed)?;
         let repairs = RepairWorker::start(&replica, SCRUB_BYTES_PER_SECOND)?;
-        let backups = Arc::clone(&store) as Arc<dyn StateStore>;
-        let backups = dispatcher.start_backups(&replica, backups, repairs.queue(), 0)?;
-        let archived = Arc::clone(&store) as Arc<dyn StateStore>;
+        let backups = dispatcher.start_backups(&replica, Arc::clone(&store), repairs.queue(), 0)?;
         let archiver =
-            archive.map(|(archive, options)| Archiver::start(&replica, archived, archive, options));
+            archive.map(|(archive, options)| Archiver::start(&replica, store, archive, options));
         let member = Arc::new(Self {
-            config,
-            position,
+            local,
             replica,
             voters,
-            vote,
-            status,
             value,
             client_address: Mutex::default(),
-            is_member: AtomicBool::new(false),
-            is_outsider: AtomicBool::new(false),
-            replacement: watch::Sender::new(None),
+            membership: Mutex::default(),
+            invited: Mutex::default(),
+            rebuild: watch::Sender::new(None),
             threads: Mutex::new(Some((repairs, backups))),
             archiver: Mutex::new(archiver.transpose()?.map(Arc::new)),
         });
-        tasks.spawn(form_group(Arc::downgrade(&member)));
-        tasks.spawn(watch_replica(Arc::downgrade(&member)));
-        Ok((member, store))
+        member.local.set_member(Arc::downgrade(&member));
+        tokio::spawn(form_group(Arc::downgrade(&member)));
+        tokio::spawn(watch_replica(Arc::downgrade(&member)));
+        Ok(member)
     }
 
-    /// Describes this node to the others.
-    pub(super) fn describe(&self) -> Description {
-        let vote = self.vote.lock().as_ref().map(|host| {
-            let acceptor = host.acceptor();
-            VoteState {
-                id: acceptor.id().0,
-                has_started: acceptor.promised().number > 0,
-                accepted: acceptor.accepted().encode().unwrap_or_default().to_vec(),
-            }
-        });
-        Description {
-            address: self.config.address.clone(),
-            instance: self.replica.instance().0,
-            cluster: self.cluster().0,
-            is_empty: self.replica.status().end == Lsn::ZERO,
-            vote,
-            primary: self.primary_addresses().unwrap_or_default(),
-            client_address: self.config.client_address.clone(),
-        }
+    pub(super) fn is_serving(&self) -> bool {
+        self.replica.status().serving_epoch.is_some()
     }
 
-    fn cluster(&self) -> ClusterId {
-        self.replica.identity().cluster
+    /// Returns whether the voters have recorded this node.
+    pub(super) fn is_member(&self) -> bool {
+        *self.membership.lock() == Some(Membership::Confirmed)
     }
 
-    /// Returns the addresses of the recorded primary.
-    pub(super) fn primary_addresses(&self) -> Option<Vec<String>> {
-        let config = self.replica.status().config?;
-        config.replica(config.primary).map(|replica| replica.addresses.clone())
-    }
-
-    pub(super) async fn ask_to_describe(&self, peer: &str) -> Option<Description> {
-        if peer == self.config.address {
-            return Some(self.describe());
-        }
-        match timeout(DESCRIBE_TIMEOUT, ask(vec![peer.to_owned()], &NodeRequest::Describe)).await {
-            Ok(Ok(NodeResponse::Description(description))) => Some(description),
-            _ => None,
-        }
-    }
-
-    /// Returns the addresses of all nodes of the group, as far as the vote of this node knows them.
-    pub(super) fn members(&self) -> Vec<String> {
-        let vote = self.vote.lock();
-        let voters = vote.iter().flat_map(|host| host.acceptor().accepted().voters.iter());
-        voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect()
+    pub(super) fn invited(&self) -> Vec<String> {
+        self.invited.lock().clone()
     }
 
     /// Asks the voters for the recorded configuration, which then reaches the replica.
@@ -219,6 +146,12 @@ impl Member {
 
     /// Makes this node the primary, although no majority answers.
     pub(super) async fn force_primary(&self) -> Result<String, Denial> {
+        // A node that is alone has not begun, because nobody could confirm its address.
+        if self.membership.lock().is_none()
+            && let Some(vote) = self.local.acceptor()
+        {
+            self.begin(vote.accepted().voters.clone(), Membership::Presumed, &Survey::new());
+        }
         self.voters.activate(true).await
     }
 
@@ -229,26 +162,17 @@ impl Member {
         // A replica that was just accepted may serve or follow before the voters tell this node.
         status.serving_epoch.is_some()
             || status.primary_heard_micros.is_some()
-            || (!self.is_outsider.load(Ordering::Relaxed)
+            || (*self.membership.lock() != Some(Membership::Missing)
                 && status.config.as_ref().is_some_and(|config| has_place(config)))
-    }
-
-    /// Looks for the primary until a node knows it.
-    pub(super) async fn find_primary(&self) -> Vec<String> {
-        loop {
-            for peer in self.config.peers.iter().filter(|peer| **peer != self.config.address) {
-                let node = self.ask_to_describe(peer).await;
-                if let Some(node) = node.filter(|node| !node.primary.is_empty()) {
-                    return node.primary;
-                }
-            }
-            tokio::time::sleep(FORMATION_INTERVAL).await;
-        }
     }
 
     /// Changes the members of the group, if this node is the primary.
     pub(super) async fn change_members(&self, change: &MemberChange) -> NodeResponse {
-        let deadline = Instant::now() + self.config.write_timeout();
+        let _invitation = match change {
+            MemberChange::Add { address, .. } => Some(Invitation::new(self, address)),
+            _ => None,
+        };
+        let deadline = Instant::now() + self.local.config.write_timeout();
         let mut is_proposed = false;
         loop {
             let value = self.value.borrow().clone();
@@ -278,14 +202,15 @@ impl Member {
                     NodeResponse::Refused(reason)
                 };
             }
-            tokio::time::sleep(FORMATION_INTERVAL).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     async fn member_step(&self, value: &RegisterValue, change: &MemberChange) -> MemberStep {
         let (address, added) = match change {
             MemberChange::Remove { address } => {
-                return match self.ask_to_describe(address).await {
+                let node = describe(address).await;
+                return match node.filter(|node| node.group() == self.local.group()) {
                     Some(_) => MemberStep::Refuse("the node runs; shut it down first"),
                     None => membership::remove(value, address),
                 };
@@ -293,23 +218,23 @@ impl Member {
             MemberChange::Rejoin { address } => (address, None),
             MemberChange::Add { address, holds_data } => (address, Some(*holds_data)),
         };
-        let node = self.ask_to_describe(address).await;
-        let Some(node) = node.filter(|node| node.cluster == self.cluster().0) else {
+        let Some(node) = describe(address).await else {
+            return MemberStep::Wait("the node does not answer");
+        };
+        if node.group.is_some() && node.group() != self.local.group() {
+            return MemberStep::Refuse("the node belongs to another group");
+        }
+        let Some(voter) = node.voter() else {
             return MemberStep::Wait(
-                "the node does not answer, or belongs to another group; start it with an empty \
-                 directory, and with this group among its peers",
+                "the node has not found this group; name a running member among its peers",
             );
         };
-        let Some(vote) = node.vote else { return MemberStep::Wait("the node is starting") };
-        let node = NodeIdentity {
-            address: node.address,
-            instance: InstanceId(node.instance),
-            voter: VoterId(vote.id),
-        };
+        let instance = InstanceId(node.instance);
+        let node = NodeIdentity { address: node.address, instance, voter };
         // A node that has moved must not run at its old address, too.
         let old = value.voters.addresses(node.voter).and_then(<[String]>::first);
         if let Some(old) = old.filter(|old| **old != node.address)
-            && let Some(other) = self.ask_to_describe(old).await
+            && let Some(other) = describe(old).await
             && InstanceId(other.instance) == node.instance
         {
             return MemberStep::Refuse("a node with the same files runs at another address");
@@ -317,122 +242,80 @@ impl Member {
         membership::admit(value, &node, added)
     }
 
-    /// Asks the primary to accept this node, which was a member before.
-    async fn rejoin(&self, nodes: &[Option<Description>]) {
-        let change = MemberChange::Rejoin { address: self.config.address.clone() };
-        if self.replica.status().serving_epoch.is_some() {
+    /// Asks the primary to record this node, which replaces a member or has moved.
+    async fn rejoin(&self, others: &Survey) {
+        let change = MemberChange::Rejoin { address: self.local.config.address.clone() };
+        if self.is_serving() {
             let changed = self.change_members(&change).await;
             return tracing::debug!(?changed, "recorded the new address of this primary");
         }
-        let primary = nodes.iter().flatten().map(|node| &node.primary).find(|at| !at.is_empty());
-        let Some(primary) = primary.filter(|primary| !primary.contains(&self.config.address))
-        else {
-            return;
-        };
-        let change = NodeRequest::Change(change);
-        match timeout(self.config.write_timeout(), ask(primary.clone(), &change)).await {
-            Ok(Ok(NodeResponse::Refused(reason))) => {
-                tracing::info!(%reason, "this node waits to be added to its group");
-            }
-            Ok(Ok(NodeResponse::Changed)) => tracing::info!("the group has accepted this node"),
-            answer => tracing::debug!(?answer, "the primary did not accept this node yet"),
+        let mut group = others.iter().filter(|(_, node)| node.group() == self.local.group());
+        let primary = group.find(|(_, node)| node.is_serving);
+        if let Some(primary) = primary.and_then(|(address, node)| node.target(address)) {
+            let request = NodeRequest::Change(change);
+            let answer = timeout(self.local.config.write_timeout(), ask(&primary, &request)).await;
+            tracing::debug!(?answer, "asked the primary to record this node");
         }
     }
 
-    /// Creates the vote of this node, unless it has one.
-    pub(super) fn create_vote(&self, acceptor: Acceptor) -> Result<(), Error> {
-        let mut vote = self.vote.lock();
-        if self.is_closed() {
-            return Ok(());
-        }
-        let dir = &self.config.data_dir;
-        let failed = |error| Error::Catalog { dir: dir.clone(), error };
-        let slots = Box::new(FileSlots::new(dir, "voter"));
-        let file = VoterFile::create(slots, acceptor, Rules::all()).map_err(failed)?;
-        *vote = Some(VoterHost::new(file));
-        Ok(())
+    /// Asks the others in the group whom they reach at the address of this node.
+    async fn look_from_outside(&self, others: &Survey) -> Vec<Description> {
+        let group = others.iter().filter(|(_, node)| node.group() == self.local.group());
+        let ask = |witness| {
+            let request = NodeRequest::DescribeAt { address: self.local.config.address.clone() };
+            async move { ask_to_describe(&witness, &request, DESCRIBE_TIMEOUT * 2).await }
+        };
+        let asked: JoinSet<_> = group.filter_map(|(at, node)| node.target(at)).map(ask).collect();
+        asked.join_all().await.into_iter().flatten().collect()
     }
 
-    /// Takes a step of the formation. Returns whether it is complete.
-    async fn form(&self) -> Result<bool, Error> {
-        let mut nodes = Vec::new();
-        for peer in &self.config.peers {
-            nodes.push(self.ask_to_describe(peer).await);
-        }
-        if self.is_closed() {
-            return Ok(true);
-        }
-        let config = &self.config;
-        let elsewhere = match known_elsewhere(&config.address, &nodes) {
-            Some(address) => self.ask_to_describe(&address).await,
-            None => None,
-        };
-        let group = (config.peers.as_slice(), config.replicas);
-        match next_step(self.position, group, &nodes, elsewhere.as_ref()) {
-            FormationStep::Wait => {}
-            FormationStep::CreateVote { voter, first } => {
-                self.create_vote(self.acceptor(Acceptor::create(self.cluster(), voter, first))?)?;
-            }
-            FormationStep::JoinVote { accepted } => {
-                let voter = VoterId(u64::try_from(data_dir::random()? >> 64).unwrap_or_default());
-                self.create_vote(self.acceptor(Acceptor::join(
-                    self.cluster(),
-                    voter,
-                    accepted,
-                ))?)?;
-            }
-            FormationStep::Enter { cluster } => {
-                self.replacement.send_replace(Some(Replacement::Enter(cluster)));
-                return Ok(true);
-            }
+    /// Takes a step of the formation. Returns what the node still waits for.
+    async fn form(&self) -> Result<Option<String>, Error> {
+        let config = &self.local.config;
+        let others = self.local.survey().await;
+        let at_own_address = self.look_from_outside(&others).await;
+        let step = next_step(&Findings {
+            me: &self.local.describe(),
+            others: &others,
+            at_own_address: &at_own_address,
+            previous_address: config.previous_address.as_deref(),
+        });
+        let reason = match step {
+            FormationStep::Wait(reason) => reason,
             FormationStep::Refuse(cause) => {
-                let advice = "the node takes no part in the group until then";
                 return Err(Error::Path {
                     path: config.data_dir.clone(),
                     cause: cause.to_owned(),
-                    advice,
+                    advice: "the node takes no part in the group until then",
                 });
             }
-            FormationStep::Begin { voters, is_member } => {
-                // Somebody may run with the same files at the address that the group knows.
-                let known = known_elsewhere(&config.address, &nodes);
-                let may_begin = known.is_none() || known == config.previous_address;
-                // Repeated, because more nodes may answer by now.
-                if may_begin {
-                    let id = self.vote.lock().as_ref().map(|host| host.acceptor().id());
-                    let own = id.map(|id| OwnVoter { id, host: Arc::clone(&self.vote) });
-                    let votes = nodes.iter().flatten();
-                    let places = votes.filter_map(|node| {
-                        node.vote.as_ref().map(|vote| (VoterId(vote.id), node.address.clone()))
-                    });
-                    self.voters.begin(voters, own, places.collect());
-                }
-                // Alone, a node may know an old list only.
-                if is_member && nodes.iter().flatten().count() > nodes.len() / 2 {
-                    self.is_outsider.store(false, Ordering::Relaxed);
-                    self.is_member.store(true, Ordering::Relaxed);
-                    return Ok(true);
-                }
-                self.is_outsider.store(!is_member, Ordering::Relaxed);
-                if !is_member {
-                    self.rejoin(&nodes).await;
-                }
-                tokio::time::sleep(REJOIN_INTERVAL).await;
+            FormationStep::Move { from } => {
+                self.rejoin(&others).await;
+                format!("this node has moved from {from}, and waits for a primary to record that")
             }
-        }
-        Ok(false)
+            FormationStep::Begin { voters, membership } => {
+                // Repeated, because more nodes may answer by now.
+                self.begin(voters, membership, &others);
+                match membership {
+                    Membership::Confirmed => return Ok(None),
+                    Membership::Presumed => "no majority of the group answers".to_owned(),
+                    Membership::Missing => {
+                        self.rejoin(&others).await;
+                        "this node waits for a primary to record it as a member".to_owned()
+                    }
+                }
+            }
+        };
+        Ok(Some(reason))
     }
 
-    fn acceptor(&self, created: Result<Acceptor, CodecError>) -> Result<Acceptor, Error> {
-        created.map_err(|cause| Error::Catalog {
-            dir: self.config.data_dir.clone(),
-            error: outrigger_cluster::Error::Malformed { place: "vote".to_owned(), cause },
-        })
-    }
-
-    #[cfg(test)]
-    pub(super) fn acceptor_for_tests(&self) -> Acceptor {
-        self.vote.lock().as_ref().unwrap().acceptor().clone()
+    fn begin(&self, voters: VoterList, membership: Membership, others: &Survey) {
+        let host = Arc::clone(&self.local.vote);
+        let own = self.local.acceptor().map(|vote| OwnVoter { id: vote.id(), host });
+        let group = others.values().filter(|node| node.group() == self.local.group());
+        let places = group.filter_map(|node| Some((node.voter()?, node.address.clone())));
+        self.voters.begin(voters, own, places.collect());
+        *self.membership.lock() = Some(membership);
     }
 
     fn client_address_of(&self, primary: &Option<String>) -> Option<String> {
@@ -444,52 +327,58 @@ impl Member {
         self.threads.lock().is_none()
     }
 
-    fn fail(&self, text: String) {
-        tracing::error!(
-            %text,
-            "the node cannot take part in its group; remove the cause, and start it again"
-        );
-        self.status.send_modify(|status| status.failed = Some(text));
-    }
-
-    /// Closes the replica: what is pending becomes durable, and the state is saved.
+    /// Closes the replica: what is pending becomes durable, and the state is saved. The node's vote
+    /// stays open.
     pub(super) fn close(&self) -> Result<(), Error> {
-        // ORDER: taken before the vote, so that the formation does not create a second one.
         let Some(threads) = self.threads.lock().take() else { return Ok(()) };
+        self.local.set_member(Weak::new());
+        self.local.status.send_modify(|status| status.role = NodeRole::Starting);
         // ORDER: the voters see at once that this node has gone. Another one takes over while the
-        // state is saved. The vote is closed while the directory is locked.
+        // state is saved.
         self.voters.stop();
-        drop(self.vote.lock().take());
-        // ORDER: the threads that still read the log end before the log is closed.
+        // ORDER: the threads that still read the log exit before the log is closed.
         let archiver = self.archiver.lock().take();
         drop((threads, archiver));
-        close_replica(&self.config.data_dir, &self.replica)
+        close_replica(&self.local.config.data_dir, &self.replica)
     }
 }
 
-fn open_vote(dir: &Path) -> Result<Option<VoterHost>, Error> {
-    match VoterFile::open(Box::new(FileSlots::new(dir, "voter")), Rules::all()) {
-        Ok(file) => Ok(Some(VoterHost::new(file))),
-        Err(outrigger_cluster::Error::VoterLost { .. }) => Ok(None),
-        Err(error) => {
-            Err(Error::slots(dir, error, "move the directory away; the node joins again"))
+/// Lets the empty node at an address join the group, for as long as this exists.
+struct Invitation<'a> {
+    member: &'a Member,
+    address: &'a String,
+}
+
+impl<'a> Invitation<'a> {
+    fn new(member: &'a Member, address: &'a String) -> Self {
+        member.invited.lock().push(address.clone());
+        Self { member, address }
+    }
+}
+
+impl Drop for Invitation<'_> {
+    fn drop(&mut self) {
+        let mut invited = self.member.invited.lock();
+        if let Some(at) = invited.iter().position(|address| address == self.address) {
+            invited.swap_remove(at);
         }
     }
 }
 
-/// Creates an empty replica of a group.
-pub(super) fn create_replica(dir: &Path, cluster: ClusterId) -> Result<(), Error> {
-    Replica::init(dir, new_identity(cluster)?).map_err(|error| replica_error(dir, error))
-}
+/// The pause of a node that waits for others. It is short while something happens, and grows while
+/// nothing does, because the wait can last for days.
+#[derive(Default)]
+pub(super) struct PollPause(Duration);
 
-fn new_identity(cluster: ClusterId) -> Result<Identity, Error> {
-    Ok(Identity {
-        cluster,
-        shard: SHARD,
-        instance: InstanceId(data_dir::random()?),
-        log: LogId(cluster.0),
-        segment_bytes: DEFAULT_SEGMENT_BYTES,
-    })
+impl PollPause {
+    const SHORTEST: Duration = Duration::from_millis(20);
+    const LONGEST: Duration = Duration::from_millis(250);
+
+    pub(super) fn next(&mut self, has_changed: bool) -> Duration {
+        let pause = if has_changed { Duration::ZERO } else { self.0 * 5 / 4 };
+        self.0 = pause.clamp(Self::SHORTEST, Self::LONGEST);
+        self.0
+    }
 }
 
 fn voter_client(
@@ -512,32 +401,38 @@ fn voter_client(
 
 /// Takes the steps of the formation until this node is a member of its group.
 async fn form_group(weak: Weak<Member>) {
-    loop {
-        let Some(member) = weak.upgrade() else { return };
-        match member.form().await {
-            Ok(true) => return,
-            Ok(false) => {}
+    let mut pause = PollPause::default();
+    while let Some(member) = weak.upgrade().filter(|member| !member.is_closed()) {
+        let has_changed = match member.form().await {
+            _ if member.is_closed() => return,
+            Ok(Some(reason)) => member.local.set_waiting(Some(reason)),
+            Ok(None) => {
+                member.local.set_waiting(None);
+                return;
+            }
             Err(error) => {
-                member.fail(error.to_string());
+                member.local.fail(error.to_string());
                 // It must neither vote nor serve, so that a restart finds nothing new in its files.
+                member.local.close_vote();
                 let closed = tokio::task::spawn_blocking(move || member.close()).await;
                 return tracing::info!(?closed, "closed the node");
             }
-        }
+        };
         drop(member);
-        tokio::time::sleep(FORMATION_INTERVAL).await;
+        sleep(pause.next(has_changed)).await;
     }
 }
 
 /// Asks a new primary at which address it serves clients.
 async fn learn_client_address(member: Arc<Member>, primary: Option<String>) {
     let Some(address) = &primary else { return };
-    while member.status.borrow().primary == primary && !member.is_closed() {
-        if let Some(node) = member.ask_to_describe(address).await {
+    while member.local.status.borrow().primary == primary && !member.is_closed() {
+        if let Some(node) = describe(address).await.filter(|it| it.group() == member.local.group())
+        {
             *member.client_address.lock() = Some((primary, node.client_address));
             return;
         }
-        tokio::time::sleep(FORMATION_INTERVAL).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -546,8 +441,7 @@ async fn learn_client_address(member: Arc<Member>, primary: Option<String>) {
 async fn watch_replica(weak: Weak<Member>) {
     let mut silence = PrimarySilence::default();
     let mut asked = None;
-    loop {
-        let Some(member) = weak.upgrade() else { return };
+    while let Some(member) = weak.upgrade().filter(|member| !member.is_closed()) {
         let status = member.replica.status();
         let me = member.replica.instance();
         member.voters.report_primary_silence(silence.measure(&status, me));
@@ -555,68 +449,46 @@ async fn watch_replica(weak: Weak<Member>) {
             // Without this, the voters would still hear a primary that does not serve.
             member.voters.stop();
         }
-        // While it is in sync, it may be the only one that can take over.
-        let is_in_sync = status.config.as_ref().is_some_and(|config| config.is_in_sync(me));
-        if status.needs_base_backup.is_some() && !is_in_sync {
-            member.replacement.send_replace(Some(Replacement::Rebuild));
+        if let Some(demand) = rebuild_demand(&status, me) {
+            member.rebuild.send_replace(Some(demand));
         }
-        let mut new = NodeStatus::new(&status, me, member.is_member.load(Ordering::Relaxed));
-        new.primary_client_address = member.client_address_of(&new.primary);
-        let primary = new.primary.clone();
-        member.status.send_if_modified(|shown| {
-            let failed = shown.failed.take().or_else(|| new.failed.clone());
-            let new = NodeStatus { failed, ..new };
-            let is_changed = *shown != new;
-            *shown = new;
-            is_changed
+        let role = role(&status, me, member.is_member());
+        let mut primary = None;
+        member.local.status.send_if_modified(|shown| {
+            let before = shown.clone();
+            if !member.is_closed() {
+                shown.set_config(status.config.as_deref());
+                shown.role = role;
+                shown.primary_client_address = member.client_address_of(&shown.primary);
+                shown.disk_full.clone_from(&status.disk_full);
+                shown.failed = shown.failed.take().or_else(|| status.failed.clone());
+            }
+            primary.clone_from(&shown.primary);
+            *shown != before
         });
         if primary != asked {
             asked.clone_from(&primary);
             tokio::spawn(learn_client_address(Arc::clone(&member), primary));
         }
         drop((status, member));
-        tokio::time::sleep(WATCH_INTERVAL).await;
+        sleep(WATCH_INTERVAL).await;
     }
 }
 
-impl NodeStatus {
-    fn new(status: &Status, me: InstanceId, is_member: bool) -> Self {
-        let config = status.config.as_ref();
-        let role = match status.role {
-            Role::Primary if status.serving_epoch.is_some() => NodeRole::Primary,
-            Role::Mirror => NodeRole::Mirror,
-            Role::Waiting
-                if is_member && config.is_some_and(|config| config.replica(me).is_none()) =>
-            {
-                NodeRole::Witness
-            }
-            _ => NodeRole::Starting,
-        };
-        let primary = config.and_then(|config| config.replica(config.primary));
-        Self {
-            role,
-            primary: primary.and_then(|replica| replica.addresses.first().cloned()),
-            primary_client_address: None,
-            epoch: config.map_or(0, |config| config.epoch.number),
-            in_sync: config.map_or(0, |config| config.in_sync_set().count()),
-            disk_full: status.disk_full.clone(),
-            failed: status.failed.clone(),
-        }
-    }
+fn rebuild_demand(status: &Status, me: InstanceId) -> Option<RebuildDemand> {
+    let (need, config) = (status.needs_base_backup.as_ref()?, status.config.as_ref()?);
+    let primary = config.replica(config.primary)?;
+    // While the replica is in sync, it may be the only one that can take over.
+    let is_due = need.epoch == config.epoch && !config.is_in_sync(me);
+    is_due.then(|| RebuildDemand { need: need.clone(), primary: primary.clone() })
 }
 
-/// Answers a candidate, and notices when the primary's connection ends.
-pub(super) fn vote(shared: &SharedVote, request: &VoterRequest) -> Option<(bytes::Bytes, bool)> {
-    let mut shared = shared.lock();
-    let host = shared.as_mut()?;
-    match host.handle(request) {
-        Ok(reply) => {
-            let is_primary = request.from == host.acceptor().accepted().config.primary;
-            reply.encode().ok().map(|body| (body, is_primary))
-        }
-        Err(error) => {
-            tracing::error!(%error, "this node's vote failed, and it no longer votes; restart it");
-            None
-        }
+fn role(status: &Status, me: InstanceId, is_member: bool) -> NodeRole {
+    let has_no_data = status.config.as_ref().is_some_and(|config| config.replica(me).is_none());
+    match status.role {
+        Role::Primary if status.serving_epoch.is_some() => NodeRole::Primary,
+        Role::Mirror => NodeRole::Mirror,
+        Role::Waiting if is_member && has_no_data => NodeRole::Witness,
+        _ => NodeRole::Starting,
     }
 }

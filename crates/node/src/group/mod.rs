@@ -8,17 +8,18 @@
 //! - A write that was answered is durable on every replica that is in sync, and every later primary
 //!   has it.
 //! - At most one primary answers. An old one that was cut off can commit nothing.
-//! - A primary that has ended, or that a majority does not hear, is replaced by a replica in sync.
+//! - A group is founded only on request, and has a random id. Nodes of other groups change nothing.
+//! - A primary that has exited, or that a majority does not hear, is replaced by a replica in sync.
 //!
 //! # Layout
 //! - [`NodeConfig`]: its configuration; `arguments` and `tuning` parse it
 //! - `archive`: the group's archive, and the restore from one
 //! - `blocking`: the methods for threads without a runtime
-//! - `running`: the open files of a node, and the writes to them
-//! - `member`: the replica and the vote of a node
-//! - `formation`: how the first votes are created, and how a node finds its group again
-//! - `replacement`: how a node gets another replica while it is open
-//! - `requests`, `protocol`: what the nodes ask each other
+//! - `local_node`: the identity, vote and status of a node; `directory`: their files
+//! - `running`, `member`: its open replica, and the writes to it
+//! - `founding`: how an empty node enters a group; `formation`: how a member finds its group again
+//! - `lifecycle`: the node before it has a replica, and while it is rebuilt
+//! - `requests`, `protocol`: what the nodes ask each other; `forwarding`: what they pass on
 //! - `switchover`: a planned change of the primary; [`admin`]: what administrators ask
 //! - `control_thread`: runs the node's tasks
 
@@ -29,10 +30,18 @@ mod arguments;
 mod blocking;
 mod config;
 mod control_thread;
+mod directory;
 mod formation;
+mod forwarding;
+mod founding;
+#[cfg(test)]
+mod identity_tests;
+mod lifecycle;
+mod local_node;
 mod member;
 mod protocol;
-mod replacement;
+#[cfg(test)]
+mod rebuild_tests;
 mod requests;
 mod running;
 mod switchover;
@@ -44,28 +53,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_archive::{ArchiveError, ArchiveStatus};
-use outrigger_replica::runtime::{ReadLevel, ReplicaError};
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::runtime::{ReadLevel, ReplicaError, RequestPort};
 use outrigger_replica::store::StateStore;
+use outrigger_wal::ClusterId;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::task::JoinError;
+use tokio::time::{Instant, sleep};
 
 pub use self::config::{NodeConfig, Restore};
 use self::control_thread::ControlThread;
-use self::protocol::{MemberChange, NodeRequest, NodeResponse, decode, encode};
+use self::forwarding::Forwarder;
+pub use self::founding::InitError;
+use self::local_node::LocalNode;
+use self::protocol::{MemberChange, NodeRequest, NodeResponse};
 use self::running::Running;
 use crate::error::Error;
-use crate::rpc::{RpcConnection, RpcError};
+use crate::identity::{self, ProcessKind};
 pub use crate::state_machine::write::WriteError;
 use crate::state_machine::write::{Attempt, encode_command};
 use crate::state_machine::{ReplicatedState, WriteName};
 
 /// Pause before a write is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Time that a replaced primary still has for an answer. After a switchover it answers every write.
-const LAST_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How much longer a node waits for a change of the members than the primary does.
 const CHANGE_MARGIN: Duration = Duration::from_secs(2);
@@ -74,7 +86,7 @@ const CHANGE_MARGIN: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum NodeRole {
-    /// It does not know its role yet, or is becoming the primary.
+    /// It has no role yet, is being rebuilt, or is becoming the primary.
     #[default]
     Starting,
     /// It answers writes.
@@ -91,6 +103,11 @@ pub enum NodeRole {
 pub struct NodeStatus {
     /// Its role.
     pub role: NodeRole,
+    /// The random id of its group; `None` while the node is empty.
+    pub group: Option<ClusterId>,
+    /// What the node waits for before it can work: the founding of its group, a peer, or the state
+    /// of its primary.
+    pub waiting: Option<String>,
     /// The address of the primary, if this node knows it.
     pub primary: Option<String>,
     /// The address at which the primary serves clients, if it has told one
@@ -104,6 +121,23 @@ pub struct NodeStatus {
     pub disk_full: Option<String>,
     /// Why this node has failed, as text for people.
     pub failed: Option<String>,
+}
+
+impl NodeStatus {
+    /// Shows this configuration. Returns whether that has changed anything.
+    fn set_config(&mut self, config: Option<&ShardConfig>) -> bool {
+        let primary = config.and_then(|config| config.replica(config.primary));
+        let primary = primary.and_then(|replica| replica.addresses.first());
+        let epoch = config.map_or(0, |config| config.epoch.number);
+        let in_sync = config.map_or(0, |config| config.in_sync_set().count());
+        let has_new_primary = self.primary.as_ref() != primary;
+        let has_changed = has_new_primary || self.epoch != epoch || self.in_sync != in_sync;
+        if has_new_primary {
+            (self.primary, self.primary_client_address) = (primary.cloned(), None);
+        }
+        (self.epoch, self.in_sync) = (epoch, in_sync);
+        has_changed
+    }
 }
 
 /// One node of a group, with its state machine. Clones are handles to the same node.
@@ -122,6 +156,10 @@ pub struct NodeStatus {
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 /// let peers = ["db1:7000", "db2:7000", "db3:7000"];
 /// let node = Node::<Counter>::open(NodeConfig::new("/var/lib/counter", "db1:7000", peers)).await?;
+/// # let is_first_start = true;
+/// if is_first_start {
+///     node.init().await?;
+/// }
 /// let total = node.write(5).await?;
 /// # Ok(()) }
 /// ```
@@ -130,7 +168,7 @@ pub struct Node<S: ReplicatedState> {
     last_handle: Arc<LastHandle>,
 }
 
-/// Ends a replacement in progress when the last handle is dropped.
+/// Interrupts a rebuild, or the wait for a group, when the last handle is dropped.
 struct LastHandle(watch::Sender<bool>);
 
 impl Drop for LastHandle {
@@ -140,14 +178,15 @@ impl Drop for LastHandle {
 }
 
 struct Shared<S: ReplicatedState> {
-    config: Arc<NodeConfig>,
-    status: watch::Sender<NodeStatus>,
-    running: RwLock<Arc<Running<S>>>,
-    /// Locked while the replica is replaced, and while the node is closed.
+    local: Arc<LocalNode>,
+    /// `None` while the node is empty, is being rebuilt, or is closed.
+    running: RwLock<Option<Arc<Running<S>>>>,
+    /// Listens while no replica does.
+    port: Mutex<Option<RequestPort>>,
+    /// Locked while the replica is created or replaced, and while the node is closed.
     replacing: tokio::sync::Mutex<()>,
     closing: watch::Sender<bool>,
-    /// The addresses of the primary, and the connection to it, for writes that are forwarded.
-    forward: Mutex<Option<(Vec<String>, Arc<RpcConnection>)>>,
+    forwarder: Forwarder,
     control: ControlThread,
 }
 
@@ -159,20 +198,21 @@ impl<S: ReplicatedState> Clone for Node<S> {
 
 impl<S: ReplicatedState> std::fmt::Debug for Node<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node").field("status", &*self.shared.status.borrow()).finish()
+        f.debug_struct("Node").field("status", &*self.shared.local.status.borrow()).finish()
     }
 }
 
 impl<S: ReplicatedState> Node<S> {
-    /// Opens the node, and creates its files if the directory is empty. Returns before the group is
-    /// complete; the first write waits for it.
+    /// Opens the node. It returns before the group answers; the first write waits for that.
+    ///
+    /// A node with an empty directory joins the group of its peers if that group expects it.
+    /// Otherwise it waits for [`Node::init`], and [`NodeStatus::waiting`] says so.
     ///
     /// # Errors
-    /// The configuration or the files are invalid, the port is taken, or another process uses the
-    /// directory.
+    /// The configuration or the files are invalid, the port is taken, another process uses the
+    /// directory, or the directory holds data that no node has written.
     pub async fn open(config: NodeConfig) -> Result<Self, Error> {
-        let opening = tokio::task::spawn_blocking(move || Self::open_blocking(config));
-        opening.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+        blocking_task(move || Self::open_blocking(config)).await
     }
 
     /// As [`Node::open`], for threads without a runtime.
@@ -180,22 +220,45 @@ impl<S: ReplicatedState> Node<S> {
     /// # Errors
     /// As [`Node::open`].
     pub fn open_blocking(config: NodeConfig) -> Result<Self, Error> {
+        config.check()?;
+        let files = directory::open(&config, &lifecycle::store_opener::<S>())?;
+        identity::init(config.tls.as_deref(), ProcessKind::Instance(files.instance))?;
         let control = ControlThread::start()?;
-        let (config, status) = (Arc::new(config), watch::Sender::new(NodeStatus::default()));
-        let running = Running::open(Arc::clone(&config), status.clone(), control.handle())?;
         let shared = Arc::new(Shared {
-            config,
-            status,
-            running: RwLock::new(running),
+            local: LocalNode::new(config, files)?,
+            running: RwLock::default(),
+            port: Mutex::default(),
             replacing: tokio::sync::Mutex::default(),
             closing: watch::Sender::new(false),
-            forward: Mutex::default(),
+            forwarder: Forwarder::new(control.handle().clone()),
             control,
         });
-        let replacing = replacement::replace_when_needed(Arc::downgrade(&shared));
-        shared.control.handle().spawn(replacing);
-        let handles = Arc::new(LastHandle(shared.closing.clone()));
-        Ok(Self { shared, last_handle: handles })
+        shared.start()?;
+        shared.control.handle().spawn(lifecycle::supervise(Arc::downgrade(&shared)));
+        let last_handle = Arc::new(LastHandle(shared.closing.clone()));
+        Ok(Self { shared, last_handle })
+    }
+
+    /// Founds a new group of this node and its peers, and returns when this node is a member.
+    ///
+    /// Every peer has to answer, be empty, and have the same `peers`, `replicas` and `restore`. To
+    /// begin with fewer nodes, name fewer and add the rest with [`Node::add_node`]. Any one node
+    /// can be asked, or several at once. On a member of a group this does nothing.
+    ///
+    /// Do not call it at every start all the same. Nodes that have lost their disks look like new
+    /// ones, so they would found a second, empty group beside the survivors of the first.
+    ///
+    /// # Errors
+    /// A peer is not empty or has other settings, or it has not answered within
+    /// [`NodeConfig::write_timeout_millis`]. The time of a restore does not count.
+    ///
+    /// # Durability
+    /// Every peer has durably accepted this founding, and will accept no other.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, a founding that has begun goes on.
+    pub async fn init(&self) -> Result<(), InitError> {
+        self.shared.local.init().await
     }
 
     /// Writes a command, and returns the reply of the state machine. Any node accepts it: all but
@@ -243,11 +306,9 @@ impl<S: ReplicatedState> Node<S> {
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
     ) -> Result<T, ReplicaError> {
-        let running = self.shared.running();
-        if !running.member.holds_data() {
-            return Err(ReplicaError::NotPrimary);
-        }
-        running.member.replica.readable(level, self.shared.config.write_timeout()).await?;
+        let running = self.shared.running().filter(|running| running.member.holds_data());
+        let running = running.ok_or(ReplicaError::NotPrimary)?;
+        running.member.replica.readable(level, self.shared.local.config.write_timeout()).await?;
         Ok(S::read(&running.store, look)?)
     }
 
@@ -275,7 +336,7 @@ impl<S: ReplicatedState> Node<S> {
     /// # Errors
     /// The reason, as text for people.
     pub async fn force_primary(&self) -> Result<String, String> {
-        let member = Arc::clone(&self.shared.running().member);
+        let member = self.shared.local.member().ok_or("this node has no open replica")?;
         member.force_primary().await.map_err(|denial| denial.text)
     }
 
@@ -293,9 +354,9 @@ impl<S: ReplicatedState> Node<S> {
     /// # Errors
     /// The state machine has failed, or the snapshot cannot be written.
     pub async fn take_snapshot(&self) -> Result<(), ReplicaError> {
-        let store = Arc::clone(&self.shared.running().store);
-        let taking = tokio::task::spawn_blocking(move || store.checkpoint());
-        taking.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
+        let closed = || ReplicaError::Down("this node has no open replica".to_owned());
+        let running = self.shared.running().ok_or_else(closed)?;
+        blocking_task(move || running.store.checkpoint()).await?;
         Ok(())
     }
 
@@ -303,7 +364,7 @@ impl<S: ReplicatedState> Node<S> {
     /// `None` without an archive, and on a node without the data.
     #[must_use]
     pub fn archive_status(&self) -> Option<ArchiveStatus> {
-        let member = &self.shared.running().member;
+        let member = self.shared.local.member()?;
         let archiver = member.archiver.lock().clone();
         archiver.filter(|_| member.holds_data()).map(|archiver| archiver.status())
     }
@@ -314,17 +375,17 @@ impl<S: ReplicatedState> Node<S> {
     /// This node is not the primary, the name is taken, or the archive lags for longer than a write
     /// may take.
     pub async fn create_restore_point(&self, name: impl Into<String>) -> Result<(), ArchiveError> {
-        let archiver = self.shared.running().member.archiver.lock().clone();
+        let archiver = self.shared.local.member().and_then(|it| it.archiver.lock().clone());
         let archiver =
             archiver.ok_or_else(|| ArchiveError::Config("the node has no archive".to_owned()))?;
-        let (name, max_wait) = (name.into(), self.shared.config.write_timeout());
+        let (name, max_wait) = (name.into(), self.shared.local.config.write_timeout());
         crate::archive::detached(move || archiver.create_restore_point(&name, max_wait)).await
     }
 
     /// Returns the status of this node, and notifies of its changes.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<NodeStatus> {
-        self.shared.status.subscribe()
+        self.shared.local.status.subscribe()
     }
 
     /// Waits until this node fails, and returns the reason. The process should then end, and start
@@ -341,20 +402,43 @@ impl<S: ReplicatedState> Node<S> {
     /// # Errors
     /// Something could not be written. The next start then replays the log.
     pub async fn shutdown(self) -> Result<(), Error> {
-        let member = Arc::clone(&self.shared.running().member);
-        let leaving = async move { switchover::leave(&member).await };
-        self.shared.control.handle().spawn(leaving).await.ok();
+        if let Some(member) = self.shared.local.member() {
+            let leaving = async move { switchover::leave(&member).await };
+            self.shared.control.handle().spawn(leaving).await.ok();
+        }
         self.shared.closing.send_replace(true);
         let _replacing = self.shared.replacing.lock().await;
-        let member = Arc::clone(&self.shared.running().member);
-        let closing = tokio::task::spawn_blocking(move || member.close());
-        closing.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+        let shared = Arc::clone(&self.shared);
+        blocking_task(move || {
+            shared.local.close_vote();
+            drop(shared.port.lock().take());
+            let running = shared.running.write().take();
+            let closed = running.map_or(Ok(()), |running| running.member.close());
+            shared.local.unlock();
+            closed
+        })
+        .await
+    }
+}
+
+/// Runs blocking work on a thread for it, and passes on its panic.
+async fn blocking_task<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
+        Ok(done) => done,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down, and is about to drop this task.
+        Err(Err(_)) => std::future::pending().await,
     }
 }
 
 impl<S: ReplicatedState> Shared<S> {
-    fn running(&self) -> Arc<Running<S>> {
-        Arc::clone(&self.running.read())
+    fn running(&self) -> Option<Arc<Running<S>>> {
+        self.running.read().clone()
+    }
+
+    /// Returns the open replica, if it is the primary.
+    fn serving(&self) -> Option<Arc<Running<S>>> {
+        self.running().filter(|running| running.member.is_serving())
     }
 
     async fn write(
@@ -363,7 +447,7 @@ impl<S: ReplicatedState> Shared<S> {
         command: &S::Command,
     ) -> Result<S::Reply, WriteError> {
         let command = encode_command(command)?;
-        let deadline = Instant::now() + self.config.write_timeout();
+        let deadline = Instant::now() + self.local.config.write_timeout();
         let mut may_be_written = false;
         loop {
             let reason = match self.attempt(name, &command, deadline).await {
@@ -394,12 +478,11 @@ impl<S: ReplicatedState> Shared<S> {
         command: &[u8],
         deadline: Instant,
     ) -> Attempt<S::Reply> {
-        let running = self.running();
-        if running.member.replica.status().serving_epoch.is_some() {
+        if let Some(running) = self.serving() {
             return running.write(name, command, deadline).await;
         }
         let request = NodeRequest::Write { name, command: command.to_vec() };
-        match self.forward(&running, &request, deadline).await {
+        match self.forwarder.forward(&self.local, &request, deadline).await {
             NodeResponse::Written(reply) => match postcard::from_bytes(&reply) {
                 Ok(reply) => Attempt::Replied(reply),
                 Err(error) => Attempt::InDoubt(format!("the reply cannot be decoded: {error}")),
@@ -413,15 +496,14 @@ impl<S: ReplicatedState> Shared<S> {
 
     /// Changes the members here if this node is the primary, or else at the primary.
     async fn change(&self, change: MemberChange) -> Result<(), WriteError> {
-        let deadline = Instant::now() + self.config.write_timeout();
+        let deadline = Instant::now() + self.local.config.write_timeout();
         loop {
-            let running = self.running();
-            let response = if running.member.replica.status().serving_epoch.is_some() {
+            let response = if let Some(running) = self.serving() {
                 running.member.change_members(&change).await
             } else {
                 let request = NodeRequest::Change(change.clone());
                 // The primary's own answer comes at its deadline.
-                self.forward(&running, &request, deadline + CHANGE_MARGIN).await
+                self.forwarder.forward(&self.local, &request, deadline + CHANGE_MARGIN).await
             };
             match response {
                 NodeResponse::Changed => return Ok(()),
@@ -434,65 +516,5 @@ impl<S: ReplicatedState> Shared<S> {
                 _ => sleep(RETRY_INTERVAL).await,
             }
         }
-    }
-
-    async fn forward(
-        &self,
-        running: &Running<S>,
-        request: &NodeRequest,
-        deadline: Instant,
-    ) -> NodeResponse {
-        let member = &running.member;
-        let Some(primary) = member.primary_addresses() else {
-            return NodeResponse::NotWritten("no primary is known yet".to_owned());
-        };
-        let connection = match timeout_at(deadline, self.primary_connection(&primary)).await {
-            Ok(Ok(connection)) => connection,
-            Ok(Err(RpcError(reason))) => return NodeResponse::NotWritten(reason),
-            Err(_) => return NodeResponse::NotWritten("the primary does not answer".to_owned()),
-        };
-        let pending = match connection.request(encode(request)) {
-            Ok(pending) => pending,
-            Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
-        };
-        let mut status = self.status.subscribe();
-        let replaced = async {
-            let is_replaced = |_: &_| member.primary_addresses().as_ref() != Some(&primary);
-            drop(status.wait_for(is_replaced).await);
-            sleep(LAST_ANSWER_TIMEOUT).await;
-        };
-        let answered = tokio::select! {
-            biased;
-            answered = timeout_at(deadline, pending.wait()) => answered,
-            // A primary that stands still would keep the write until the deadline. A primary that
-            // has only taken a new epoch answers.
-            () = replaced => {
-                return NodeResponse::InDoubt("another node has become the primary".to_owned());
-            }
-        };
-        match answered {
-            Ok(Ok(body)) => decode(&body).unwrap_or_else(|| {
-                NodeResponse::InDoubt("the primary sent an unexpected answer".to_owned())
-            }),
-            Ok(Err(RpcError(reason))) => NodeResponse::InDoubt(reason),
-            Err(_) => NodeResponse::InDoubt("the primary did not answer in time".to_owned()),
-        }
-    }
-
-    /// Returns the connection to this primary, and connects first if there is none.
-    async fn primary_connection(&self, primary: &[String]) -> Result<Arc<RpcConnection>, RpcError> {
-        let known = self.forward.lock().clone();
-        if let Some((addresses, connection)) = known
-            && addresses == primary
-            && !connection.is_closed()
-        {
-            return Ok(connection);
-        }
-        // The tasks of the connection must outlive this write.
-        let connecting = self.control.handle().spawn(protocol::connect(primary.to_owned()));
-        let connected = connecting.await.map_err(|error| RpcError(error.to_string()))?;
-        let connection = Arc::new(connected?);
-        *self.forward.lock() = Some((primary.to_owned(), Arc::clone(&connection)));
-        Ok(connection)
     }
 }

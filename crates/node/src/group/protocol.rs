@@ -3,13 +3,21 @@
 //! They are bodies of requests at a node's port: `N`, then the message in the encoding of
 //! `postcard`. Votes travel as requests to agents, so an agent and a node are the same to a
 //! candidate.
+//!
+//! Only discovery and founding work on a connection that does not name the group and the instance
+//! ([`NodeRequest::needs_names`]). A request for a vote names the group and the voter itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::voters::RegisterValue;
+use outrigger_cluster::voters::{RegisterValue, VoterId};
 use outrigger_net::message::Role;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::admin::NodeReport;
 use crate::rpc::{RpcConnection, RpcError, RpcTarget};
@@ -18,6 +26,8 @@ use crate::state_machine::WriteName;
 /// The only shard of a group.
 pub(super) const SHARD: ShardId = ShardId(0);
 const MAGIC: u8 = b'N';
+/// Time that a node has to describe itself.
+pub(super) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum NodeRequest {
@@ -31,6 +41,20 @@ pub(super) enum NodeRequest {
     Report,
     /// Become the primary by a switchover.
     TakeOver,
+    /// Found a group, unless the node is a member of one.
+    Init,
+    /// Describe the node that the receiver reaches at this address.
+    DescribeAt { address: String },
+}
+
+impl NodeRequest {
+    /// Returns whether a node serves this only to a caller that has named it and its group.
+    pub(super) const fn needs_names(&self) -> bool {
+        match self {
+            Self::Describe | Self::Report | Self::Init => false,
+            Self::Write { .. } | Self::Change(_) | Self::TakeOver | Self::DescribeAt { .. } => true,
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -66,15 +90,37 @@ pub(super) enum NodeResponse {
 pub(super) struct Description {
     pub(super) address: String,
     pub(super) instance: u128,
-    pub(super) cluster: u128,
-    /// Whether the log of the replica is empty.
-    pub(super) is_empty: bool,
+    /// Tells apart processes that run with copies of one directory.
+    pub(super) process: u128,
+    /// `None` if the node is empty.
+    pub(super) group: Option<u128>,
+    pub(super) terms: FoundingTerms,
+    /// Whether somebody is asking this node to found a group.
+    pub(super) wants_founding: bool,
+    /// Whether it reads the first state of a new group from an archive.
+    pub(super) is_restoring: bool,
+    /// Whether it is a primary that answers writes.
+    pub(super) is_serving: bool,
+    /// The addresses of the new nodes that it is adding to its group.
+    pub(super) invited: Vec<String>,
     /// `None` if the node has no vote yet.
     pub(super) vote: Option<VoteState>,
     /// The addresses of the primary; empty if the node knows none.
     pub(super) primary: Vec<String>,
     /// The address at which the node serves clients.
     pub(super) client_address: Option<String>,
+}
+
+/// The nodes that have described themselves, by the address at which they were asked.
+pub(super) type Survey = BTreeMap<String, Description>;
+
+/// The settings in which all nodes of a new group have to agree.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct FoundingTerms {
+    pub(super) peers: Vec<String>,
+    pub(super) replicas: usize,
+    /// A hash of the state to restore, because its URL may hold a secret.
+    pub(super) restore: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -90,27 +136,75 @@ impl Description {
     pub(super) fn has_started(&self) -> bool {
         self.vote.as_ref().is_some_and(|vote| vote.has_started)
     }
-}
 
-impl VoteState {
+    pub(super) fn group(&self) -> Option<ClusterId> {
+        self.group.map(ClusterId)
+    }
+
+    pub(super) fn voter(&self) -> Option<VoterId> {
+        self.vote.as_ref().map(|vote| VoterId(vote.id))
+    }
+
+    /// Returns the value that the node's vote has accepted last.
     pub(super) fn accepted(&self) -> Option<RegisterValue> {
-        RegisterValue::decode(&self.accepted).ok()
+        RegisterValue::decode(&self.vote.as_ref()?.accepted).ok()
+    }
+
+    /// Returns the addresses of the primary and the members that the node knows.
+    pub(super) fn known_addresses(&self) -> Vec<String> {
+        let value = self.accepted();
+        let members = value.iter().flat_map(|value| value.voters.iter());
+        members.flat_map(|(_, addresses)| addresses).chain(&self.primary).cloned().collect()
+    }
+
+    /// Names this node, which was reached at `address`. An empty node has no name yet.
+    pub(super) fn target(&self, address: &str) -> Option<RpcTarget> {
+        Some(target(vec![address.to_owned()], self.group()?, InstanceId(self.instance)))
     }
 }
 
-/// Connects to a node, of whichever group.
-pub(super) async fn connect(addresses: Vec<String>) -> Result<RpcConnection, RpcError> {
-    let (cluster, instance) = (ClusterId::default(), InstanceId::default());
-    let target = RpcTarget { addresses, cluster, shard: SHARD, instance, role: Role::Operator };
-    RpcConnection::connect(&target).await
+/// Names a node of a group.
+pub(super) const fn target(
+    addresses: Vec<String>,
+    group: ClusterId,
+    instance: InstanceId,
+) -> RpcTarget {
+    RpcTarget { addresses, cluster: group, shard: SHARD, instance, role: Role::Operator }
+}
+
+/// Stands for whichever node is at this address.
+pub(super) fn anybody_at(address: &str) -> RpcTarget {
+    target(vec![address.to_owned()], ClusterId::default(), InstanceId::default())
+}
+
+/// Asks whichever node is at this address to describe itself.
+pub(super) async fn describe(address: &str) -> Option<Description> {
+    ask_to_describe(&anybody_at(address), &NodeRequest::Describe, DESCRIBE_TIMEOUT).await
+}
+
+pub(super) async fn describe_all(addresses: BTreeSet<String>) -> Survey {
+    let ask = |address: String| async { describe(&address).await.map(|node| (address, node)) };
+    let asked: JoinSet<_> = addresses.into_iter().map(ask).collect();
+    asked.join_all().await.into_iter().flatten().collect()
+}
+
+pub(super) async fn ask_to_describe(
+    target: &RpcTarget,
+    request: &NodeRequest,
+    limit: Duration,
+) -> Option<Description> {
+    match timeout(limit, ask(target, request)).await {
+        Ok(Ok(NodeResponse::Description(description))) => Some(description),
+        _ => None,
+    }
 }
 
 /// Sends one request to a node, over a connection of its own.
 pub(super) async fn ask(
-    addresses: Vec<String>,
+    target: &RpcTarget,
     request: &NodeRequest,
 ) -> Result<NodeResponse, RpcError> {
-    let connection = connect(addresses).await?;
+    let connection = RpcConnection::connect(target).await?;
     let body = connection.request(encode(request))?.wait().await?;
     decode(&body).ok_or_else(|| RpcError("it does not answer as a node of a group".to_owned()))
 }

@@ -5,18 +5,14 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use outrigger_wal::disk::lock::DirLock;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::local_node::LocalNode;
 use super::member::Member;
 use super::protocol::NodeResponse;
-use super::replacement::{finish_removal, store_opener};
 use super::requests::{NodeRequests, NodeService};
-use super::{NodeConfig, NodeStatus};
 use crate::error::Error;
-use crate::rebuild;
 use crate::state_machine::write::{Attempt, MAX_MESSAGE_BYTES, write};
 use crate::state_machine::{ReplicatedState, WriteName};
 
@@ -26,22 +22,20 @@ pub(super) struct Running<S: ReplicatedState> {
 }
 
 impl<S: ReplicatedState> Running<S> {
-    /// Opens the files. The tasks run on `tasks`.
+    /// Opens the replica and its store. The tasks run on `tasks`, and `before_listening` is called
+    /// as late as possible before the replica takes the node's address.
     pub(super) fn open(
-        config: Arc<NodeConfig>,
-        status: watch::Sender<NodeStatus>,
+        local: Arc<LocalNode>,
         tasks: &Handle,
+        before_listening: impl FnOnce(),
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
-        if config.data_dir.exists() {
-            crate::release::check(&config.data_dir)?;
-            finish_removal(&config.data_dir)?;
-            let _lock = DirLock::acquire(&config.data_dir)?;
-            rebuild::settle_interrupted(&config.data_dir, store_opener::<S>())?;
-        }
-        let requests = NodeRequests::new(tasks.clone());
-        let (member, store) =
-            Member::open(config, status, tasks, Arc::clone(&requests), S::open_store)?;
+        let lock = crate::process::lock_replica(&local.config.data_dir)?;
+        let dir = local.config.data_dir.join("store");
+        let store = Arc::new(S::open_store(&dir).map_err(|error| Error::Store { dir, error })?);
+        let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
+        before_listening();
+        let member = Member::open(local, lock, Arc::clone(&store) as _, Arc::clone(&requests))?;
         let running = Arc::new(Self { member, store });
         let service = Arc::downgrade(&running);
         requests.set_service(service);
@@ -55,23 +49,19 @@ impl<S: ReplicatedState> Running<S> {
         command: &[u8],
         deadline: Instant,
     ) -> Attempt<S::Reply> {
-        let level = self.member.config.sync_level;
+        let level = self.member.local.config.sync_level;
         write::<S>(&self.member.replica, &self.store, name, command, level, deadline).await
     }
 }
 
 impl<S: ReplicatedState> NodeService for Running<S> {
-    fn member(&self) -> &Member {
-        &self.member
-    }
-
     fn write_encoded(
         self: Arc<Self>,
         name: Option<WriteName>,
         command: Vec<u8>,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
         Box::pin(async move {
-            let deadline = Instant::now() + self.member.config.write_timeout();
+            let deadline = Instant::now() + self.member.local.config.write_timeout();
             match self.write(name, &command, deadline).await {
                 Attempt::Replied(reply) => match postcard::to_stdvec(&reply) {
                     Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => NodeResponse::Written(reply),

@@ -10,7 +10,7 @@ use outrigger_replica::runtime::ReadLevel;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::member::Member;
-use super::protocol::{NodeRequest, NodeResponse, ask};
+use super::protocol::{Description, NodeRequest, NodeResponse, ask, describe, target};
 
 /// Longest pause of writes. The primary continues if the mirror has not caught up by then.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -66,7 +66,9 @@ pub(super) async fn leave(member: &Member) {
     let (Some(_), Some(config)) = (status.serving_epoch, status.config) else { return };
     let mirrors = config.replicas.iter().filter(|it| it.in_sync && it.instance != config.primary);
     for mirror in mirrors {
-        match timeout(TIMEOUT, ask(mirror.addresses.clone(), &NodeRequest::TakeOver)).await {
+        let group = member.replica.identity().cluster;
+        let successor = target(mirror.addresses.clone(), group, mirror.instance);
+        match timeout(TIMEOUT, ask(&successor, &NodeRequest::TakeOver)).await {
             Ok(Ok(NodeResponse::Changed)) => {
                 timeout(MAX_PAUSE, wait_until_all_know(member)).await.ok();
                 return;
@@ -79,9 +81,10 @@ pub(super) async fn leave(member: &Member) {
 
 /// Waits until no node forwards writes here. They would be in doubt when this node closes.
 async fn wait_until_all_know(member: &Member) {
-    let own = &member.config.address;
-    for address in member.members() {
-        while member.ask_to_describe(&address).await.is_some_and(|it| it.primary.contains(own)) {
+    let (own, group) = (&member.local.config.address, member.local.group());
+    for address in member.local.members() {
+        let forwards_here = |it: Description| it.group() == group && it.primary.contains(own);
+        while describe(&address).await.is_some_and(forwards_here) {
             sleep(RETRY_INTERVAL).await;
         }
     }

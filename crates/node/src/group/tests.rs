@@ -1,7 +1,7 @@
 //! Tests of a group of nodes in one process.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
@@ -10,13 +10,14 @@ use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
+use super::admin::GroupState;
 use super::protocol::NodeResponse;
 use super::requests::NodeService;
-use super::{Node, NodeConfig, NodeRole, NodeStatus, WriteError};
+use super::{InitError, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 use crate::state_machine::StateMachine;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Counters(BTreeMap<String, u64>);
+pub(super) struct Counters(pub(super) BTreeMap<String, u64>);
 
 impl StateMachine for Counters {
     type Command = (String, u64);
@@ -29,14 +30,14 @@ impl StateMachine for Counters {
     }
 }
 
-struct Group {
-    dir: TempDir,
-    peers: Vec<String>,
+pub(super) struct Group {
+    pub(super) dir: TempDir,
+    pub(super) peers: Vec<String>,
 }
 
 impl Group {
     /// Each group has loopback addresses of its own, so that no other socket can have its ports.
-    fn new(nodes: usize) -> Self {
+    pub(super) fn new(nodes: usize) -> Self {
         static GROUPS: AtomicU8 = AtomicU8::new(0);
         let (process, group) =
             (std::process::id() % 250 + 1, GROUPS.fetch_add(1, Ordering::Relaxed));
@@ -44,23 +45,33 @@ impl Group {
         Self { dir: tempfile::tempdir().unwrap(), peers }
     }
 
-    async fn open(&self, at: usize) -> Node<Counters> {
+    pub(super) async fn open(&self, at: usize) -> Node<Counters> {
         self.open_with(at, &self.peers).await
     }
 
     /// Opens a node that knows these peers.
-    async fn open_with(&self, at: usize, peers: &[String]) -> Node<Counters> {
+    pub(super) async fn open_with(&self, at: usize, peers: &[String]) -> Node<Counters> {
         let dir = self.dir.path().join(at.to_string());
-        let config = NodeConfig::new(dir, &self.peers[at], peers);
+        let config = founding_config(dir, &self.peers[at], peers);
         Node::open(config).await.unwrap()
     }
 }
 
-fn add(name: &str) -> (String, u64) {
+/// Every node of these tests asks for a founding at every start, which must do no harm while a
+/// peer that is not empty answers.
+pub(super) fn founding_config(dir: PathBuf, address: &str, peers: &[String]) -> NodeConfig {
+    NodeConfig::new(dir, address, peers).with_init(true)
+}
+
+async fn switch_over(address: &str, limit: Duration) -> Result<(), crate::Error> {
+    GroupState::read(&[address.to_owned()]).await?.switch_over(address, limit).await
+}
+
+pub(super) fn add(name: &str) -> (String, u64) {
     (name.to_owned(), 1)
 }
 
-async fn wait_for_role(node: &Node<Counters>, role: NodeRole) {
+pub(super) async fn wait_for_role(node: &Node<Counters>, role: NodeRole) {
     let mut status = node.status();
     let reached = status.wait_for(|status| status.role == role && status.in_sync >= 1);
     tokio::time::timeout(Duration::from_secs(60), reached).await.unwrap().unwrap();
@@ -99,7 +110,7 @@ async fn no_write_fails_in_a_switchover_or_when_the_primary_shuts_down() {
     let group = Group::new(3);
     let open = async |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        let config = NodeConfig::new(dir, &group.peers[at], &group.peers);
+        let config = founding_config(dir, &group.peers[at], &group.peers);
         let config = config.with_takeover_millis(600_000).with_write_timeout_millis(60_000);
         Node::<Counters>::open(config).await.unwrap()
     };
@@ -115,7 +126,7 @@ async fn no_write_fails_in_a_switchover_or_when_the_primary_shuts_down() {
             }
         });
     }
-    super::admin::switch_over(&group.peers[1], Duration::from_secs(60)).await.unwrap();
+    switch_over(&group.peers[1], Duration::from_secs(60)).await.unwrap();
     wait_for_role(&first, NodeRole::Mirror).await;
     wait_for_in_sync(&first, 2).await;
     wait_for_role(&second, NodeRole::Primary).await;
@@ -144,7 +155,7 @@ async fn a_second_start_is_refused_before_it_touches_the_store() {
     let dir = group.dir.path().join("0");
     // A store that is opened would fail on this, before anything fails on the lock.
     std::fs::write(dir.join("store/snapshot"), "as if it were being written").unwrap();
-    let second = Node::<Counters>::open(NodeConfig::new(dir, &group.peers[1], &group.peers[1..]));
+    let second = Node::<Counters>::open(founding_config(dir, &group.peers[1], &group.peers[1..]));
     assert!(matches!(second.await, Err(crate::Error::Lock(_))));
     assert_eq!(node.write(add("a")).await, Ok(2));
 }
@@ -157,7 +168,7 @@ async fn a_state_on_disk_survives_the_loss_of_its_primary() {
     let group = Group::new(3);
     let open = |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        Node::<OnDisk<Accounts>>::open(NodeConfig::new(dir, &group.peers[at], &group.peers))
+        Node::<OnDisk<Accounts>>::open(founding_config(dir, &group.peers[at], &group.peers))
     };
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
     let (first, second, third) = (first.unwrap(), second.unwrap(), third.unwrap());
@@ -182,7 +193,7 @@ async fn every_node_knows_where_the_primary_serves_clients() {
     let group = Group::new(3);
     let open = |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        let mut config = NodeConfig::new(dir, &group.peers[at], &group.peers);
+        let mut config = founding_config(dir, &group.peers[at], &group.peers);
         config.client_address = Some(format!("clients-{at}"));
         Node::<Counters>::open(config)
     };
@@ -219,7 +230,7 @@ async fn a_group_serves_again_after_all_nodes_were_closed() {
 }
 
 /// Waits until this many replicas are in sync.
-async fn wait_for_in_sync(node: &Node<Counters>, replicas: usize) {
+pub(super) async fn wait_for_in_sync(node: &Node<Counters>, replicas: usize) {
     let mut status = node.status();
     let reached = status.wait_for(|status| status.in_sync == replicas);
     tokio::time::timeout(Duration::from_secs(60), reached).await.unwrap().unwrap();
@@ -283,17 +294,17 @@ async fn a_node_that_nobody_added_is_no_member() {
         tokio::join!(group.open_with(0, old), group.open_with(1, old), group.open_with(2, old));
     assert_eq!(first.write(add("a")).await, Ok(1));
     let stranger = group.open(3).await;
-    let change = super::protocol::MemberChange::Rejoin { address: group.peers[3].clone() };
-    let refused = first.shared.change(change).await;
-    assert!(matches!(refused, Err(WriteError::NotWritten { .. })), "{refused:?}");
-    assert_eq!(stranger.status().borrow().role, NodeRole::Starting);
+    let refused = stranger.init().await;
+    assert!(matches!(refused, Err(InitError::Refused { .. })), "{refused:?}");
+    let status = stranger.status().borrow().clone();
+    assert_eq!((status.role, status.group), (NodeRole::Starting, None));
 }
 
 #[tokio::test]
 async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
     let group = Group::new(4);
     let old = &group.peers[..3];
-    let mut config = NodeConfig::new(group.dir.path().join("0"), &old[0], old);
+    let mut config = founding_config(group.dir.path().join("0"), &old[0], old);
     config.retain_bytes = 0;
     let (first, second, _third) = tokio::join!(
         Node::<Counters>::open(config),
@@ -303,7 +314,7 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
     let first = first.unwrap();
     wait_for_in_sync(&first, 2).await;
     let name = "x".repeat(900_000);
-    let replica = first.shared.running().member.replica.clone();
+    let replica = first.shared.running().unwrap().member.replica.clone();
     while replica.log_start() == Lsn::ZERO {
         first.write((name.clone(), 1)).await.unwrap();
     }
@@ -323,7 +334,7 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
 #[tokio::test]
 async fn a_write_on_a_primary_without_the_others_ends_in_time() {
     let group = Group::new(3);
-    let mut config = NodeConfig::new(group.dir.path().join("0"), &group.peers[0], &group.peers);
+    let mut config = founding_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
     config.write_timeout_millis = 300;
     let (first, second, third) =
         tokio::join!(Node::<Counters>::open(config), group.open(1), group.open(2));
@@ -336,7 +347,7 @@ async fn a_write_on_a_primary_without_the_others_ends_in_time() {
     let refused = first.write(add("a")).await;
     assert!(matches!(refused, Err(WriteError::InDoubt { .. })), "{refused:?}");
     // Nor does it claim to be the primary: it cannot know that.
-    let switchover = super::admin::switch_over(&group.peers[0], Duration::from_millis(500));
+    let switchover = switch_over(&group.peers[0], Duration::from_millis(500));
     assert!(switchover.await.is_err());
 }
 
@@ -396,7 +407,7 @@ async fn large_commands_and_replies_are_refused_at_once() {
     assert!(third.read(ReadLevel::Local, |state| state.0.len()).await.is_err(), "it only votes");
 }
 
-/// A new node enters the group of its peers by replacing its own empty replica.
+/// A node creates its vote first, and its replica after that.
 #[tokio::test]
 async fn a_node_that_was_killed_while_it_entered_its_group_starts_again() {
     let group = Group::new(4);
@@ -408,10 +419,10 @@ async fn a_node_that_was_killed_while_it_entered_its_group_starts_again() {
     first.add_node(&group.peers[3], true).await.unwrap();
     wait_for_in_sync(&new, 3).await;
     new.shutdown().await.unwrap();
-    // As if the process had ended halfway.
     let dir = group.dir.path().join("3");
-    std::fs::write(dir.join("removing"), "").unwrap();
-    std::fs::remove_file(dir.join("control-0")).unwrap();
+    for name in ["control-0", "control-1", "wal", "store"] {
+        outrigger_wal::disk::plain::remove_all(&dir.join(name)).unwrap();
+    }
     let new = group.open(3).await;
     wait_for_in_sync(&new, 3).await;
     assert_eq!(new.write(add("a")).await, Ok(2));
@@ -429,7 +440,7 @@ async fn a_group_serves_again_after_all_nodes_have_moved() {
         node.shutdown().await.unwrap();
     }
     let open = |at: usize| {
-        let mut config = NodeConfig::new(group.dir.path().join(at.to_string()), &new[at], new);
+        let mut config = founding_config(group.dir.path().join(at.to_string()), &new[at], new);
         config.previous_address = Some(old[at].clone());
         Node::<Counters>::open(config)
     };
@@ -450,25 +461,9 @@ async fn a_command_that_cannot_be_decoded_is_not_written() {
     let group = Group::new(3);
     let (first, _second, _third) = tokio::join!(group.open(0), group.open(1), group.open(2));
     assert_eq!(first.write(add("a")).await, Ok(1));
-    let garbage = first.shared.running().write_encoded(None, vec![0xFF; 3]).await;
+    let garbage = first.shared.running().unwrap().write_encoded(None, vec![0xFF; 3]).await;
     assert!(matches!(garbage, NodeResponse::NotWritten(_)), "{garbage:?}");
     assert_eq!(first.write(add("a")).await, Ok(2));
-}
-
-/// A vote that is created twice forgets the promises of the first one.
-#[tokio::test]
-async fn a_closed_node_does_not_create_its_vote_again() {
-    let group = Group::new(3);
-    let (first, _second, _third) = tokio::join!(group.open(0), group.open(1), group.open(2));
-    assert_eq!(first.write(add("a")).await, Ok(1));
-    let member = Arc::clone(&first.shared.running().member);
-    let acceptor = member.acceptor_for_tests();
-    first.shutdown().await.unwrap();
-    let votes =
-        || ["voter-0", "voter-1"].map(|name| std::fs::read(group.dir.path().join("0").join(name)));
-    let before = votes().map(Result::unwrap);
-    member.create_vote(acceptor).unwrap();
-    assert_eq!(votes().map(Result::unwrap), before);
 }
 
 #[test]
@@ -490,8 +485,10 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
         Node::<Counters>::open_blocking(config.with_takeover_millis(60_000)).unwrap()
     };
     let nodes = [0, 1, 2].map(open);
+    nodes[1].init_blocking().unwrap();
+    nodes[0].write_blocking(add("b")).unwrap();
     let name = "a".repeat(20_000);
-    let primary = &nodes[0].shared.running().member.replica.clone();
+    let primary = &nodes[0].shared.running().unwrap().member.replica.clone();
     let pair = || primary.status().config.filter(|config| config.in_sync_set().count() == 2);
     let (mut total, mut checked) = (0, 0);
     while checked < 50 {
@@ -518,7 +515,7 @@ async fn a_new_group_restores_itself_from_the_archive_of_a_lost_one() {
     let url = format!("file://{}/archive", group.dir.path().display());
     let open = async |name: &str, change: &dyn Fn(NodeConfig) -> NodeConfig| {
         let open = |at: usize| {
-            let config = NodeConfig::new(
+            let config = founding_config(
                 group.dir.path().join(format!("{name}{at}")),
                 &group.peers[at],
                 &group.peers,
@@ -545,7 +542,7 @@ async fn a_new_group_restores_itself_from_the_archive_of_a_lost_one() {
     assert_eq!(old[0].write(add("a")).await, Ok(2));
     close(old).await;
 
-    // Equal peers give equal ids, but this group has another history.
+    // Another group at the same addresses must leave the archive alone.
     let stranger = open("stranger", &|config| config.with_archive(&url)).await;
     while stranger[0].archive_status().unwrap().failure.is_none() {
         stranger[0].write(add("a")).await.unwrap();

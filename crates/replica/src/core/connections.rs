@@ -180,8 +180,8 @@ impl ReplicaCore {
                 }
             }
             Message::Data { start, lens, .. } => self.on_tail_blocks(link, start, &lens, body, out),
-            Message::NeedsBaseBackup { text } => {
-                out.push(Action::Event(Event::NeedsBaseBackup { text }));
+            Message::NeedsBaseBackup { text, risk } => {
+                out.push(Action::Event(Event::NeedsBaseBackup { text, risk }));
                 up.require_base_backup();
                 self.drop_connection(link, "the replica needs a base backup", out);
             }

@@ -3,7 +3,7 @@
 //! The runtime and the simulator carry out the actions and feed their results back as inputs.
 
 use bytes::Bytes;
-use outrigger_net::message::{Envelope, Message};
+use outrigger_net::message::{Envelope, Message, RebuildRisk};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_wal::disk::{DiskError, DiskOp, DiskOutput, OpId};
 use outrigger_wal::format::Block;
@@ -282,8 +282,10 @@ pub enum Event {
     },
     /// A replica cannot continue from its data and needs a base backup.
     NeedsBaseBackup {
-        /// The cause, for people.
+        /// The reason.
         text: String,
+        /// What replacing its data would cost.
+        risk: RebuildRisk,
     },
     /// This replica cannot become primary: its log ends below its durable floor.
     BelowDurableFloor {

@@ -7,7 +7,9 @@
 
 use bytes::Bytes;
 use outrigger_net::handshake::{LocalIdentity, check_hello};
-use outrigger_net::message::{Capabilities, Envelope, Message, RefusalReason, Role as PeerRole};
+use outrigger_net::message::{
+    Capabilities, Envelope, Message, RebuildRisk, RefusalReason, Role as PeerRole,
+};
 use outrigger_net::receiver::Stage;
 use outrigger_wal::format::Block;
 use outrigger_wal::recover::RecoveredLog;
@@ -62,10 +64,10 @@ impl ReplicaCore {
     }
 
     /// Tells the primary that this replica needs a base backup, and ends the stream.
-    fn request_base_backup(&mut self, text: String, out: &mut Vec<Action>) {
+    fn request_base_backup(&mut self, text: String, risk: RebuildRisk, out: &mut Vec<Action>) {
         if let Some(stream) = self.phase.stream() {
             let (link, session) = (stream.link(), stream.session());
-            self.output(out).send_needs_base_backup(link, session, text);
+            self.output(out).send_needs_base_backup(link, session, text, risk);
             self.close_stream(out);
         }
     }
@@ -163,9 +165,12 @@ impl ReplicaCore {
         stream.on_received(now);
         match (stream.stage(), message) {
             (Stage::Negotiating, Message::Start { from, hash, in_sync }) => {
-                match self.check_start(from, hash) {
-                    Ok(()) => self.begin_stream(from, hash, in_sync),
-                    Err(text) => self.request_base_backup(text, out),
+                if let Err(text) = self.check_start(from, hash) {
+                    self.request_base_backup(text, RebuildRisk::LosesCommits, out);
+                } else if let Some(text) = self.store_corruption.clone() {
+                    self.request_base_backup(text, RebuildRisk::None, out);
+                } else {
+                    self.begin_stream(from, hash, in_sync);
                 }
             }
             (Stage::Negotiating, Message::Fetch { from, to }) if from < to.min(end) => {
@@ -199,8 +204,8 @@ impl ReplicaCore {
             }
             (_, Message::SteppedDown { epoch, at }) => out.push(Action::SteppedDown { epoch, at }),
             (_, Message::Keepalive) => {}
-            (_, Message::NeedsBaseBackup { text }) => {
-                out.push(Action::Event(Event::NeedsBaseBackup { text }));
+            (_, Message::NeedsBaseBackup { text, risk }) => {
+                out.push(Action::Event(Event::NeedsBaseBackup { text, risk }));
                 self.close_stream(out);
             }
             (_, Message::Refuse { text, .. }) => {
@@ -218,9 +223,7 @@ impl ReplicaCore {
     fn check_start(&self, from: Lsn, hash: RunningHash) -> Result<(), String> {
         let end = self.log.end();
         let committed = self.commit.max(self.control.commit.lsn.min(end));
-        if let Some(text) = &self.store_corruption {
-            Err(text.clone())
-        } else if from > end || (from == end && hash != self.log.hash()) {
+        if from > end || (from == end && hash != self.log.hash()) {
             Err(format!(
                 "the primary continues at {from}, which does not match this log; it ends at {end}"
             ))
@@ -371,7 +374,7 @@ impl ReplicaCore {
         self.control.truncation = None;
         self.control_writer.persist();
         if self.phase.stream().is_some() {
-            self.request_base_backup(error.to_string(), out);
+            self.request_base_backup(error.to_string(), RebuildRisk::LosesCommits, out);
         } else {
             let reason = "the local log cannot be truncated where it diverges from the most \
                           advanced replica";

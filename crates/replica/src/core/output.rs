@@ -1,6 +1,6 @@
 //! Output of one step: actions for the driver, and messages with the fields that all of them share.
 
-use outrigger_net::message::{Envelope, Message, SessionId};
+use outrigger_net::message::{Envelope, Message, RebuildRisk, SessionId};
 use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, Lsn, Micros};
 
@@ -64,8 +64,9 @@ impl<'a> Output<'a> {
         link: LinkId,
         session: SessionId,
         text: String,
+        risk: RebuildRisk,
     ) {
-        self.push(Action::Event(Event::NeedsBaseBackup { text: text.clone() }));
-        self.send(link, session, Message::NeedsBaseBackup { text });
+        self.push(Action::Event(Event::NeedsBaseBackup { text: text.clone(), risk }));
+        self.send(link, session, Message::NeedsBaseBackup { text, risk });
     }
 }

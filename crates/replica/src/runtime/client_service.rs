@@ -7,9 +7,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::frame::{Limits, encode, encode_response};
-use outrigger_net::message::{Envelope, Message, RefusalReason, Role};
+use outrigger_net::handshake::{LocalIdentity, check_hello, is_named};
+use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::PeerIdentity;
+use outrigger_net::shard_config::ConfigVersion;
 use outrigger_net::transport::{ConnectionId, Outbox};
+use outrigger_wal::ClusterId;
+
+use crate::control::Identity;
 
 /// Handles requests of clients.
 ///
@@ -30,6 +35,42 @@ pub struct ClientHandle {
 }
 
 impl ClientHandle {
+    /// Checks the `Hello` of a client and answers it. Returns `None` if the client is refused.
+    pub(super) fn welcome(
+        identity: Identity,
+        outbox: &Outbox,
+        envelope: &Envelope,
+        hello: &Message,
+    ) -> Option<Self> {
+        let Identity { cluster, shard, instance, log, .. } = identity;
+        let capabilities = Capabilities::CURRENT;
+        let local = LocalIdentity { cluster, shard, instance, log, capabilities };
+        let mut checked = *envelope;
+        // A client that names no cluster learns it from the answer.
+        if checked.cluster == ClusterId::default() {
+            checked.cluster = cluster;
+        }
+        let protocol = match check_hello(&local, &checked, hello) {
+            Ok(negotiated) => negotiated.protocol,
+            Err((reason, text)) => {
+                refuse(identity, outbox, envelope, reason, text);
+                return None;
+            }
+        };
+        let Message::Hello { role, .. } = hello else { return None };
+        let answer = answer_envelope(identity, envelope);
+        let welcome = Message::Welcome {
+            from: instance,
+            protocol,
+            capabilities,
+            history: History::default(),
+        };
+        let connection = ConnectionHandle { outbox: outbox.clone() };
+        connection.send(&answer, &welcome);
+        connection.keep_alive(&answer);
+        Some(connection.client(answer, *role, is_named(envelope, hello)))
+    }
+
     /// Returns the id of the connection. Ids are never reused.
     #[must_use]
     pub fn id(&self) -> ConnectionId {
@@ -99,6 +140,25 @@ impl ClientHandle {
             }
         }
     }
+}
+
+/// Refuses the `Hello` that came in `envelope`, and closes its connection.
+pub(super) fn refuse(
+    identity: Identity,
+    outbox: &Outbox,
+    envelope: &Envelope,
+    reason: RefusalReason,
+    text: String,
+) {
+    tracing::info!(?reason, %text, "refused a client");
+    let connection = ConnectionHandle { outbox: outbox.clone() };
+    connection.send(&answer_envelope(identity, envelope), &Message::Refuse { reason, text });
+    connection.hang_up();
+}
+
+const fn answer_envelope(identity: Identity, request: &Envelope) -> Envelope {
+    let Identity { cluster, shard, .. } = identity;
+    Envelope { cluster, shard, version: ConfigVersion(0), ..*request }
 }
 
 /// Handles whole connections, including the handshake. The coordinator uses this because it checks

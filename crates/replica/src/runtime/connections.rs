@@ -14,21 +14,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::frame::{Frame, Limits, encode};
-use outrigger_net::handshake::{LocalIdentity, check_hello, is_named};
-use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
-use outrigger_net::shard_config::ConfigVersion;
+use outrigger_net::message::{Capabilities, Envelope, Message, RefusalReason, Role};
 use outrigger_net::transport::{
     ConnectionId, Listener, OnEvent, Outbox, PeerEvent, ReceivePermit, Side, TransportConfig,
     connect_to_any_with, run_tcp,
 };
-use outrigger_wal::{ClusterId, InstanceId};
+use outrigger_wal::InstanceId;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Timeout;
 
 use super::ReplicaError;
-use super::client_service::{ClientHandle, ClientService, ConnectionHandle};
+use super::client_service::{ClientHandle, ClientService, ConnectionHandle, refuse};
 use super::driver::Shared;
 use crate::control::Identity;
 use crate::core::{Input, LinkId};
@@ -415,9 +413,16 @@ impl Connections {
                 }
                 if let Message::Hello { role: Role::Client | Role::Operator, .. } = &message {
                     let outbox = link.outbox.clone();
-                    match self.welcome_client(&outbox, &envelope, &message) {
-                        Some(client) => link.kind = Kind::Client(client),
-                        None => outbox.close(),
+                    let is_served = matches!(*self.service.read(), ClientService::Requests(_));
+                    let client = if is_served {
+                        ClientHandle::welcome(self.identity, &outbox, &envelope, &message)
+                    } else {
+                        let text = "this replica serves no clients".to_owned();
+                        refuse(self.identity, &outbox, &envelope, RefusalReason::NotReady, text);
+                        None
+                    };
+                    if let Some(client) = client {
+                        link.kind = Kind::Client(client);
                     }
                     return;
                 }
@@ -429,63 +434,6 @@ impl Connections {
                 shared.push_frame(Input::Frame { link: link_id, envelope, message, body }, permit);
             }
         }
-    }
-
-    /// Checks the `Hello` of a client and answers it. Returns `None` if the client is refused.
-    fn welcome_client(
-        &self,
-        outbox: &Outbox,
-        envelope: &Envelope,
-        hello: &Message,
-    ) -> Option<ClientHandle> {
-        let local = LocalIdentity {
-            cluster: self.identity.cluster,
-            shard: self.identity.shard,
-            instance: self.identity.instance,
-            log: self.identity.log,
-            capabilities: Capabilities::CURRENT,
-        };
-        let answer = Envelope {
-            cluster: self.identity.cluster,
-            shard: self.identity.shard,
-            version: ConfigVersion(0),
-            ..*envelope
-        };
-        let verdict = if matches!(*self.service.read(), ClientService::Requests(_)) {
-            let mut checked_envelope = *envelope;
-            // A client may not know the cluster id yet. Without a coordinator it cannot learn it.
-            if checked_envelope.cluster == ClusterId::default() {
-                checked_envelope.cluster = self.identity.cluster;
-            }
-            check_hello(&local, &checked_envelope, hello)
-        } else {
-            Err((RefusalReason::NotReady, "this replica serves no clients".to_owned()))
-        };
-        let message = match verdict {
-            Ok(chosen) => Message::Welcome {
-                from: self.identity.instance,
-                protocol: chosen.protocol,
-                capabilities: Capabilities::CURRENT,
-                history: History::default(),
-            },
-            Err((reason, text)) => {
-                tracing::info!(?reason, %text, "refused a client");
-                let refusal = encode(&answer, &Message::Refuse { reason, text });
-                if let Ok(head) = refusal {
-                    outbox.try_send(head, Vec::new()).ok();
-                }
-                return None;
-            }
-        };
-        let head = encode(&answer, &message).ok()?;
-        outbox.open(Limits::REQUESTS);
-        outbox.try_send(head, Vec::new()).ok()?;
-        if let Ok(keepalive) = encode(&answer, &Message::Keepalive) {
-            outbox.set_keepalive(keepalive);
-        }
-        let Message::Hello { role, .. } = hello else { return None };
-        let is_named = is_named(envelope, hello);
-        Some(ClientHandle { outbox: outbox.clone(), envelope: answer, role: *role, is_named })
     }
 
     fn on_request(&self, client: &ClientHandle, message: Message) {

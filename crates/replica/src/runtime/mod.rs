@@ -27,6 +27,7 @@ mod driver;
 mod error;
 mod open;
 mod reads;
+mod request_port;
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -35,6 +36,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use outrigger_net::message::RebuildRisk;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_net::transport::TransportConfig;
 use outrigger_wal::disk::lock::DirLock;
@@ -51,6 +53,7 @@ pub use self::commit::{CommitOutcome, PendingCommit};
 pub use self::config_store::{ConfigSink, ConfigStore};
 pub use self::error::ReplicaError;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
+pub use self::request_port::RequestPort;
 use crate::control::{ControlFile, Identity};
 pub use crate::core::{
     AtLimit, PauseAt, RetainReason, SlotBudget, SlotStatus, StreamState, StreamStatus,
@@ -184,9 +187,22 @@ pub struct Status {
     /// The log removed by the last truncation since the replica was opened.
     pub last_truncation: Option<SavedRange>,
     /// Why a mirror last needed a base backup since it was opened.
-    pub needs_base_backup: Option<String>,
+    pub needs_base_backup: Option<BaseBackupNeed>,
     /// The cause, if the replica has failed.
     pub failed: Option<String>,
+}
+
+/// Why a mirror cannot follow a primary with the data that it has.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct BaseBackupNeed {
+    /// The epoch of that primary. Another primary may have other data, so this says nothing about
+    /// later epochs.
+    pub epoch: Epoch,
+    /// The reason.
+    pub reason: String,
+    /// What replacing the mirror's data by that primary's would cost.
+    pub risk: RebuildRisk,
 }
 
 /// The newest configuration and coordinator that an instance has accepted.

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::group::NodeRole;
-use outrigger_node::group::admin::{GroupState, NodeReport, switch_over};
+use outrigger_node::group::admin::{GroupState, NodeReport};
 use outrigger_node::process;
 use outrigger_wal::Lsn;
 
@@ -36,6 +36,8 @@ pub(super) struct Group {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
+    /// Found a group of running nodes with empty directories; once, when the group is new
+    Init,
     /// Show the role and the progress of each node, and what needs attention
     State,
     /// Make a mirror the primary, without a failed write
@@ -66,9 +68,18 @@ impl Group {
         let state = runtime.block_on(GroupState::read(&self.peers))?;
         let done = match self.verb {
             Verb::State => return print_state(&state, self.json),
+            Verb::Init => {
+                runtime.block_on(state.init())?;
+                let group = runtime.block_on(GroupState::read(&self.peers))?.newest;
+                let (id, members) = (group.group().unwrap_or_default(), group.members.join(", "));
+                match state.newest.group() {
+                    None => format!("founded group {id} of {members}"),
+                    Some(_) => format!("group {id} of {members} was founded before"),
+                }
+            }
             Verb::Switchover { to } => {
                 let to = to.map_or_else(|| mirror_in_sync(&state), Ok)?;
-                runtime.block_on(switch_over(&to, limit))?;
+                runtime.block_on(state.switch_over(&to, limit))?;
                 format!("{to} is the primary")
             }
             Verb::AddNode { address, witness } => {
@@ -86,7 +97,7 @@ impl Group {
 }
 
 fn mirror_in_sync(state: &GroupState) -> Result<String, Error> {
-    let mirrors = state.nodes.values().flatten().filter(|node| node.role == NodeRole::Mirror);
+    let mirrors = state.reports().filter(|node| node.role == NodeRole::Mirror);
     let mut addresses = mirrors.map(|node| &node.address);
     addresses.find(|at| state.newest.replicas.get(*at) == Some(&true)).cloned().ok_or_else(|| {
         Error::Denied { text: "no mirror is in sync; see `outrigger group state`".to_owned() }
@@ -101,9 +112,11 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
         warnings.extend(problem.map(|problem| format!("{address} {problem}")));
     }
     let members = &state.newest.members;
-    let voting =
-        members.iter().filter(|at| state.nodes.get(*at).is_some_and(Result::is_ok)).count();
-    if voting <= members.len() / 2 {
+    let voting = state.reports().filter(|node| members.contains(&node.address)).count();
+    if state.newest.group().is_none() {
+        let advice = "if they are new, found a group with `outrigger group init`";
+        warnings.push(format!("these nodes are empty; {advice}"));
+    } else if voting <= members.len() / 2 {
         warnings.push(format!(
             "{voting} of {} nodes answer, so nothing fails over and writes may wait; start the \
              others",
@@ -114,6 +127,9 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
     }
     let mut page = Page::default();
     page.rows("nodes", "", COLUMNS, rows);
+    if let Some(group) = state.newest.group() {
+        page.remark("notes", format!("the id of this group is {group}"));
+    }
     for warning in &warnings {
         page.remark("warnings", warning);
     }
@@ -132,10 +148,16 @@ fn problem(
             "does not answer: {cause}; start it, or remove it with `outrigger group remove-node \
              {address}`"
         )),
+        Ok(node) if is_stranger(state, node) => Some(format!(
+            "belongs to another group, {}, and takes no part in this one; if it should be a \
+             member, move its directory away and start it with an empty one",
+            node.group().unwrap_or_default()
+        )),
         Ok(NodeReport { trouble: Some(cause), .. }) => Some(format!("cannot write: {cause}")),
         Ok(_) if !state.newest.members.contains(address) => {
             Some(format!("is no member; add it with `outrigger group add-node {address}`"))
         }
+        Ok(NodeReport { waiting: Some(reason), .. }) => Some(format!("is waiting: {reason}")),
         Ok(node) if node.role == NodeRole::Starting => Some("is starting; wait for it".to_owned()),
         Ok(_) if state.newest.replicas.get(address) == Some(&false) => {
             Some("is not in sync, so it cannot take over; it catches up by itself".to_owned())
@@ -144,13 +166,20 @@ fn problem(
     }
 }
 
+fn is_stranger(state: &GroupState, node: &NodeReport) -> bool {
+    node.group().is_some() && node.group() != state.newest.group()
+}
+
 fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
     let role = report.map_or("down", |node| match node.role {
+        _ if node.group().is_none() => "empty",
+        _ if is_stranger(state, node) => "other group",
         NodeRole::Primary => "primary",
         NodeRole::Mirror => "mirror",
         NodeRole::Witness => "witness",
         _ => "starting",
     });
+    let report = report.filter(|node| !is_stranger(state, node));
     let in_sync = state.newest.replicas.get(address).copied();
     let cells = [
         in_sync.map(Cell::from),

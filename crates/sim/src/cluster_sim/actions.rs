@@ -323,7 +323,7 @@ impl ClusterSim {
                 self.counts.count("replicas that joined the in-sync set")
             }
             CoreEvent::LeftInSync { .. } => self.counts.count("replicas that left the in-sync set"),
-            CoreEvent::NeedsBaseBackup { text } => {
+            CoreEvent::NeedsBaseBackup { text, .. } => {
                 self.counts.count("replicas that need a base backup");
                 self.trace(|| format!("p{at}: {text}"));
                 // The process of a mirror exits, so that the coordinator learns why it needs

@@ -159,8 +159,8 @@ impl Peers {
                 up.is_start_sent = true;
                 match up.sender.on_welcome(mine, theirs) {
                     WelcomeOutcome::Start(at) => start.push((up.link, at)),
-                    WelcomeOutcome::NeedsBaseBackup(text) => {
-                        output.send_needs_base_backup(up.link, up.session, text);
+                    WelcomeOutcome::NeedsBaseBackup { text, risk } => {
+                        output.send_needs_base_backup(up.link, up.session, text, risk);
                     }
                 }
             }

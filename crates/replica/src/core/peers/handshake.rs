@@ -3,7 +3,7 @@
 //! S1: an acknowledgement counts only in its own session and epoch, and if it matches the log. The
 //! core checks session and epoch before it calls these methods.
 
-use outrigger_net::message::{Capabilities, History, Message, SessionId};
+use outrigger_net::message::{Capabilities, History, Message, RebuildRisk, SessionId};
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{Error, InstanceId, Lsn, Micros, RunningHash};
 
@@ -81,7 +81,7 @@ impl Peers {
     ) {
         let connection = self.by_link(link).and_then(|(_, peer)| peer.connected());
         let session = connection.map(|up| up.session).unwrap_or_default();
-        output.send_needs_base_backup(link, session, text);
+        output.send_needs_base_backup(link, session, text, RebuildRisk::None);
     }
 
     /// Tells a replica that it needs a base backup, because its log cannot be continued.
@@ -95,7 +95,10 @@ impl Peers {
         let Some(up) = peer.connected() else { return };
         up.require_base_backup();
         let text = format!("replica {instance} cannot continue from the end of its log: {error}");
-        output.send_needs_base_backup(link, up.session, text);
+        // A log that ends inside one of our blocks is not a prefix of ours.
+        let has_diverged = matches!(error, Error::NotABoundary { .. });
+        let risk = if has_diverged { RebuildRisk::LosesCommits } else { RebuildRisk::None };
+        output.send_needs_base_backup(link, up.session, text, risk);
     }
 
     /// Counts an acknowledgement of a closed session. Only tests without rule S1 do that.

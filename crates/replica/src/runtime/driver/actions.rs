@@ -10,8 +10,8 @@ use outrigger_wal::format::Block;
 use outrigger_wal::recover::{RecoverOptions, recover};
 use outrigger_wal::{Error, Lsn, RunningHash, ShardId, Watermark};
 
-use super::super::Join;
 use super::super::commit::{EpochHandle, LevelMarks};
+use super::super::{BaseBackupNeed, Join};
 use super::{CallerWrite, DriverState, Shared};
 use crate::core::{Action, Event, Input, Role};
 
@@ -162,10 +162,12 @@ impl Shared {
                 tracing::error!(%shard, %replica, %limit, advice, "writes are paused because a \
                     replica is too far behind");
             }
-            Event::NeedsBaseBackup { text } => {
+            Event::NeedsBaseBackup { text, risk } => {
                 // On a primary, this event is about one of its mirrors.
                 if state.core.role() == Role::Mirror {
-                    self.status.lock().needs_base_backup = Some(text.clone());
+                    let (epoch, reason) = (state.core.epoch(), text.clone());
+                    let need = BaseBackupNeed { epoch, reason, risk: *risk };
+                    self.status.lock().needs_base_backup = Some(need);
                 }
                 tracing::warn!(
                     %shard, %text,

@@ -1,0 +1,184 @@
+//! The directory of a node: its vote, and the creation of its replica.
+//!
+//! The vote is what makes a node part of a group, so it is created first, and a replica that is
+//! missing after a crash is created at the next start. It lives in `vote/` with a lock of its own,
+//! which the node holds for as long as it is open. The lock of the directory itself belongs to the
+//! replica, and passes to a rebuild and back.
+
+use std::path::{Path, PathBuf};
+
+use outrigger_archive::restore::STAGING_DIR;
+use outrigger_cluster::dual_slot_file::FileSlots;
+use outrigger_cluster::voters::{Acceptor, VoterFile};
+use outrigger_replica::control::{ControlError, Identity};
+use outrigger_replica::rules::Rules;
+use outrigger_replica::runtime::{Replica, ReplicaError};
+use outrigger_wal::disk::lock::DirLock;
+use outrigger_wal::disk::plain;
+use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
+
+use super::archive::FOUNDING_DIR;
+use super::config::NodeConfig;
+use super::protocol::SHARD;
+use crate::application::OpenStore;
+use crate::error::Error;
+use crate::process::replica_error;
+use crate::voter_host::VoterHost;
+use crate::{data_dir, rebuild, release};
+
+const VOTE_DIR: &str = "vote";
+/// The file in [`VOTE_DIR`] with the instance id and the address of a node that has no replica yet.
+/// A founding names the id, so it has to survive a restart.
+const INSTANCE_FILE: &str = "instance";
+/// The entries of its directory that a node may replace or remove as a whole.
+const REPLACED_ENTRIES: [&str; 7] =
+    ["wal", "store", "rebuild", "rebuilding", "set-aside", STAGING_DIR, FOUNDING_DIR];
+
+/// What a node finds in its directory.
+pub(super) struct NodeFiles {
+    pub(super) lock: DirLock,
+    pub(super) instance: InstanceId,
+    /// The group of the replica, if there is a replica.
+    pub(super) replica_group: Option<ClusterId>,
+    pub(super) vote: Option<VoterHost>,
+}
+
+/// Locks the directory of a node, which is created if it is missing.
+pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFiles, Error> {
+    let (dir, vote_dir) = (&config.data_dir, config.data_dir.join(VOTE_DIR));
+    data_dir::create_dir(dir)?;
+    let _replica_lock = DirLock::acquire(dir)?;
+    release::check(dir)?;
+    if !vote_dir.exists() && !dir.join("control-0").exists() {
+        check_names_are_free(dir)?;
+    }
+    data_dir::create_dir(&vote_dir)?;
+    let lock = DirLock::acquire(&vote_dir)?;
+    rebuild::settle_interrupted(dir, OpenStore::clone(open_store))?;
+    let vote = match VoterFile::open(Box::new(FileSlots::new(&vote_dir, "voter")), Rules::all()) {
+        Ok(file) => Some(VoterHost::new(file)),
+        Err(outrigger_cluster::Error::VoterLost { .. }) => None,
+        Err(error) => {
+            return Err(Error::slots(dir, error, "move the directory away; the node joins again"));
+        }
+    };
+    let (instance, replica_group) = match read_identity(dir)? {
+        Some(identity) => (identity.instance, Some(identity.cluster)),
+        None => {
+            if vote.is_none() {
+                check_empty(config, open_store)?;
+            }
+            (first_instance(config)?, None)
+        }
+    };
+    if let (Some(vote), Some(group)) = (&vote, replica_group)
+        && vote.acceptor().cluster() != group
+    {
+        return Err(Error::Path {
+            path: dir.clone(),
+            cause: "holds a vote and a replica of different groups".to_owned(),
+            advice: "move the directory away; the node joins again",
+        });
+    }
+    Ok(NodeFiles { lock, instance, replica_group, vote })
+}
+
+fn read_identity(dir: &Path) -> Result<Option<Identity>, Error> {
+    match Replica::read_identity(dir) {
+        Ok(identity) => Ok(Some(identity)),
+        Err(ReplicaError::Control { cause: ControlError::Missing, .. }) => Ok(None),
+        Err(error) => Err(replica_error(dir, error)),
+    }
+}
+
+/// Refuses a new directory in which somebody else uses a name whose contents a node replaces.
+fn check_names_are_free(dir: &Path) -> Result<(), Error> {
+    let Some(name) = REPLACED_ENTRIES.iter().find(|name| is_in_use(&dir.join(name))) else {
+        return Ok(());
+    };
+    Err(Error::Path {
+        path: dir.to_owned(),
+        cause: format!("is not the directory of a node, and `{name}` in it has other data"),
+        advice: "a node begins with an empty state, so choose an empty directory",
+    })
+}
+
+fn is_in_use(path: &Path) -> bool {
+    path.read_dir().map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
+}
+
+/// Refuses a directory that belongs to no group and holds data all the same. Its node would tell
+/// its peers that it is empty, and a rebuild would replace that data.
+fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
+    let (dir, store) = (&config.data_dir, config.data_dir.join("store"));
+    // A restore puts its own store here, so the place has to stay free.
+    let has_state = if config.restore.is_some() && !store.exists() {
+        false
+    } else {
+        let opened = open_store(&store).map_err(|error| Error::Store { dir: store, error })?;
+        opened.applied() > Lsn::ZERO
+    };
+    if has_state || is_in_use(&dir.join("wal")) {
+        return Err(Error::Path {
+            path: dir.clone(),
+            cause: "holds a log or a state, but neither a control file nor a vote".to_owned(),
+            advice: "move the directory away, or choose an empty one",
+        });
+    }
+    Ok(())
+}
+
+/// Returns the id that the replica of this node is going to have.
+fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
+    let path = instance_file(&config.data_dir);
+    let text = std::fs::read_to_string(&path).unwrap_or_default();
+    // Machines are often cloned from one on which the program has run. They differ in the address.
+    let own = text.trim_end().split_once(' ').filter(|(_, address)| *address == config.address);
+    if let Some(instance) = own.and_then(|(instance, _)| instance.parse().ok()) {
+        return Ok(instance);
+    }
+    let (instance, new) = (InstanceId(data_dir::random()?), path.with_extension("new"));
+    std::fs::write(&new, format!("{instance} {}\n", config.address))
+        .and_then(|()| plain::replace(&new, &path).map_err(std::io::Error::other))
+        .map_err(|cause| Error::file("cannot be written", &path, cause))?;
+    Ok(instance)
+}
+
+fn instance_file(dir: &Path) -> PathBuf {
+    dir.join(VOTE_DIR).join(INSTANCE_FILE)
+}
+
+/// Creates the vote of a node. A node that has one is refused.
+///
+/// # Durability
+/// The vote is durable when this returns.
+pub(super) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, Error> {
+    let slots = Box::new(FileSlots::new(dir.join(VOTE_DIR), "voter"));
+    let file = VoterFile::create(slots, acceptor, Rules::all());
+    file.map(VoterHost::new).map_err(|error| Error::Catalog { dir: dir.to_owned(), error })
+}
+
+/// Creates the replica of a node that has a vote, unless it exists.
+pub(super) fn create_replica(
+    dir: &Path,
+    instance: InstanceId,
+    vote: &Acceptor,
+) -> Result<(), Error> {
+    if read_identity(dir)?.is_none() {
+        let identity = identity(vote.cluster(), instance);
+        let is_founder = vote.accepted().config.primary == instance;
+        if !(is_founder && super::archive::create_restored_replica(dir, identity)?) {
+            Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
+        }
+    }
+    // A later replica in this directory would be empty, so it must not get the same id.
+    let path = instance_file(dir);
+    plain::remove_all(&path)
+        .map_err(|cause| Error::file("cannot be removed", &path, std::io::Error::other(cause)))
+}
+
+pub(super) const fn identity(group: ClusterId, instance: InstanceId) -> Identity {
+    let (log, segment_bytes) = (LogId(group.0), DEFAULT_SEGMENT_BYTES);
+    Identity { cluster: group, shard: SHARD, instance, log, segment_bytes }
+}

@@ -1,0 +1,280 @@
+//! How a node without a vote enters a group: by a founding, or by joining a group that runs.
+//!
+//! An empty node cannot know whether it is new or has lost its disk, so it never founds a group
+//! unless somebody asks for that, as with `cockroach init`. The request may reach any node, or
+//! several at once, but only the first peer acts on it. That makes the founding unique without an
+//! election: the first peer draws the group's id and creates its vote, and each other peer accepts
+//! the founding by creating the vote that it names. Creating a vote is durable and happens once,
+//! and no primary starts before all of them exist.
+//!
+//! A node joins a running group only if that group's primary expects a node at its address. Being
+//! among its peers is not enough, because the address of a peer may have passed to another group.
+//!
+//! These are decisions without I/O, which `lifecycle` carries out.
+
+use std::collections::BTreeMap;
+
+use outrigger_cluster::voters::{RegisterValue, VoterId};
+use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{ClusterId, Epoch, InstanceId};
+
+use super::protocol::{Description, Survey};
+
+/// Why a group was not founded.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InitError {
+    /// These nodes cannot found a group as they are, for example because one of them is not empty.
+    #[error("no group was founded: {reason}")]
+    Refused {
+        /// What prevents the founding.
+        reason: String,
+    },
+    /// The founding did not finish in time, usually because a peer does not answer. It is safe to
+    /// ask again.
+    #[error("the founding has not finished: {reason}")]
+    Unfinished {
+        /// What the node is waiting for.
+        reason: String,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum EntryStep {
+    /// Ask again later.
+    Wait(String),
+    /// Ask again later, but do not expect a founding: somebody has to change something first.
+    Blocked(String),
+    /// Draw the id of a new group, and create its first vote.
+    Found { first: RegisterValue },
+    /// Create the vote that a founding has named.
+    Accept { group: ClusterId, first: RegisterValue },
+    /// Create a vote with a new id, which counts once the group has recorded it.
+    Join { group: ClusterId, accepted: RegisterValue },
+}
+
+/// Decides the next step of the node `me`, which has no vote.
+pub(super) fn entry_step(me: &Description, others: &Survey) -> EntryStep {
+    let mut expecting = groups_expecting(me, others).into_iter();
+    match (expecting.next(), expecting.next()) {
+        (Some((group, accepted)), None) => return EntryStep::Join { group, accepted },
+        (Some((one, _)), Some((other, _))) => {
+            return EntryStep::Blocked(format!(
+                "both group {one} and group {other} expect a node at this address; leave only the \
+                 nodes of the right one among the peers"
+            ));
+        }
+        (None, _) => {}
+    }
+    if let Some(group) = me.group() {
+        return EntryStep::Blocked(format!(
+            "this node has lost its vote, and waits for the primary of group {group} to accept a \
+             new one"
+        ));
+    }
+    if let Some(step) = others.values().find_map(|other| accept(me, other, others)) {
+        return step;
+    }
+    if let Some(reason) = others.iter().find_map(|(address, other)| obstacle(me, address, other)) {
+        return EntryStep::Blocked(reason);
+    }
+    found(me, others)
+}
+
+/// Returns the groups whose primary expects a node at this address, each with its newest value.
+fn groups_expecting(me: &Description, others: &Survey) -> BTreeMap<ClusterId, RegisterValue> {
+    let expects = |primary: &Description| {
+        let (group, value) = (primary.group()?, primary.accepted()?);
+        let is_listed = value.voters.iter().any(|(_, addresses)| addresses.contains(&me.address));
+        let is_expected = is_listed || primary.invited.contains(&me.address);
+        (is_expected && me.group().is_none_or(|own| own == group)).then_some((group, value))
+    };
+    others.values().filter(|other| other.is_serving).filter_map(expects).collect()
+}
+
+/// Accepts the founding that `other` has accepted, if it names this node.
+fn accept(me: &Description, other: &Description, others: &Survey) -> Option<EntryStep> {
+    let (group, first) = (other.group()?, other.accepted()?);
+    // A group starts only after this vote was created. If the vote is missing now, it was lost, and
+    // creating it again would forget its promises.
+    let has_started = others.values().any(|node| node.group() == Some(group) && node.has_started());
+    let is_named = first.voters.addresses(first_voter(InstanceId(me.instance))).is_some();
+    (is_named && !has_started).then_some(EntryStep::Accept { group, first })
+}
+
+/// Returns why no group can be founded with the node at `address`.
+fn obstacle(me: &Description, address: &str, other: &Description) -> Option<String> {
+    Some(match other.group() {
+        Some(group) if other.vote.is_some() && !other.has_started() => format!(
+            "{address} has accepted the founding of group {group}, which does not include this \
+             node; if that group has never started, empty the directories of its nodes and found \
+             it again"
+        ),
+        Some(group) => format!(
+            "{address} belongs to group {group}, and this node waits until a primary of that group \
+             accepts it; add it to the group, unless it replaces a member at the same address"
+        ),
+        None if other.address != address => {
+            format!("the node at {address} has the address {}; correct the peers", other.address)
+        }
+        None if other.terms != me.terms => format!(
+            "{address} differs from this node in `peers`, `replicas` or `restore`; give all nodes \
+             of a new group the same values"
+        ),
+        None => return None,
+    })
+}
+
+/// Decides the next step while every peer that answers is empty.
+fn found(me: &Description, others: &Survey) -> EntryStep {
+    let peers = &me.terms.peers;
+    let node = |peer: &String| if *peer == me.address { Some(me) } else { others.get(peer) };
+    let silent: Vec<_> = peers.iter().filter(|peer| node(peer).is_none()).cloned().collect();
+    let silent = silent.join(", ");
+    let nodes: Vec<_> = peers.iter().filter_map(node).collect();
+    let is_wanted = nodes.iter().any(|node| node.wants_founding);
+    EntryStep::Wait(match (is_wanted, nodes.first()) {
+        (false, _) if silent.is_empty() => {
+            "this node and its peers are empty, and wait for the founding of a group (`init`); if \
+             they belong to a group already, name one of its running members among the peers"
+                .to_owned()
+        }
+        (false, _) => format!(
+            "this node is empty, and waits for its group or for the founding of one (`init`); \
+             there is no answer from {silent}"
+        ),
+        (true, Some(first)) if silent.is_empty() && first.address == me.address => {
+            return EntryStep::Found { first: first_value(&nodes, me.terms.replicas) };
+        }
+        (true, Some(first)) if silent.is_empty() => {
+            format!("this node waits for {} to found the group", first.address)
+        }
+        (true, _) => {
+            format!("a founding needs every peer, and there is no answer from {silent}")
+        }
+    })
+}
+
+/// Returns the value that all first votes hold. The first node is the first primary.
+pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterValue {
+    let primary = nodes.first().map(|node| InstanceId(node.instance)).unwrap_or_default();
+    let replica = |node: &&Description| ReplicaInfo {
+        instance: InstanceId(node.instance),
+        addresses: vec![node.address.clone()],
+        in_sync: InstanceId(node.instance) == primary,
+        durable: DurableMark::NONE,
+        excluded: false,
+    };
+    let config = ShardConfig {
+        version: ConfigVersion(1),
+        epoch: Epoch::NONE,
+        primary,
+        replicas: nodes.iter().take(replicas).map(replica).collect(),
+        commit_rule: CommitRule::AllInSync,
+        accepted_loss: None,
+    };
+    let voter =
+        |node: &&Description| (first_voter(InstanceId(node.instance)), vec![node.address.clone()]);
+    RegisterValue { config, voters: nodes.iter().map(voter).collect() }
+}
+
+/// Returns the id that a founding gives to the vote of an instance.
+pub(super) fn first_voter(instance: InstanceId) -> VoterId {
+    VoterId(u64::try_from(instance.0 >> 64).unwrap_or_default())
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::super::protocol::{FoundingTerms, VoteState};
+    use super::*;
+
+    /// Returns the empty node at `a`, `b` or `c`. `life` tells apart the disks that it has had.
+    pub(in crate::group) fn empty(address: &str, life: u128) -> Description {
+        let instance = (life << 8 | u128::from(address.as_bytes()[0])) << 64;
+        let peers = ["a", "b", "c"].map(str::to_owned).to_vec();
+        Description {
+            address: address.to_owned(),
+            instance,
+            process: instance,
+            terms: FoundingTerms { peers, replicas: 2, restore: None },
+            ..Description::default()
+        }
+    }
+
+    pub(in crate::group) fn first(life: u128) -> RegisterValue {
+        first_value(&[&empty("a", life), &empty("b", life), &empty("c", life)], 2)
+    }
+
+    /// Returns a node that has accepted the founding of the group with the id `life`.
+    pub(in crate::group) fn member(address: &str, life: u128, has_started: bool) -> Description {
+        let node = empty(address, life);
+        let id = first_voter(InstanceId(node.instance)).0;
+        let accepted = first(life).encode().unwrap().to_vec();
+        let vote = Some(VoteState { id, has_started, accepted });
+        Description { group: Some(life), vote, ..node }
+    }
+
+    pub(in crate::group) fn survey<const N: usize>(nodes: [Description; N]) -> Survey {
+        nodes.into_iter().map(|node| (node.address.clone(), node)).collect()
+    }
+
+    fn primary(address: &str, life: u128) -> Description {
+        Description { is_serving: true, ..member(address, life, true) }
+    }
+
+    fn asked(node: Description) -> Description {
+        Description { wants_founding: true, ..node }
+    }
+
+    #[test]
+    fn only_the_first_peer_founds_and_only_when_asked_and_all_peers_answer() {
+        let [a, b, c] = ["a", "b", "c"].map(|address| empty(address, 1));
+        let waits = |step| matches!(step, EntryStep::Wait(_));
+        assert!(waits(entry_step(&a, &survey([b.clone(), c.clone()]))));
+        assert!(waits(entry_step(&asked(b.clone()), &survey([a.clone(), c.clone()]))));
+        assert!(waits(entry_step(&asked(b.clone()), &survey([c.clone()]))));
+        let silent = entry_step(&asked(a.clone()), &survey([b.clone()]));
+        assert!(matches!(silent, EntryStep::Wait(reason) if reason.ends_with("from c")));
+        assert_eq!(entry_step(&a, &survey([b, asked(c)])), EntryStep::Found { first: first(1) });
+    }
+
+    #[test]
+    fn a_peer_that_is_not_empty_or_disagrees_prevents_the_founding() {
+        let mut disagrees = empty("c", 1);
+        disagrees.terms.peers.reverse();
+        let without_vote = Description { group: Some(2), ..empty("c", 2) };
+        for other in [member("c", 2, true), member("c", 2, false), without_vote, disagrees] {
+            let step = entry_step(&asked(empty("a", 1)), &survey([empty("b", 1), other]));
+            assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
+        }
+    }
+
+    #[test]
+    fn a_founding_is_accepted_only_by_the_node_that_it_names_and_only_before_the_start() {
+        let founding = survey([member("a", 1, false)]);
+        let accept = EntryStep::Accept { group: ClusterId(1), first: first(1) };
+        assert_eq!(entry_step(&empty("b", 1), &founding), accept);
+        let blocked = |step| matches!(step, EntryStep::Blocked(_));
+        assert!(blocked(entry_step(&empty("b", 2), &founding)), "its disk was replaced");
+        let lost_vote = Description { group: Some(1), ..empty("b", 1) };
+        assert!(blocked(entry_step(&lost_vote, &founding)));
+        let started = survey([member("a", 1, false), member("c", 1, true)]);
+        assert!(blocked(entry_step(&empty("b", 1), &started)));
+    }
+
+    #[test]
+    fn an_empty_node_joins_only_the_one_group_whose_primary_expects_it() {
+        let join = EntryStep::Join { group: ClusterId(1), accepted: first(1) };
+        let wiped = asked(empty("b", 9));
+        assert_eq!(entry_step(&wiped, &survey([member("a", 2, true), primary("c", 1)])), join);
+        let both = entry_step(&wiped, &survey([primary("a", 2), primary("c", 1)]));
+        assert!(matches!(both, EntryStep::Blocked(_)), "{both:?}");
+
+        let new = empty("d", 9);
+        let uninvited = entry_step(&new, &survey([primary("a", 1)]));
+        assert!(matches!(uninvited, EntryStep::Blocked(_)), "{uninvited:?}");
+        let inviting = Description { invited: vec!["d".to_owned()], ..primary("a", 1) };
+        assert_eq!(entry_step(&new, &survey([inviting])), join);
+    }
+}

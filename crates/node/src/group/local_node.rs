@@ -1,0 +1,269 @@
+//! The part of a node that exists for as long as it is open: its identity, its vote and its status.
+//!
+//! A node has no replica before it enters a group, and none while it is rebuilt. Its group may need
+//! its vote just then, and an administrator its report, so neither depends on the replica.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use outrigger_cluster::voters::{Acceptor, VoterRequest};
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_wal::disk::lock::DirLock;
+use outrigger_wal::{ClusterId, InstanceId};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::NodeStatus;
+use super::config::NodeConfig;
+use super::directory::NodeFiles;
+use super::founding::InitError;
+use super::member::Member;
+use super::protocol::{self, Description, Survey, VoteState, describe_all};
+use crate::data_dir;
+use crate::error::Error;
+use crate::rpc::RpcTarget;
+use crate::voter_host::VoterHost;
+
+/// Interval at which a caller of `init` checks the progress of the founding.
+const INIT_INTERVAL: Duration = Duration::from_millis(10);
+
+pub(super) struct LocalNode {
+    pub(super) config: NodeConfig,
+    pub(super) instance: InstanceId,
+    /// Drawn at each start, so that it differs between two copies of one directory.
+    process: u128,
+    /// The group of the replica that the directory held at the start.
+    replica_group: Option<ClusterId>,
+    /// `None` until the node enters a group, and after it was closed.
+    pub(super) vote: Arc<Mutex<Option<VoterHost>>>,
+    /// A copy of the vote's state, for readers that must not wait while it is written to disk.
+    acceptor: Mutex<Option<Acceptor>>,
+    pub(super) status: watch::Sender<NodeStatus>,
+    pub(super) founding: watch::Sender<FoundingProgress>,
+    member: Mutex<Weak<Member>>,
+    lock: Mutex<Option<DirLock>>,
+}
+
+#[derive(Default)]
+pub(super) struct FoundingProgress {
+    /// The number of callers that wait in [`LocalNode::init`].
+    callers: usize,
+    /// Why no founding is possible, as of the last look at the peers.
+    pub(super) obstacle: Option<String>,
+    /// Whether this node reads the first state of the group from an archive.
+    pub(super) is_restoring: bool,
+    /// Whether one of its peers does.
+    pub(super) is_peer_restoring: bool,
+}
+
+impl LocalNode {
+    pub(super) fn new(config: NodeConfig, files: NodeFiles) -> Result<Arc<Self>, Error> {
+        let NodeFiles { lock, instance, replica_group, vote } = files;
+        let local = Self {
+            config,
+            instance,
+            process: data_dir::random()?,
+            replica_group,
+            vote: Arc::default(),
+            acceptor: Mutex::default(),
+            status: watch::Sender::default(),
+            founding: watch::Sender::default(),
+            member: Mutex::default(),
+            lock: Mutex::new(Some(lock)),
+        };
+        if let Some(vote) = vote {
+            local.set_vote(vote);
+        }
+        Ok(Arc::new(local))
+    }
+
+    pub(super) fn set_vote(&self, vote: VoterHost) {
+        let (acceptor, group) = (vote.acceptor().clone(), vote.acceptor().cluster());
+        *self.vote.lock() = Some(vote);
+        *self.acceptor.lock() = Some(acceptor);
+        self.status.send_modify(|status| status.group = Some(group));
+    }
+
+    /// Returns the state of the vote, or a recent one while the vote is busy with the disk.
+    pub(super) fn acceptor(&self) -> Option<Acceptor> {
+        let mut copy = self.acceptor.lock();
+        if let Some(vote) = self.vote.try_lock() {
+            *copy = vote.as_ref().map(|vote| vote.acceptor().clone());
+        }
+        copy.clone()
+    }
+
+    /// Answers a request to the vote, and says whether it came from the primary. This blocks until
+    /// the answer is durable.
+    pub(super) fn answer_vote(&self, request: &VoterRequest) -> Option<(bytes::Bytes, bool)> {
+        let mut vote = self.vote.lock();
+        let host = vote.as_mut()?;
+        let reply = host.handle(request).inspect_err(|error| {
+            tracing::error!(%error, "this node's vote failed, and it no longer votes; restart it");
+        });
+        let config = &host.acceptor().accepted().config;
+        if self.member().is_none() {
+            self.status.send_if_modified(|status| status.set_config(Some(config)));
+        }
+        Some((reply.ok()?.encode().ok()?, request.from == config.primary))
+    }
+
+    pub(super) fn set_member(&self, member: Weak<Member>) {
+        *self.member.lock() = member;
+    }
+
+    /// Returns the replica and its tasks, while the replica is open.
+    pub(super) fn member(&self) -> Option<Arc<Member>> {
+        self.member.lock().upgrade()
+    }
+
+    pub(super) fn group(&self) -> Option<ClusterId> {
+        self.status.borrow().group.or(self.replica_group)
+    }
+
+    /// Returns the newest configuration that this node knows. Without a replica, that is the one in
+    /// its vote, which may not be recorded and so only tells whom to ask.
+    pub(super) fn shard_config(&self) -> Option<Arc<ShardConfig>> {
+        match self.member() {
+            Some(member) => member.replica.status().config,
+            None => self.acceptor().map(|vote| Arc::new(vote.accepted().config.clone())),
+        }
+    }
+
+    pub(super) fn primary(&self) -> Option<RpcTarget> {
+        let config = self.shard_config()?;
+        let primary = config.replica(config.primary)?;
+        Some(protocol::target(primary.addresses.clone(), self.group()?, primary.instance))
+    }
+
+    /// Returns the addresses of all nodes of the group, as far as the vote of this node knows them.
+    pub(super) fn members(&self) -> Vec<String> {
+        let vote = self.acceptor();
+        let voters = vote.iter().flat_map(|vote| vote.accepted().voters.iter());
+        voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect()
+    }
+
+    /// Describes this node to the others.
+    pub(super) fn describe(&self) -> Description {
+        let (vote, member) = (self.acceptor(), self.member());
+        let (callers, is_restoring) = {
+            let founding = self.founding.borrow();
+            (founding.callers, founding.is_restoring)
+        };
+        Description {
+            address: self.config.address.clone(),
+            instance: self.instance.0,
+            process: self.process,
+            group: vote.as_ref().map(Acceptor::cluster).or(self.replica_group).map(|id| id.0),
+            vote: vote.map(|vote| VoteState {
+                id: vote.id().0,
+                has_started: vote.promised().number > 0,
+                accepted: vote.accepted().encode().unwrap_or_default().to_vec(),
+            }),
+            terms: self.config.founding_terms(),
+            wants_founding: self.config.init || callers > 0,
+            is_restoring,
+            is_serving: member.as_ref().is_some_and(|member| member.is_serving()),
+            invited: member.map(|member| member.invited()).unwrap_or_default(),
+            primary: self.primary().map(|primary| primary.addresses).unwrap_or_default(),
+            client_address: self.config.client_address.clone(),
+        }
+    }
+
+    /// Asks the peers and the members to describe themselves, and then the nodes that they name.
+    pub(super) async fn survey(&self) -> Survey {
+        let mut asked = [self.config.peers.clone(), self.members()].concat();
+        asked.retain(|address| *address != self.config.address);
+        let mut nodes = describe_all(asked.iter().cloned().collect()).await;
+        let group = self.group();
+        let named = nodes.values().filter(|node| group.is_none() || node.group() == group);
+        let named = named.flat_map(Description::known_addresses);
+        let more = named.filter(|at| *at != self.config.address && !asked.contains(at)).collect();
+        nodes.extend(describe_all(more).await);
+        nodes
+    }
+
+    /// Asks for the founding of a group, and waits until this node is a member of one.
+    pub(super) async fn init(&self) -> Result<(), InitError> {
+        let _caller = InitCaller::register(self);
+        let mut deadline = Instant::now() + self.config.write_timeout();
+        loop {
+            let has_started = self.acceptor().is_some_and(|vote| vote.promised().number > 0);
+            if has_started || self.member().is_some_and(|member| member.is_member()) {
+                return Ok(());
+            }
+            let (obstacle, is_restoring) = {
+                let founding = self.founding.borrow();
+                (founding.obstacle.clone(), founding.is_restoring || founding.is_peer_restoring)
+            };
+            let NodeStatus { failed, waiting, .. } = self.status.borrow().clone();
+            if let Some(reason) = failed.or(obstacle) {
+                return Err(InitError::Refused { reason });
+            }
+            if is_restoring && self.lock.lock().is_some() {
+                deadline = Instant::now() + self.config.write_timeout();
+            } else if Instant::now() >= deadline {
+                let reason = waiting.unwrap_or_else(|| "the nodes are still starting".to_owned());
+                return Err(InitError::Unfinished { reason });
+            }
+            sleep(INIT_INTERVAL).await;
+        }
+    }
+
+    /// Shows and logs why the node does not work yet. Returns whether that has changed.
+    pub(super) fn set_waiting(&self, reason: Option<String>) -> bool {
+        let is_new = self.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.waiting, reason.clone()) != reason
+        });
+        if let Some(reason) = reason.filter(|_| is_new) {
+            tracing::info!(%reason, "this node is waiting");
+        }
+        is_new
+    }
+
+    pub(super) fn fail(&self, reason: String) {
+        tracing::error!(
+            %reason,
+            "the node cannot take part in its group; remove the cause, and start it again"
+        );
+        self.status.send_modify(|status| (status.failed, status.waiting) = (Some(reason), None));
+    }
+
+    /// Stops voting for good.
+    pub(super) fn close_vote(&self) {
+        drop(self.vote.lock().take());
+    }
+
+    /// Lets another node open the directory.
+    pub(super) fn unlock(&self) {
+        // ORDER: the vote is closed while its directory is still locked.
+        self.close_vote();
+        drop(self.lock.lock().take());
+    }
+}
+
+impl Drop for LocalNode {
+    fn drop(&mut self) {
+        self.unlock();
+    }
+}
+
+/// Keeps up the request for a founding. A caller that has gone must not cause one later.
+struct InitCaller<'a>(&'a LocalNode);
+
+impl<'a> InitCaller<'a> {
+    fn register(local: &'a LocalNode) -> Self {
+        local.founding.send_modify(|founding| {
+            founding.callers += 1;
+            founding.obstacle = None;
+        });
+        Self(local)
+    }
+}
+
+impl Drop for InitCaller<'_> {
+    fn drop(&mut self) {
+        self.0.founding.send_modify(|founding| founding.callers -= 1);
+    }
+}

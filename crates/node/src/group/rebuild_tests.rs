@@ -1,0 +1,119 @@
+//! Tests of a node whose replica cannot follow its primary.
+
+use std::path::Path;
+use std::sync::mpsc::{Receiver, channel};
+
+use outrigger_archive::{Location, Target};
+use outrigger_replica::runtime::ReadLevel;
+use outrigger_replica::store::StoreError;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::admin::GroupState;
+use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync};
+use super::{Node, NodeRole, Restore};
+use crate::state_machine::on_disk_tests::{Accounts, Command};
+use crate::state_machine::{MachineStore, OnDisk, OnDiskStore, ReplicatedState, Replies};
+
+#[tokio::test]
+async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
+    let group = Group::new(3);
+    let (first, second, _third) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    assert_eq!(first.write(add("a")).await, Ok(1));
+    wait_for_in_sync(&first, 2).await;
+    second.shutdown().await.unwrap();
+    assert_eq!(first.write(add("only here")).await, Ok(1));
+    first.shutdown().await.unwrap();
+    let second = group.open(1).await;
+    second.force_primary().await.unwrap();
+    assert_eq!(second.write(add("a")).await, Ok(2));
+
+    for _ in 0..2 {
+        let first = group.open(0).await;
+        let mut status = first.status();
+        let settled = status.wait_for(|it| it.failed.is_some() || it.in_sync == 2).await;
+        let reason = settled.unwrap().failed.clone().unwrap_or_default();
+        assert!(reason.contains("holds commits that the primary"), "{reason}");
+        let state = GroupState::read(&group.peers).await.unwrap();
+        assert_eq!(state.nodes[&group.peers[0]].as_ref().unwrap().trouble, Some(reason));
+        first.shutdown().await.unwrap();
+        let store = MachineStore::<Counters>::open(&group.dir.path().join("0/store")).unwrap();
+        assert_eq!(store.read(|state| state.0["only here"]).unwrap(), 1);
+    }
+    assert_eq!(second.write(add("a")).await, Ok(3));
+}
+
+/// Accounts in a database that cannot be opened twice. The first rebuild in the directory `held`
+/// stops at [`GATE`], and then fails.
+struct Gated;
+
+static GATE: Mutex<Option<Receiver<()>>> = Mutex::new(None);
+static AT_GATE: Notify = Notify::const_new();
+
+impl ReplicatedState for Gated {
+    type Command = Command;
+    type Reply = u64;
+    type View = Accounts;
+    type Store = OnDiskStore<Accounts>;
+
+    fn open_store(dir: &Path) -> Result<Self::Store, StoreError> {
+        let gate = GATE.lock().take_if(|_| dir.ends_with("held/rebuilding/store"));
+        if let Some(gate) = gate {
+            AT_GATE.notify_one();
+            gate.recv().ok();
+            return Err(StoreError::other("the test lets this rebuild fail"));
+        }
+        OnDisk::<Accounts>::open_store(dir)
+    }
+
+    fn read<T>(store: &Self::Store, look: impl FnOnce(&Accounts) -> T) -> Result<T, StoreError> {
+        OnDisk::<Accounts>::read(store, look)
+    }
+
+    fn replies(store: &Self::Store) -> &Replies<u64> {
+        OnDisk::<Accounts>::replies(store)
+    }
+}
+
+#[tokio::test]
+async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed_rebuild() {
+    let group = Group::new(3);
+    let path = |name: &str| group.dir.path().join(name);
+    // A restored group has no log before its first state, so its mirrors have to be rebuilt.
+    let url = format!("file://{}", path("archive").display());
+    let source = founding_config(path("source"), &group.peers[0], &group.peers[..1]);
+    let source = source.with_archive(&url).with_write_timeout_millis(60_000);
+    let source = Node::<Gated>::open(source).await.unwrap();
+    assert_eq!(source.write(Command::Add(1, 5)).await, Ok(5));
+    source.create_restore_point("five").await.unwrap();
+    source.shutdown().await.unwrap();
+
+    let (gate, closed_gate) = channel();
+    *GATE.lock() = Some(closed_gate);
+    let open = async |at: usize, name: &str| {
+        let config = founding_config(path(name), &group.peers[at], &group.peers);
+        let config = config.with_restore(Restore::new(Location::new(&url), Target::Latest));
+        Node::<Gated>::open(config.with_replicas(3).with_write_timeout_millis(60_000))
+            .await
+            .unwrap()
+    };
+    let (first, second, third) = tokio::join!(open(0, "first"), open(1, "second"), open(2, "held"));
+    AT_GATE.notified().await;
+    let is_ready = |it: &super::NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 2;
+    second.status().wait_for(is_ready).await.unwrap();
+
+    // The new primary needs the third vote, to go on without the old one.
+    first.shutdown().await.unwrap();
+    assert_eq!(third.write_once(7, 1, Command::Add(1, 1)).await, Ok(6));
+    let state = GroupState::read(&group.peers[2..]).await.unwrap();
+    assert_eq!(state.primary(), Some(&*group.peers[1]));
+    let waiting = state.nodes[&group.peers[2]].as_ref().unwrap().waiting.clone();
+    assert!(waiting.is_some_and(|reason| reason.contains("fetches the state")));
+
+    drop(gate);
+    let is_ready = |it: &super::NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 2;
+    third.status().wait_for(is_ready).await.unwrap();
+    second.shutdown().await.unwrap();
+    let balance = third.read(ReadLevel::Local, |accounts| accounts.balance(1)).await;
+    assert_eq!(balance.unwrap(), 6);
+}

@@ -1,0 +1,124 @@
+//! The port of an instance whose replica is not open.
+//!
+//! A replica that does not exist yet, or that is being rebuilt, cannot listen. Its process may have
+//! other duties all the same, such as a vote. This port answers their requests with the same
+//! handshake as the replica, and tells primaries to try again later.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::thread::JoinHandle;
+
+use outrigger_net::frame::Frame;
+use outrigger_net::message::{Message, RefusalReason, Role};
+use outrigger_net::transport::{ConnectionId, Listener, Outbox, PeerEvent, TransportConfig};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::ReplicaError;
+use super::client_service::{ClientHandle, RequestHandler, refuse};
+use crate::control::Identity;
+
+/// Listens in the place of a replica. The address is free again once this has been dropped.
+#[derive(Debug)]
+pub struct RequestPort {
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl RequestPort {
+    /// Listens on `address` as the instance `identity`, whose cluster is nil if it has none yet.
+    ///
+    /// # Errors
+    /// [`ReplicaError::System`] if the address cannot be used.
+    pub fn open(
+        address: &str,
+        settings: TransportConfig,
+        identity: Identity,
+        handler: Arc<dyn RequestHandler>,
+    ) -> Result<Self, ReplicaError> {
+        let doing = format!("listening on {address}");
+        let failed = |cause: String| ReplicaError::System { doing: doing.clone(), cause };
+        let clients = Clients { identity, handler, connections: Mutex::default() };
+        let (address, (stop, stopped), (bound, outcome)) =
+            (address.to_owned(), oneshot::channel(), channel());
+        let serve = async move {
+            let on_event = Arc::new(move |event| clients.on_event(event));
+            let listener = Listener::bind(&address, settings, on_event).await;
+            bound.send(listener.as_ref().map(drop).map_err(ToString::to_string)).ok();
+            stopped.await.ok();
+        };
+        let work = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.map(|runtime| runtime.block_on(serve)).ok();
+        };
+        let thread = std::thread::Builder::new().name("network".to_owned()).spawn(work);
+        let thread = thread.map_err(|error| failed(error.to_string()))?;
+        let port = Self { stop: Some(stop), thread: Some(thread) };
+        let no_runtime = |_| Err("its thread cannot start; check the limit of open files".into());
+        outcome.recv().unwrap_or_else(no_runtime).map_err(failed)?;
+        Ok(port)
+    }
+}
+
+impl Drop for RequestPort {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        // A handler may drop the last handle to the port on the port's own thread.
+        let own = std::thread::current().id();
+        if let Some(thread) = self.thread.take().filter(|thread| thread.thread().id() != own) {
+            // A panic of the thread has been reported already.
+            drop(thread.join());
+        }
+    }
+}
+
+struct Clients {
+    identity: Identity,
+    handler: Arc<dyn RequestHandler>,
+    connections: Mutex<BTreeMap<ConnectionId, Peer>>,
+}
+
+#[derive(Clone)]
+enum Peer {
+    Unidentified(Outbox),
+    Client(ClientHandle),
+}
+
+impl Clients {
+    fn on_event(&self, event: PeerEvent) {
+        match event {
+            PeerEvent::Connected { outbox, .. } => {
+                self.connections.lock().insert(outbox.id(), Peer::Unidentified(outbox));
+            }
+            PeerEvent::Frame { id, frame, .. } => self.on_frame(id, frame),
+            PeerEvent::Closed { id, .. } => drop(self.connections.lock().remove(&id)),
+            _ => {}
+        }
+    }
+
+    fn on_frame(&self, id: ConnectionId, Frame { envelope, message, .. }: Frame) {
+        let Some(peer) = self.connections.lock().get(&id).cloned() else { return };
+        match (peer, message) {
+            (Peer::Client(client), Message::Request { op, body }) => {
+                self.handler.request(&client, op, body);
+            }
+            (Peer::Client(_), Message::Keepalive) => {}
+            (Peer::Client(client), _) => client.hang_up(),
+            (
+                Peer::Unidentified(outbox),
+                hello @ Message::Hello { role: Role::Client | Role::Operator, .. },
+            ) => {
+                if let Some(client) =
+                    ClientHandle::welcome(self.identity, &outbox, &envelope, &hello)
+                {
+                    self.connections.lock().insert(id, Peer::Client(client));
+                }
+            }
+            (Peer::Unidentified(outbox), _) => {
+                let text = "no replica is open at this address".to_owned();
+                refuse(self.identity, &outbox, &envelope, RefusalReason::NotReady, text);
+            }
+        }
+    }
+}
