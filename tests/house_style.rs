@@ -82,7 +82,7 @@ impl Source {
     /// Whether it holds tests alone.
     fn is_test(&self) -> bool {
         let name = &self.name;
-        name.starts_with("tests/") || name.contains("/tests/") || name.ends_with("/tests.rs")
+        name.starts_with("tests/") || name.contains("/tests/") || name.ends_with("tests.rs")
     }
 
     /// The crate's folder, if this is what the crate is made of, not its tests.
@@ -338,6 +338,23 @@ fn files_get_their_names_through_one_helper() -> io::Result<()> {
         let may = RENAMES.iter().any(|(name, _)| file.name.starts_with(name));
         if !may {
             found.extend(places(file, code(file), &words));
+        }
+    }
+    none(&found);
+    Ok(())
+}
+
+/// The umask of an embedder is unknown, so these functions would leave files open to other users.
+#[test]
+fn libraries_create_files_only_for_their_owner() -> io::Result<()> {
+    let words = ["File::create", "fs::write(", "fs::create_dir", "File::options().create("];
+    let mut found = Vec::new();
+    for file in files(".rs")?.iter().filter(|file| !file.is_test()) {
+        if file.shipped_in().is_some_and(|it| it != "crates/server" && it != "crates/sim") {
+            let tests = code(file).find(|(_, line)| *line == "mod tests {").map(|(at, _)| at);
+            let shipped = code(file).filter(|(at, _)| tests.is_none_or(|tests| *at < tests));
+            let others = shipped.filter(|(_, line)| !line.contains("VoterFile::create"));
+            found.extend(places(file, others, &words));
         }
     }
     none(&found);

@@ -79,6 +79,7 @@ def renew_page_certificate():
     run(*"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split(),
         "-subj", "/CN=pages", "-addext", f"subjectAltName={names}", "-keyout", "key.pem",
         "-out", AUTHORITY)
+    Path("pages.pem").touch(mode=0o600)
     Path("pages.pem").write_text(Path(AUTHORITY).read_text() + Path("key.pem").read_text())
 
 

@@ -3,7 +3,6 @@
 //! A manifest has a copy, which takes its place if it is lost or corrupt. The copy never goes back,
 //! and lacks only changes whose writer got no answer.
 
-use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::document::{Checked, MAX_MANIFEST_BYTES, decode_index, decode_manifest, encode};
 use crate::envelope::{ENVELOPE_BYTES, Keys};
 use crate::error::{ArchiveError, Result};
 use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects};
@@ -20,7 +20,6 @@ use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects};
 /// Limits of the objects that are read at the same time.
 const READ_OBJECTS: usize = 16;
 const READ_BYTES: u64 = 16 << 20;
-/// Limit of a payload, and of a manifest or index without compression.
 const MAX_PAYLOAD_BYTES: u64 = MAX_OBJECT_BYTES - ENVELOPE_BYTES;
 const MAX_SWAP_ATTEMPTS: usize = 20;
 
@@ -179,19 +178,19 @@ impl Archive {
     }
 
     pub(crate) fn read_index<T: DeserializeOwned>(&self, object: &ObjectRef) -> Result<T> {
-        decode(&object.name, &checked(object, self.read_unlisted(&object.name)?)?)
+        decode_index(&object.name, &checked(object, self.read_unlisted(&object.name)?)?)
     }
 
-    fn read_copy<T: DeserializeOwned>(&self, name: &str) -> Result<Stored<T>> {
+    fn read_copy<T: Checked>(&self, name: &str) -> Result<Stored<T>> {
         let (stored, version) = self.objects.read(name)?.unzip();
         let condition = version.map_or(Condition::Absent, Condition::Unchanged);
-        match self.payload(name, stored).and_then(|payload| decode(name, &payload)) {
+        match self.payload(name, stored).and_then(|payload| decode_manifest(name, &payload)) {
             found @ (Ok(_) | Err(ArchiveError::Corrupt { .. })) => Ok((found, condition)),
             Err(error) => Err(error),
         }
     }
 
-    pub(crate) fn read_manifest<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+    pub(crate) fn read_manifest<T: Checked>(&self, name: &str) -> Result<Option<T>> {
         let found = match self.read_copy(name)? {
             (Ok(found), _) => Some(found),
             main => newer(main, self.read_copy(&copy_of(name))?)?,
@@ -200,7 +199,7 @@ impl Archive {
     }
 
     /// Reads both copies of a manifest, returns the newer one, and reports what is wrong with them.
-    pub(crate) fn check_manifest<T: DeserializeOwned>(
+    pub(crate) fn check_manifest<T: Checked>(
         &self,
         name: &str,
         findings: &mut Vec<ArchiveError>,
@@ -216,7 +215,7 @@ impl Archive {
 
     /// Replaces a manifest by the result of `change`, and returns that. `change` is repeated after
     /// a conflict, and may then find its own earlier result.
-    pub(crate) fn update<T: Serialize + DeserializeOwned + Clone + PartialEq>(
+    pub(crate) fn update<T: Checked + Clone + PartialEq>(
         &self,
         name: &str,
         mut change: impl FnMut(Option<T>) -> Result<T>,
@@ -229,6 +228,7 @@ impl Archive {
                 .map(|(found, condition)| (found.as_ref().ok().map(|it| it.0), condition.clone()));
             let (revision, old) = newer(main, copy)?.unzip();
             let new = change(old.clone())?;
+            new.check().map_err(|flaw| ArchiveError::Local(format!("the new {name} {flaw}")))?;
             let is_changed = old.as_ref() != Some(&new);
             let next = revision.unwrap_or(0).saturating_add(is_changed.into());
             let swap = |name: &str, (found, condition): (Option<u64>, Condition)| {
@@ -237,7 +237,7 @@ impl Archive {
                 }
                 let condition =
                     if self.enforces(Rule::CompareAndSwap) { condition } else { Condition::Always };
-                self.write(name, encode(&(next, &new))?, condition)
+                self.write(name, encode(&(next, &new), MAX_MANIFEST_BYTES)?, condition)
             };
             if swap(name, main_state)? && swap(&copy_name, copy_state)? {
                 return Ok(new);
@@ -280,7 +280,7 @@ fn copy_of(name: &str) -> String {
 }
 
 fn checked(object: &ObjectRef, payload: Bytes) -> Result<Bytes> {
-    if xxh3_128(&payload) == object.hash {
+    if payload.len() as u64 == object.bytes && xxh3_128(&payload) == object.hash {
         return Ok(payload);
     }
     Err(ArchiveError::corrupt(&object.name, "is not the object that the manifest names"))
@@ -294,19 +294,4 @@ fn check_size(payload: &[u8]) -> Result<()> {
     Err(ArchiveError::local(
         "an object of the archive would exceed 64 MiB; use smaller rows, or more contents",
     ))
-}
-
-/// Encodes a manifest or an index.
-pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
-    let plain = postcard::to_stdvec(value).map_err(ArchiveError::local)?;
-    check_size(&plain)?;
-    zstd::bulk::compress(&plain, 1).map_err(ArchiveError::local)
-}
-
-fn decode<T: DeserializeOwned>(name: &str, payload: &[u8]) -> Result<T> {
-    let mut plain = Vec::new();
-    let read = zstd::Decoder::with_buffer(payload)
-        .and_then(|it| it.take(MAX_PAYLOAD_BYTES).read_to_end(&mut plain));
-    let value = read.ok().and_then(|_| postcard::from_bytes(&plain).ok());
-    value.ok_or_else(|| ArchiveError::corrupt(name, "cannot be decoded"))
 }

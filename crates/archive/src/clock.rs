@@ -9,6 +9,8 @@ use crate::target::Time;
 
 /// Clocks that differ by more are not skewed: one of them is wrong.
 pub(crate) const MAX_SKEW: Duration = Duration::from_secs(60);
+/// Every window of a timeline is compared with each range of its [`RepeatedTimes`].
+const MAX_REPEATED_RANGES: usize = 32;
 
 /// The time that primaries have seen pass, round by round. A jump or an outage counts as one round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -51,7 +53,17 @@ impl RepeatedTimes {
         if reached.since(reading) > MAX_SKEW && !self.0.iter().any(is_known) {
             // The second margin saves changes, each of which makes a mirror repeat its upload.
             self.0 = merged(self.0.drain(..).chain([from..=until(2)]));
+            // Beyond the limit, the moments between the two oldest ranges are given up too.
+            if let [first, second, ..] = &*self.0
+                && !self.is_bounded()
+            {
+                self.0.splice(..2, [*first.start()..=*second.end()]);
+            }
         }
+    }
+
+    pub(crate) const fn is_bounded(&self) -> bool {
+        self.0.len() <= MAX_REPEATED_RANGES
     }
 
     /// Returns the parts of a range that were not repeated.

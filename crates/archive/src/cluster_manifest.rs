@@ -15,12 +15,14 @@ use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
+use crate::document::{Checked, Flaw};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
 use crate::target::Time;
 use crate::timeline::Position;
 
-pub(crate) const NAME: &str = "cluster";
+pub(crate) const NAME: &str = crate::objects::CLUSTER_MANIFEST;
+const MAX_SHARDS: usize = u16::MAX as usize;
 /// A time between two periods restores the end of the first one, unless the gap is longer.
 const MAX_BRIDGED_GAP: Duration = Duration::from_secs(60);
 
@@ -116,6 +118,16 @@ pub(crate) struct ClusterManifest {
     pub(crate) points: Vec<RestorePoint>,
     /// How often the deletion of a point has begun.
     pub(crate) deletions: u64,
+}
+
+impl Checked for ClusterManifest {
+    fn check(&self) -> std::result::Result<(), Flaw> {
+        // Each shard of a layout costs its readers two requests.
+        if self.periods.iter().any(|it| it.layout.shards.len() > MAX_SHARDS) {
+            return Err("has more shards than a cluster can have");
+        }
+        Ok(())
+    }
 }
 
 impl ClusterManifest {

@@ -13,6 +13,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use outrigger_wal::disk::private;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
@@ -49,7 +50,7 @@ impl Keys {
         let invalid = |cause: &dyn std::fmt::Display| {
             ArchiveError::Config(format!("the key file {}: {cause}", file.display()))
         };
-        let text = std::fs::read(file).map_err(|cause| invalid(&cause))?;
+        let text = private::read_key(file).map_err(|cause| invalid(&cause))?;
         let key = |line: &str| {
             let byte = |at| u8::from_str_radix(line.get(at..at + 2)?, 16).ok();
             (0..64)

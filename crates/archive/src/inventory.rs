@@ -189,14 +189,19 @@ impl Inventory {
     /// Returns the times to which all shards can be restored, the oldest first.
     #[must_use]
     pub fn restorable(&self) -> Vec<RangeInclusive<Time>> {
+        let of_shard = |it: &Manifest| merged(it.windows().flat_map(|it| it.restorable()));
+        let by_shard: BTreeMap<_, _> =
+            self.shards.iter().map(|(shard, manifest)| (shard, of_shard(manifest))).collect();
         let of_period = |(period, times): (&Period, RangeInclusive<Time>)| {
             period.layout.shards.iter().fold(vec![times], |common, shard| {
-                let windows = self.shards.get(shard).into_iter().flat_map(Manifest::windows);
+                let own = by_shard.get(shard).map_or(&[][..], Vec::as_slice);
                 let overlaps = |times: RangeInclusive<Time>| {
                     let (from, to) = times.into_inner();
-                    common.iter().map(move |it| from.max(*it.start())..=to.min(*it.end()))
+                    let later = own.iter().skip(own.partition_point(|it| *it.end() < from));
+                    let overlapping = later.take_while(move |it| *it.start() <= to);
+                    overlapping.map(move |it| from.max(*it.start())..=to.min(*it.end()))
                 };
-                merged(windows.flat_map(|it| it.restorable()).flat_map(overlaps))
+                merged(common.into_iter().flat_map(overlaps))
             })
         };
         merged(self.cluster.timed_periods().flat_map(of_period))
@@ -207,7 +212,7 @@ impl Inventory {
     /// # Errors
     /// [`ArchiveError::NotRestorable`] if the archive lacks it, or the log cannot be read.
     pub fn plan(&self, target: &Target) -> Result<Plan> {
-        let plan = self.plan_listed(target)?;
+        let plan = self.plan_listed(target)?.ok_or_else(|| self.lacks(target))?;
         let names = plan.shards.iter().map(|it| Manifest::name(it.shard));
         let lost =
             names.chain([cluster_manifest::NAME.to_owned()]).find(|it| self.lost.contains(it));
@@ -223,9 +228,9 @@ impl Inventory {
     }
 
     /// Plans with the manifests as they were read, also from copies.
-    fn plan_listed(&self, target: &Target) -> Result<Plan> {
+    fn plan_listed(&self, target: &Target) -> Result<Option<Plan>> {
         let periods = self.cluster.timed_periods().rev();
-        let plan = match target {
+        Ok(match target {
             Target::Name(name) => {
                 let RestorePoint { layout, cut, .. } = self.point(name)?;
                 self.plan_positions(layout, cut.began, &cut.positions)
@@ -241,8 +246,7 @@ impl Inventory {
                     let (time, positions) = self.latest(period)?;
                     self.plan_period(period, time, positions)
                 }),
-        };
-        plan.ok_or_else(|| self.lacks(target))
+        })
     }
 
     /// As [`Self::plan`], but takes the newest earlier state if the archive lacks the target.
@@ -250,13 +254,15 @@ impl Inventory {
     /// # Errors
     /// The same, if there is none.
     pub fn plan_nearest(&self, target: &Target) -> Result<Plan> {
-        let wanted = match (self.plan_listed(target), target) {
-            (Err(ArchiveError::NotRestorable(_)), Target::Name(name)) => {
-                self.point(name)?.cut.began
-            }
-            (Err(ArchiveError::NotRestorable(_)), Target::Time(time)) => *time,
-            (Err(ArchiveError::NotRestorable(_)), Target::Latest) => Time(u64::MAX),
-            (result, _) => return result,
+        let find = |target: &Target| match self.plan_listed(target) {
+            Err(ArchiveError::NotRestorable(_)) => Ok(None),
+            result => result,
+        };
+        let wanted = match (find(target)?, target) {
+            (Some(plan), _) => return Ok(plan),
+            (None, Target::Name(name)) => self.point(name)?.cut.began,
+            (None, Target::Time(time)) => *time,
+            (None, Target::Latest) => Time(u64::MAX),
         };
         let ranges = self.restorable().into_iter().filter(|it| *it.start() <= wanted);
         let times = ranges.map(|it| Target::Time(wanted.min(*it.end())));
@@ -265,14 +271,11 @@ impl Inventory {
             .iter()
             .filter(|it| it.cut.ended <= wanted)
             .map(|it| Target::Name(it.name.clone()));
-        let mut plans = Vec::new();
+        let mut newest = None;
         for candidate in times.chain(points) {
-            match self.plan(&candidate) {
-                Err(ArchiveError::NotRestorable(_)) => {}
-                plan => plans.push(plan?),
-            }
+            newest = newest.into_iter().chain(find(&candidate)?).max_by_key(|it: &Plan| it.time);
         }
-        plans.into_iter().max_by_key(|plan| plan.time).ok_or_else(|| self.lacks(target))
+        newest.ok_or_else(|| self.lacks(target))
     }
 
     /// Returns whether an interrupted restore may keep its plan, although the same target now gives

@@ -6,8 +6,10 @@
 //!
 //! # Layout
 //! - [`Archive`]: sealed objects and manifests; `envelope` checksums and encrypts them
+//! - `document`: the encoding of manifests and indexes, and its limits
 //! - [`Objects`]: the store below it; `backend` implements it with the crate `object_store`
 //! - `manifest`, `timeline`: the contents for one shard; `retention`: what is removed
+//! - `redact`: keeps passwords out of messages
 //! - `clock`: what a manifest knows of clocks that jump
 //! - `cluster_manifest`: the distribution of rows over time, and the restore points
 //! - [`Uploader`], [`Maintenance`]: archive the log and the state of a [`Source`]
@@ -23,6 +25,7 @@ mod archiver;
 mod backend;
 mod clock;
 mod cluster_manifest;
+mod document;
 mod envelope;
 mod error;
 mod follower;
@@ -32,6 +35,7 @@ mod maintenance;
 mod manifest;
 mod objects;
 mod options;
+mod redact;
 mod replica_source;
 pub mod restore;
 mod restore_point;

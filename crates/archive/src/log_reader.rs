@@ -12,6 +12,7 @@ use outrigger_wal::{LogId, Lsn};
 use crate::archive::{Archive, ObjectRef};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
+use crate::options::MAX_LOG_INDEX_ENTRIES;
 use crate::target::Time;
 use crate::timeline::{Extent, Timeline, Tip, Window};
 
@@ -55,7 +56,22 @@ pub(crate) fn records(block: &Block, from: u64, to: u64) -> Result<Vec<Record>> 
 impl Archive {
     /// Returns the log objects of an extent.
     pub(crate) fn expand(&self, extent: &Extent) -> Result<Vec<Extent>> {
-        if extent.is_index { self.read_index(&extent.object) } else { Ok(vec![extent.clone()]) }
+        if !extent.is_index {
+            return Ok(vec![extent.clone()]);
+        }
+        let listed: Vec<Extent> = self.read_index(&extent.object)?;
+        // The name of an object has its first LSN, so no object is listed twice.
+        let follow = |from: u64, it: &Extent| {
+            let is_named = it.object.name.contains(&format!("-{from:016x}."));
+            (it.from == from && it.to > from && is_named && !it.is_index).then_some(it.to)
+        };
+        // A round of the uploader may add some entries beyond the option.
+        if listed.len() > 2 * MAX_LOG_INDEX_ENTRIES
+            || listed.iter().try_fold(extent.from, follow) != Some(extent.to)
+        {
+            return Err(ArchiveError::corrupt(&extent.object.name, "does not list its range"));
+        }
+        Ok(listed)
     }
 
     /// Passes the blocks that overlap this range of a timeline to `take`.

@@ -11,7 +11,7 @@ use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
 use crate::retention::expire;
-use crate::snapshot::{self, Chunk};
+use crate::snapshot;
 use crate::source::Source;
 use crate::target::Time;
 use crate::timeline::{Position, Snapshot};
@@ -86,6 +86,8 @@ impl Maintenance {
         let is_due = self.pending.is_none() && self.is_snapshot_due(source, &manifest);
         if is_due {
             let (at, chunks) = snapshot::upload(&self.archive, &manifest, source.store())?;
+            snapshot::check(&chunks)
+                .map_err(|flaw| ArchiveError::Local(format!("the store's snapshot {flaw}")))?;
             let index = self.archive.create_index(&manifest, &chunks)?;
             let bytes = chunks.iter().map(|chunk| chunk.object.bytes).sum();
             let (taken, uptime) = (source.now(), manifest.uptime.elapsed);
@@ -176,6 +178,7 @@ impl Maintenance {
             needed.extend(listed.iter().chain([index]).map(|it| xxh3_64(it.name.as_bytes())));
             Ok::<_, ArchiveError>(())
         };
+        let mut indexes = BTreeSet::new();
         for timeline in manifest.timelines() {
             for extent in &timeline.extents {
                 let extents = self.archive.expand(extent);
@@ -184,9 +187,12 @@ impl Maintenance {
                     extents.map(|all| all.into_iter().map(|it| it.object).collect()),
                 )?;
             }
-            for Snapshot { index, .. } in &timeline.snapshots {
-                let chunks = self.archive.read_index::<Vec<Chunk>>(index);
-                keep(index, chunks.map(|all| all.into_iter().map(|it| it.object).collect()))?;
+            for snapshot in timeline.snapshots.iter().filter(|it| indexes.insert(&it.index.name)) {
+                let chunks = self.archive.chunks(snapshot);
+                keep(
+                    &snapshot.index,
+                    chunks.map(|all| all.into_iter().map(|it| it.object).collect()),
+                )?;
             }
         }
         let mut garbage = Vec::new();

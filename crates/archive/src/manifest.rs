@@ -6,12 +6,14 @@
 //! Each name ends with the manifest's *generation* at the upload. A deletion first raises the
 //! generation, and touches only older objects. A deleted name never enters a manifest again.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, ObjectRef, Rule};
 use crate::clock::Uptime;
+use crate::document::{Checked, Flaw, MAX_INDEX_BYTES, encode};
 use crate::error::{ArchiveError, Result};
 use crate::target::Time;
 use crate::timeline::{Position, Timeline, Window};
@@ -44,6 +46,21 @@ pub(crate) struct Pin {
     pub(crate) position: Position,
     /// The deletions of points in the cluster's manifest when this one's creation began.
     pub(crate) deletions: u64,
+}
+
+impl Checked for Manifest {
+    fn check(&self) -> std::result::Result<(), Flaw> {
+        let mut objects = BTreeSet::new();
+        for timeline in self.timelines() {
+            if !timeline.is_ordered() {
+                return Err("has a timeline that is out of order");
+            }
+            if !timeline.extents.iter().all(|it| objects.insert(&it.object.name)) {
+                return Err("lists an object twice");
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Manifest {
@@ -138,7 +155,7 @@ impl Archive {
         manifest: &Manifest,
         list: &impl Serialize,
     ) -> Result<ObjectRef> {
-        let payload = crate::archive::encode(list)?;
+        let payload = encode(list, MAX_INDEX_BYTES)?;
         let object = manifest.hashed("index", &payload);
         self.create_hashed(&object, payload)?;
         Ok(object)

@@ -7,6 +7,9 @@ use crate::error::Result;
 /// No stored object is larger, in bytes.
 pub(crate) const MAX_OBJECT_BYTES: u64 = 64 << 20;
 
+/// The manifest of the cluster, which every archive has from its beginning.
+pub(crate) const CLUSTER_MANIFEST: &str = "cluster";
+
 /// The version of an object, as its store names it.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Version {

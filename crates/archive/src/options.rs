@@ -3,10 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use outrigger_wal::disk::private;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ArchiveError, Result};
 use crate::objects::MAX_OBJECT_BYTES;
+use crate::redact;
+
+/// The limit of [`ArchiveOptions::index_entries`].
+pub(crate) const MAX_LOG_INDEX_ENTRIES: usize = 4096;
 
 /// The place of an archive, and its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -25,25 +30,41 @@ impl Location {
         Self { url: url.into(), key_file: None }
     }
 
-    /// Checks the form of the URL and of the key file's path.
+    /// Checks the form of the URL and of the key file's path, and the mode of that file if this
+    /// machine has it.
     ///
     /// # Errors
-    /// [`ArchiveError::Config`].
+    /// [`ArchiveError::Config`]. It never repeats a password of the URL.
     pub fn check(&self) -> Result<()> {
-        let url = &self.url;
-        let has_scheme = |scheme| url.strip_prefix(scheme).is_some_and(|rest| !rest.is_empty());
-        if !["file:///", "s3://", "gs://", "az://"].into_iter().any(has_scheme) {
-            return Err(ArchiveError::Config(format!(
-                "{url:?} is no URL of an archive; use file:///FOLDER, s3://BUCKET/PREFIX, gs:// or az://"
-            )));
+        let invalid =
+            |reason| Err(ArchiveError::Config(format!("{:?} {reason}", redact::url(&self.url))));
+        match self.url.split_once("://") {
+            Some(("file", path)) if path.len() > 1 && path.starts_with('/') => {}
+            Some((scheme @ ("s3" | "gs" | "az"), rest)) if !rest.is_empty() => {
+                // The URL is stored, logged and shown. Only Azure has a use for `@`, in
+                // `CONTAINER@ACCOUNT`.
+                let bucket = rest.split('/').next().unwrap_or_default();
+                let has_user = bucket.contains(':') || (bucket.contains('@') && scheme != "az");
+                if has_user || rest.contains('?') {
+                    return invalid(
+                        "must not contain a user, a password, a port or a query; give \
+                         credentials and the endpoint in the environment",
+                    );
+                }
+            }
+            _ => {
+                return invalid(
+                    "is no URL of an archive; use file:///FOLDER, s3://BUCKET/PREFIX, gs:// or az://",
+                );
+            }
         }
-        match self.key_file.as_ref().filter(|path| path.is_relative()) {
-            Some(path) => Err(ArchiveError::Config(format!(
-                "the key file {} needs an absolute path",
-                path.display()
-            ))),
-            None => Ok(()),
+        let Some(path) = &self.key_file else { return Ok(()) };
+        let invalid =
+            |reason| ArchiveError::Config(format!("the key file {}{reason}", path.display()));
+        if path.is_relative() {
+            return Err(invalid(" needs an absolute path".to_owned()));
         }
+        private::check_key(path).map_err(|cause| invalid(format!(": {cause}")))
     }
 }
 
@@ -61,7 +82,8 @@ pub struct ArchiveOptions {
     pub object_bytes: u64,
     /// Log between two snapshots, in bytes, unless half of the state is more. Default 256 MiB.
     pub snapshot_bytes: u64,
-    /// The number of log objects that move from a manifest into one index. Default 256.
+    /// The number of log objects that move from a manifest into one index. Default 256, at most
+    /// 4,096.
     pub index_entries: usize,
 }
 
@@ -90,6 +112,8 @@ impl ArchiveOptions {
             "an archive must keep at least 1s and one snapshot"
         } else if self.object_bytes == 0 || self.index_entries == 0 {
             "objects and indexes of an archive cannot be empty"
+        } else if self.index_entries > MAX_LOG_INDEX_ENTRIES {
+            "an index of an archive can have at most 4096 entries"
         } else if self.object_bytes > MAX_OBJECT_BYTES / 2 {
             "an object of an archive can have at most 32 MiB of log"
         } else {

@@ -3,17 +3,20 @@
 //! A chunk that the previous snapshot has is not sent again. Chunks of pairs end at keys that their
 //! hash selects, so a change in one place leaves the other chunks as they are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes};
+use outrigger_replica::store::files::is_safe_name;
 use outrigger_replica::store::{KeyRange, Pair, StateStore};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::archive::{Archive, ObjectRef};
+use crate::document::Flaw;
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
+use crate::timeline::Snapshot;
 
 const CHUNK_BYTES: usize = 4 << 20;
 const MEAN_PAIR_CHUNK_BYTES: u64 = 1 << 20;
@@ -32,14 +35,14 @@ pub(crate) fn upload(
     store: &dyn StateStore,
 ) -> Result<(Lsn, Vec<Chunk>)> {
     let previous = manifest.windows().next().filter(|_| !manifest.wants_snapshot);
-    let known: Vec<Chunk> = match previous.map(|it| archive.read_index(&it.snapshot.index)) {
+    let known: Vec<Chunk> = match previous.map(|it| archive.chunks(it.snapshot)) {
         None | Some(Err(ArchiveError::Corrupt { .. })) => Vec::new(),
         Some(chunks) => chunks?,
     };
     let mut known: BTreeMap<_, _> =
         known.into_iter().map(|it| (it.object.hash, it.object)).collect();
     // An earlier attempt may have uploaded most of the state.
-    let mut present = std::collections::BTreeSet::new();
+    let mut present = BTreeSet::new();
     archive.objects.list(&format!("{}/state", Manifest::folder(manifest.shard)), &mut |name| {
         present.extend([name])
     })?;
@@ -78,6 +81,34 @@ pub(crate) fn upload(
     Ok((at, chunks))
 }
 
+impl Archive {
+    /// Reads the index of a snapshot.
+    pub(crate) fn chunks(&self, snapshot: &Snapshot) -> Result<Vec<Chunk>> {
+        let chunks: Vec<Chunk> = self.read_index(&snapshot.index)?;
+        check(&chunks).map_err(|flaw| ArchiveError::corrupt(&snapshot.index.name, flaw))?;
+        Ok(chunks)
+    }
+}
+
+/// Checks that a restore would write each byte once, and only inside its directory.
+pub(crate) fn check(chunks: &[Chunk]) -> std::result::Result<(), Flaw> {
+    let (mut seen, mut end) = (BTreeSet::new(), None);
+    for Chunk { place, object } in chunks {
+        let is_new = match place {
+            Some((name, _)) if !is_safe_name(name) => return Err("has an invalid file name"),
+            Some((name, 0)) => seen.insert(name),
+            Some((name, offset)) => end == Some((name, *offset)) && object.bytes > 0,
+            // Keys are unique, so no two chunks of pairs are equal.
+            None => seen.insert(&object.name),
+        };
+        if !is_new {
+            return Err("repeats or skips a part of the state");
+        }
+        end = place.as_ref().map(|(name, offset)| (name, offset.saturating_add(object.bytes)));
+    }
+    Ok(())
+}
+
 /// Decodes a chunk of pairs.
 pub(crate) fn pairs(mut payload: Bytes) -> Result<Vec<Pair>> {
     let field = |payload: &mut Bytes| {
@@ -91,6 +122,10 @@ pub(crate) fn pairs(mut payload: Bytes) -> Result<Vec<Pair>> {
     };
     let mut pairs = Vec::new();
     while !payload.is_empty() {
+        // A pair has at least 8 bytes, and only the last one may exceed the size of a chunk.
+        if pairs.len() > CHUNK_BYTES / 8 {
+            return Err(ArchiveError::corrupt("a chunk of a snapshot", "has too many pairs"));
+        }
         pairs.push((field(&mut payload)?, field(&mut payload)?));
     }
     Ok(pairs)

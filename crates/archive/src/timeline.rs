@@ -96,7 +96,8 @@ impl Tip {
     }
 
     pub(crate) fn position(&self, lsn: u64) -> Position {
-        let epoch = self.epochs.iter().rfind(|start| start.lsn < lsn).or(self.epochs.first());
+        let begun = self.epochs.partition_point(|start| start.lsn < lsn);
+        let epoch = self.epochs.get(begun.saturating_sub(1));
         Position { lsn, ..epoch.copied().unwrap_or_default() }
     }
 }
@@ -179,15 +180,23 @@ impl Timeline {
         if lsn <= self.start { self.began } else { extent.map_or(self.tip.sealed, |it| it.sealed) }
     }
 
+    /// Returns whether its lists have the order that the searches in them need.
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.extents.iter().flat_map(|it| [it.from, it.to]).is_sorted()
+            && self.tip.epochs.is_sorted_by_key(|it| it.lsn)
+            && self.tip.repeated.is_bounded()
+    }
+
     pub(crate) fn windows(&self) -> impl DoubleEndedIterator<Item = Window<'_>> {
-        self.snapshots.iter().map(|snapshot| {
-            let (mut end, mut until) = (snapshot.at, Time::default());
-            for extent in self.extents.iter().filter(|extent| extent.to >= snapshot.at) {
-                if extent.from > end {
-                    break;
-                }
-                (end, until) = (extent.to, extent.sealed);
-            }
+        // The first and the last extent of each part of the log that has no hole.
+        let runs = self.extents.chunk_by(|one, next| one.to == next.from);
+        let runs: Vec<_> = runs.filter_map(|run| run.first().zip(run.last())).collect();
+        self.snapshots.iter().map(move |snapshot| {
+            let run = runs.get(runs.partition_point(|(_, last)| last.to < snapshot.at));
+            let (end, until) = match run {
+                Some((first, last)) if first.from <= snapshot.at => (last.to, last.sealed),
+                _ => (snapshot.at, Time::default()),
+            };
             let until = if end == self.tip.lsn { self.complete } else { until.min(self.complete) };
             Window { timeline: self, snapshot, end, times: snapshot.sealed..=until }
         })

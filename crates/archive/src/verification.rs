@@ -14,7 +14,6 @@ use crate::inventory::{Inventory, ShardPlan};
 use crate::log_reader::for_each_block;
 use crate::manifest::Manifest;
 use crate::restore::{self, OpenStore};
-use crate::snapshot::Chunk;
 use crate::timeline::{Snapshot, Timeline, Tip};
 
 /// How often a shard is checked while its retention deletes what the check looks for.
@@ -66,7 +65,7 @@ struct ShardCheck<'a> {
     log: u128,
     progress: &'a mut dyn FnMut(u64),
     findings: Vec<ArchiveError>,
-    /// Whether each chunk that was read is sound. Snapshots share them.
+    /// Whether each chunk or index that was read is sound. Snapshots share them.
     chunks: BTreeMap<String, bool>,
 }
 
@@ -101,7 +100,10 @@ impl ShardCheck<'_> {
             timeline.extents.extend(self.sound(read)?.map(|()| extent));
         }
         for snapshot in std::mem::take(&mut timeline.snapshots) {
-            if self.is_sound(&snapshot)? {
+            let known = self.chunks.get(&snapshot.index.name).copied();
+            let is_sound = known.map_or_else(|| self.is_sound(&snapshot), Ok)?;
+            self.chunks.insert(snapshot.index.name.clone(), is_sound);
+            if is_sound {
                 timeline.snapshots.push(snapshot);
             }
         }
@@ -110,12 +112,13 @@ impl ShardCheck<'_> {
 
     fn is_sound(&mut self, snapshot: &Snapshot) -> Result<bool> {
         let archive = self.archive;
-        let Some(chunks) = self.sound(archive.read_index::<Vec<Chunk>>(&snapshot.index))? else {
+        let Some(chunks) = self.sound(archive.chunks(snapshot))? else {
             return Ok(false);
         };
         let objects = || chunks.iter().map(|chunk| &chunk.object);
-        let new: Vec<_> =
-            objects().filter(|it| !self.chunks.contains_key(&it.name)).cloned().collect();
+        let new = objects().filter(|it| !self.chunks.contains_key(&it.name));
+        let new: BTreeMap<_, _> = new.map(|it| (&it.name, it)).collect();
+        let new: Vec<_> = new.into_values().cloned().collect();
         for (payload, object) in archive.read_each(new.clone()).zip(new) {
             (self.progress)(object.bytes);
             let is_sound = self.sound(payload)?.is_some();

@@ -11,10 +11,11 @@
 //! - [`transport`]: TCP with tokio: listener, dialer, send queues, deadlines; with the feature
 //!   `tls`, TLS 1.3
 //! - [`peer_identity`]: identity of a peer by its certificate
+//! - `log_limit`: the limit of log lines that strangers can cause
 //!
 //! # Guarantees
 //! No bytes from a peer cause a panic, or an allocation by a length that was not checked and
-//! capped. Only [`transport`] uses clocks, sockets and randomness.
+//! capped. Only [`transport`] and `log_limit` use clocks, sockets and randomness.
 #![forbid(unsafe_code)]
 
 pub mod codec;
@@ -22,6 +23,8 @@ pub mod error;
 pub mod frame;
 pub mod handshake;
 pub mod heartbeat;
+#[doc(hidden)]
+pub mod log_limit;
 pub mod message;
 pub mod path_monitor;
 pub mod peer_identity;

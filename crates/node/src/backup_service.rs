@@ -144,11 +144,11 @@ impl RequestHandler for RequestDispatcher {
             self.row_requests.increment(1);
         }
         if !is_allowed(Principal::identify(caller.peer_identity(), caller.role()), &command) {
-            tracing::warn!(
+            outrigger_net::limited!(tracing::warn!(
                 peer = ?caller.peer_identity(), ?command,
                 "refused a request that this certificate does not permit; give that peer a \
                  certificate of the right kind"
-            );
+            ));
             return caller.hang_up();
         }
         if command == Command::Archive {

@@ -99,7 +99,9 @@ impl ClientPort {
                     // Clients try again many times a second until a coordinator serves.
                     tracing::debug!(%text, "refused a client connection");
                 } else {
-                    tracing::info!(?reason, %text, "refused a client connection");
+                    outrigger_net::limited!(
+                        tracing::info!(?reason, %text, "refused a client connection")
+                    );
                 }
                 connection.send(&answer, &Message::Refuse { reason, text });
                 connection.hang_up();

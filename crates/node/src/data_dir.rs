@@ -14,6 +14,7 @@ use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
 use outrigger_wal::disk::plain::{self, OpenFolder};
+use outrigger_wal::disk::private;
 
 use crate::config::IdentityConfig;
 use crate::error::Error;
@@ -185,7 +186,7 @@ fn has_control_file(dir: &Path) -> Result<bool, Error> {
 }
 
 fn write(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    let mut file = private::create(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
 }

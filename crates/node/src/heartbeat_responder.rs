@@ -176,7 +176,9 @@ impl ResponderState {
                     if let Some(answer) = self.response_to(request)
                         && let Err(cause) = socket.send_to(&answer, from)
                     {
-                        tracing::debug!(%from, %cause, "a heartbeat response could not be sent");
+                        outrigger_net::limited!(
+                            tracing::debug!(%from, %cause, "a heartbeat response could not be sent")
+                        );
                     }
                 }
                 Err(error) => match error.kind() {
@@ -209,7 +211,9 @@ impl ResponderState {
         let ping = match HeartbeatRequest::decode(request) {
             Ok(ping) => ping,
             Err(error) => {
-                tracing::debug!(%error, "ignored an invalid heartbeat request");
+                outrigger_net::limited!(
+                    tracing::debug!(%error, "ignored an invalid heartbeat request")
+                );
                 return None;
             }
         };

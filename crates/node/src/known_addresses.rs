@@ -12,6 +12,7 @@ use outrigger_cluster::agent::AgentState;
 use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_net::transport::{Resolver, join_address, split_address};
 use outrigger_wal::disk::plain;
+use outrigger_wal::disk::private;
 
 const FILE_NAME: &str = "addresses.json";
 /// Set by an agent for the processes it starts: the path of the file.
@@ -69,7 +70,7 @@ impl KnownAddresses {
 
     fn write(&self, names: &Names) -> Result<(), Box<dyn std::error::Error>> {
         let new = self.path.with_extension("new");
-        std::fs::write(&new, serde_json::to_vec(names)?)?;
+        private::write(&new, serde_json::to_vec(names)?)?;
         Ok(plain::replace(&new, &self.path)?)
     }
 }

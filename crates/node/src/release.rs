@@ -10,6 +10,7 @@ use std::path::Path;
 use bytes::Bytes;
 use outrigger_cluster::{admin, agent, voters};
 use outrigger_wal::disk::plain;
+use outrigger_wal::disk::private;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -68,7 +69,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), Error> {
 pub(crate) fn record(dir: &Path) {
     let (own, new) = (Release::own().version, dir.join("release-new"));
     let write = || {
-        let mut file = std::fs::File::create(&new)?;
+        let mut file = private::create(&new)?;
         writeln!(file, "{own}")?;
         file.sync_all()?;
         plain::replace(&new, &dir.join(FILE_NAME)).map_err(io::Error::other)

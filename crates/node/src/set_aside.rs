@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use outrigger_replica::runtime::Replica;
+use outrigger_wal::disk::private;
 
 const FOLDER: &str = "set-aside";
 const MARKER: &str = "until-in-sync";
@@ -14,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Marks the old data in a data directory for removal.
 pub(crate) fn keep_until_in_sync(dir: &Path) {
     // Without the marker the data stays until the next rebuild.
-    std::fs::write(dir.join(FOLDER).join(MARKER), "").ok();
+    private::write(dir.join(FOLDER).join(MARKER), "").ok();
 }
 
 /// Removes the marked data once the replica is in sync; never returns.

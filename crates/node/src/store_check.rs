@@ -14,6 +14,7 @@ use outrigger_replica::control::ControlFile;
 use outrigger_replica::core::Role;
 use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_wal::disk::private;
 
 use crate::error::Error;
 
@@ -58,7 +59,7 @@ fn marker_path(dir: &Path) -> PathBuf {
 fn mark_corrupt(mark: &Path, error: &StoreError) -> String {
     let text = error.to_string();
     // Without the marker the corruption is found again.
-    if let Err(error) = std::fs::write(mark, &text) {
+    if let Err(error) = private::write(mark, &text) {
         tracing::warn!(%error, "the marker file of a corrupt store cannot be written; the next \
                                 check finds the corruption again");
     }

@@ -10,14 +10,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use outrigger_wal::disk::private;
 use rustls::ServerConfig;
+use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::ParsedCertificate;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+
+use crate::host_names::{HostNames, name_of};
 
 /// A further connection replaces the oldest one, so silent clients lock nobody out.
 const MAX_CONNECTIONS: usize = 32;
@@ -26,8 +31,14 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns the page of a path.
-pub(crate) type Pages = Arc<dyn Fn(&str) -> Response + Send + Sync>;
+/// Load balancers ask for this page under names of their own, so it tells its status to everybody.
+pub(crate) const HEALTH_PATH: &str = "/health";
+
+pub(crate) struct Pages {
+    pub(crate) names: HostNames,
+    /// Returns the page of a path.
+    pub(crate) page: Box<dyn Fn(&str) -> Response + Send + Sync>,
+}
 
 /// The protection of the pages.
 #[derive(Clone, Debug)]
@@ -63,7 +74,7 @@ impl Response {
 pub(crate) async fn bind(address: &str, transport: &Transport) -> io::Result<TcpListener> {
     let found: Vec<SocketAddr> = lookup_host(address).await?.collect();
     match transport {
-        Transport::Tls(file) => drop(acceptor(file)?),
+        Transport::Tls(file) => drop(Certificate::read(file)?),
         Transport::Loopback if !found.iter().all(|at| at.ip().is_loopback()) => {
             let text = "this is not a loopback address; set `metrics_tls` to a certificate file, \
                         or set `metrics_plaintext = true`";
@@ -75,7 +86,7 @@ pub(crate) async fn bind(address: &str, transport: &Transport) -> io::Result<Tcp
 }
 
 /// Answers requests; never returns.
-pub(crate) async fn serve(listener: TcpListener, transport: Transport, pages: Pages) {
+pub(crate) async fn serve(listener: TcpListener, transport: Transport, pages: Arc<Pages>) {
     let mut open: VecDeque<JoinHandle<_>> = VecDeque::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -94,38 +105,53 @@ pub(crate) async fn serve(listener: TcpListener, transport: Transport, pages: Pa
     }
 }
 
-async fn connect(stream: TcpStream, transport: Transport, pages: Pages) -> io::Result<()> {
-    let Transport::Tls(file) = transport else { return answer(stream, &pages).await };
+async fn connect(stream: TcpStream, transport: Transport, pages: Arc<Pages>) -> io::Result<()> {
+    let Transport::Tls(file) = transport else { return answer(stream, &pages, None).await };
     // The file is read for each connection, so a renewal needs no restart.
-    let tls = acceptor(&file).inspect_err(|error| {
-        tracing::warn!(
-            %error,
-            "a page is not served; repeat the request"
-        )
+    let certificate = Certificate::read(&file).inspect_err(|error| {
+        tracing::warn!(%error, "cannot read the certificate of the pages; correct the file");
     })?;
-    answer(tls.accept(stream).await?, &pages).await
+    answer(certificate.acceptor.accept(stream).await?, &pages, Some(&certificate)).await
 }
 
-fn acceptor(file: &Path) -> io::Result<TlsAcceptor> {
-    let read = || -> Result<ServerConfig, Box<dyn std::error::Error>> {
-        let pem = std::fs::read(file)?;
-        let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>()?;
-        let key = PrivateKeyDer::from_pem_slice(&pem)?;
-        #[expect(deprecated, reason = "the provider that the cluster's connections use")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ServerConfig::builder_with_provider(provider);
-        let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
-        Ok(builder.with_single_cert(chain, key)?)
-    };
-    let advice = "`metrics_tls` needs a PEM file with a certificate and its key";
-    let config = read().map_err(|cause| format!("{}: {cause}; {advice}", file.display()));
-    Ok(Arc::new(config.map_err(io::Error::other)?).into())
+struct Certificate {
+    acceptor: TlsAcceptor,
+    own: CertificateDer<'static>,
 }
 
-async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, pages: &Pages) -> io::Result<()> {
+impl Certificate {
+    fn read(file: &Path) -> io::Result<Self> {
+        let failed = |cause| io::Error::other(format!("{}: {cause}", file.display()));
+        let pem = private::read_key(file).map_err(|cause| failed(cause.to_string()))?;
+        let parse = || -> Result<Self, Box<dyn std::error::Error>> {
+            let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>()?;
+            let key = PrivateKeyDer::from_pem_slice(&pem)?;
+            #[expect(deprecated, reason = "the provider that the cluster's connections use")]
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let builder = ServerConfig::builder_with_provider(provider);
+            let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
+            let acceptor = Arc::new(builder.with_single_cert(chain, key)?).into();
+            Ok(Self { acceptor, own: CertificateDer::from_pem_slice(&pem)? })
+        };
+        let advice = "`metrics_tls` needs a PEM file with a certificate and its key";
+        parse().map_err(|cause| failed(format!("{cause}; {advice}")))
+    }
+
+    fn is_valid_for(&self, name: &str) -> bool {
+        let parsed = ParsedCertificate::try_from(&self.own).ok();
+        let both = parsed.zip(ServerName::try_from(name).ok());
+        both.is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
+    }
+}
+
+async fn answer(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    pages: &Pages,
+    certificate: Option<&Certificate>,
+) -> io::Result<()> {
     let mut request = Vec::with_capacity(MAX_REQUEST_BYTES);
     while stream.read_buf(&mut request).await? > 0 {
-        if let Some(response) = respond(&request, pages) {
+        if let Some(response) = respond(&request, pages, certificate) {
             stream.write_all(response.as_bytes()).await?;
             break;
         }
@@ -134,14 +160,27 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, pages: &Pages) 
 }
 
 /// Returns the response to a request; `None` if the request is incomplete.
-fn respond(bytes: &[u8], pages: &Pages) -> Option<String> {
+fn respond(bytes: &[u8], pages: &Pages, certificate: Option<&Certificate>) -> Option<String> {
     let mut headers = [httparse::EMPTY_HEADER; 100];
     let mut request = httparse::Request::new(&mut headers);
     let is_complete = request.parse(bytes).map(|status| status.is_complete());
     let Response { status, content_type, body } = match (is_complete, request.method) {
         (Ok(false), _) if bytes.len() < MAX_REQUEST_BYTES => return None,
         (Ok(true), Some("GET" | "HEAD")) => {
-            pages(request.path.and_then(|path| path.split('?').next()).unwrap_or_default())
+            let path = request.path.and_then(|path| path.split('?').next()).unwrap_or_default();
+            // Only a browser can be misled, and it always sends the header.
+            let hosts = request.headers.iter().filter(|it| it.name.eq_ignore_ascii_case("host"));
+            let is_ours = hosts.map(|it| name_of(&String::from_utf8_lossy(it.value))).all(|name| {
+                pages.names.contains(&name) || certificate.is_some_and(|it| it.is_valid_for(&name))
+            });
+            match (is_ours, path) {
+                (true, _) => (pages.page)(path),
+                (false, HEALTH_PATH) => Response { body: String::new(), ..(pages.page)(path) },
+                (false, _) => Response::error(
+                    "421 Misdirected Request",
+                    "this host does not know itself by that name; add it to `metrics_hosts`",
+                ),
+            }
         }
         (Ok(true), _) => Response::error("405 Method Not Allowed", "the pages are read-only"),
         _ => Response::error("400 Bad Request", "the request is malformed or too long"),
@@ -159,8 +198,9 @@ fn respond(bytes: &[u8], pages: &Pages) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn echo() -> Pages {
-        Arc::new(|path| Response::ok("text/plain", path))
+    fn echo() -> Arc<Pages> {
+        let page = Box::new(|path: &str| Response::ok("text/plain", path));
+        Arc::new(Pages { names: HostNames::new(Vec::new()), page })
     }
 
     #[tokio::test]
@@ -189,8 +229,24 @@ mod tests {
     }
 
     #[test]
+    fn a_foreign_name_gets_no_page_and_only_the_status_of_the_health() {
+        let made = rcgen::generate_simple_self_signed(["pages.example".to_owned()]).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+        let certificate = Certificate::read(file.path()).unwrap();
+        let ask = |path: &str, host: &str| {
+            let request = format!("GET {path} HTTP/1.1\r\nhOsT: {host}\r\n\r\n");
+            respond(request.as_bytes(), &echo(), Some(&certificate)).unwrap()
+        };
+        assert!(ask("/a", "pages.example:443").ends_with("/a"));
+        assert!(ask("/a", "rebound.example").starts_with("HTTP/1.1 421"));
+        let health = ask(HEALTH_PATH, "rebound.example");
+        assert!(health.starts_with("HTTP/1.1 200") && health.ends_with("\r\n\r\n"));
+    }
+
+    #[test]
     fn only_reads_of_a_bounded_size_are_answered() {
-        let ask = |request: &str| respond(request.as_bytes(), &echo());
+        let ask = |request: &str| respond(request.as_bytes(), &echo(), None);
         assert_eq!(ask("GET /a HTTP/1.1\r\n"), None);
         assert!(ask("GET /a?b HTTP/1.1\r\n\r\n").unwrap().ends_with("\r\n\r\n/a"));
         assert!(ask("HEAD /a HTTP/1.1\r\n\r\n").unwrap().ends_with("\r\n\r\n"));

@@ -10,7 +10,7 @@
 //! - [`launcher`]: starts the processes of a cluster
 //! - `inspect`: logs and stores on disk, read without their instance
 //! - `load`: import of CSV files, and the log of acknowledged rows
-//! - `http`: the server of metrics, health and the status page
+//! - `http`: the server of metrics, health and the status page; `host_names`: the names it accepts
 //! - [`output`]: everything that prints; `repeat_limit`: limits repeated log lines
 //! - `colour`, `wait_progress`: colours and progress on a terminal
 #![forbid(unsafe_code)]
@@ -18,6 +18,7 @@
 mod cli;
 mod colour;
 mod demo;
+mod host_names;
 mod http;
 mod inspect;
 pub mod launcher;

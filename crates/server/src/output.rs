@@ -139,14 +139,13 @@ pub(crate) fn finish_log() {
 
 fn subscriber(
     filter: Targets,
-    writer: impl for<'a> MakeWriter<'a> + Clone + Send + Sync + 'static,
+    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) -> impl tracing::Subscriber + Send + Sync + 'static {
-    let logs = tracing_subscriber::fmt::layer().with_writer(writer.clone());
-    let limit = RepeatLimit::new(move |line| drop(writer.make_writer().write_all(line.as_bytes())));
+    let logs = tracing_subscriber::fmt::layer().with_writer(writer);
     // A log line that cannot be written is dropped. Reporting the failure would go to the same
     // place, and end the thread.
     let logs = logs.log_internal_errors(false).with_ansi(Colours::of_stderr() == Colours::On);
-    tracing_subscriber::registry().with(logs.with_filter(filter.and(limit)))
+    tracing_subscriber::registry().with(logs.with_filter(filter.and(RepeatLimit::default())))
 }
 
 fn closed(error: io::Error) -> Error {

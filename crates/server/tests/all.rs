@@ -23,6 +23,7 @@ mod replica_comparison;
 mod replica_rebuild;
 mod rolling_upgrade;
 mod runbook;
+mod secrets;
 mod support;
 mod tls_access;
 mod wal_dump_and_verify;

@@ -170,7 +170,7 @@ fn an_encrypted_archive_needs_its_key() {
     for command in ["urandom", "configure", "list"] {
         book.run(&mut cluster, command);
     }
-    cluster.shell("printf '%064d\n' 7 > other.key; cat other.key /etc/outrigger/archive.key > /backups/both").ok();
+    cluster.shell("umask 077; printf '%064d\n' 7 > other.key; cat other.key /etc/outrigger/archive.key > /backups/both").ok();
     cluster.expect_refusal("backup verify --key-file other.key", "wrong key");
     cluster.expect_refusal("backup list --from file:///backups/secret", "wrong key");
     cluster.shell("mv /backups/both /etc/outrigger/archive.key").ok();

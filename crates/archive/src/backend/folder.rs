@@ -1,51 +1,78 @@
-//! Compare-and-swap of a file without a lock, so that a suspended process delays no other one.
+//! Writes to an archive in a directory. Only the owner can read them, also if the directory itself
+//! is open to others.
 //!
+//! Compare-and-swap needs no lock, so that a suspended process delays no other one.
 //! A writer stages its file, removes the staged files of all others, compares, and renames. Of two
 //! writers, the one that lists later either removes the other's file, or sees its result.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
-use outrigger_wal::disk::{DiskError, plain};
+use outrigger_wal::disk::{DiskError, plain, private};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::objects::{MAX_OBJECT_BYTES, Version};
+use crate::objects::{CLUSTER_MANIFEST, Condition, MAX_OBJECT_BYTES, Version};
 
 /// Returns the version of a file with these contents. Times and inodes of files can repeat.
 pub(super) fn version(bytes: &[u8]) -> Version {
     Version { tag: Some(xxh3_128(bytes).to_string()), generation: None }
 }
 
-/// Replaces a file if it has the expected version. Returns whether it did.
-pub(super) fn swap(path: &Path, bytes: &[u8], expected: &Version) -> io::Result<bool> {
+/// Writes an object below `root`, atomically and durably. Returns whether the condition held.
+pub(super) fn write(
+    root: &Path,
+    name: &str,
+    bytes: &[u8],
+    condition: &Condition,
+) -> io::Result<bool> {
     let random = ring::rand::generate(&ring::rand::SystemRandom::new());
     let random =
         u128::from_le_bytes(random.map_err(|_| io::Error::other("no random numbers"))?.expose());
-    let staged = path.with_file_name(format!("{random:032x}.staged"));
-    let result = match stage_and_swap(path, &staged, bytes, expected) {
-        Err(error) if is_gone(&error) => Ok(false),
-        result => result,
+    let path = root.join(name);
+    let staged = if let Condition::Unchanged(_) = condition {
+        path.with_file_name(format!("{random:032x}.staged"))
+    } else {
+        plain::make_dir(path.parent().unwrap_or(root)).map_err(io::Error::other)?;
+        // The listings of `object_store` leave out names of this form.
+        root.join(format!("{name}#{random}"))
     };
+    // The slow part comes first. Otherwise two swaps would keep removing each other's files.
+    let result = stage(root, &staged, bytes).and_then(|()| match condition {
+        Condition::Always => {
+            plain::replace(&staged, &path).map(|()| true).map_err(io::Error::other)
+        }
+        Condition::Absent => plain::link(&staged, &path).map_err(io::Error::other),
+        Condition::Unchanged(expected) => swap(&path, &staged, expected),
+    });
     drop(fs::remove_file(&staged));
-    result
+    match result {
+        Err(error) if is_gone(&error) && matches!(condition, Condition::Unchanged(_)) => Ok(false),
+        result => result
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+    }
+}
+
+fn stage(root: &Path, staged: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = private::options().create_new(true).open(staged)?;
+    // A command of root changes manifests too, and the cluster must still be able to read them.
+    if file.metadata()?.uid() == 0
+        && let Ok(owner) = fs::metadata(root.join(CLUSTER_MANIFEST))
+        && owner.uid() != 0
+    {
+        fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
+    }
+    file.write_all(bytes)?;
+    file.sync_all()
 }
 
 fn is_gone(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
 }
 
-fn stage_and_swap(
-    path: &Path,
-    staged: &Path,
-    bytes: &[u8],
-    expected: &Version,
-) -> io::Result<bool> {
-    let mut file = File::create_new(staged)?;
-    file.write_all(bytes)?;
-    // The slow part comes first. Otherwise two writers would keep removing each other's files.
-    file.sync_all()?;
-    drop(file);
+/// Replaces a file by the staged one if it has the expected version. Returns whether it did.
+fn swap(path: &Path, staged: &Path, expected: &Version) -> io::Result<bool> {
     fs::metadata(staged)?;
     // ORDER: stage, list, compare, rename.
     for entry in fs::read_dir(path.parent().unwrap_or(path))? {
@@ -77,7 +104,8 @@ mod tests {
         fs::write(&path, "").unwrap();
         let grow = || {
             let old = fs::read(&path).unwrap();
-            swap(&path, &vec![0; old.len() + 1], &version(&old)).unwrap()
+            let unchanged = Condition::Unchanged(version(&old));
+            write(dir.path(), "manifest", &vec![0; old.len() + 1], &unchanged).unwrap()
         };
         std::thread::scope(|scope| {
             for _ in 0..4 {
@@ -86,5 +114,26 @@ mod tests {
         });
         assert_eq!(fs::read(&path).unwrap().len(), 400);
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn an_object_is_written_once_and_leaves_no_staged_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let create = |bytes| write(dir.path(), "log/object", bytes, &Condition::Absent).unwrap();
+        assert_eq!([create(b"1"), create(b"2")], [true, false]);
+        assert_eq!(fs::read(dir.path().join("log/object")).unwrap(), b"1");
+        assert_eq!(fs::read_dir(dir.path().join("log")).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn what_root_writes_belongs_to_the_owner_of_the_archive() {
+        let dir = tempfile::tempdir().unwrap();
+        let put = |name| write(dir.path(), name, b"", &Condition::Always).unwrap();
+        let owner = |name| dir.path().join(name).metadata().unwrap().uid();
+        put("cluster");
+        // This succeeds only for root. Any other user owns both files anyway.
+        drop(std::os::unix::fs::chown(dir.path().join("cluster"), Some(65_534), None));
+        put("manifest");
+        assert_eq!(owner("manifest"), owner("cluster"));
     }
 }

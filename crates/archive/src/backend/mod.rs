@@ -1,7 +1,7 @@
 //! Folders and object stores, through the crate `object_store`.
 //!
 //! # Layout
-//! - `folder`: compare-and-swap of a file, which that crate lacks
+//! - `folder`: writes to a directory, because that crate has neither compare-and-swap nor modes
 //! - `cloud`: clients and their credentials
 
 #[cfg(feature = "cloud")]
@@ -16,12 +16,12 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
-use outrigger_wal::disk::plain::make_dir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use crate::error::{ArchiveError, Result};
 use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects, Version};
+use crate::redact;
 
 pub(crate) struct Backend {
     store: PrefixStore<Box<dyn ObjectStore>>,
@@ -33,8 +33,9 @@ pub(crate) struct Backend {
 
 impl Backend {
     pub(crate) fn open(url: &str) -> Result<Self> {
-        let invalid =
-            |cause: &dyn std::fmt::Display| ArchiveError::Config(format!("{url}: {cause}"));
+        let invalid = |cause: &dyn std::fmt::Display| {
+            ArchiveError::Config(format!("{url}: {}", redact::message(&cause.to_string())))
+        };
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let prefix = rest.split_once('/').unwrap_or_default().1;
         let prefix = Path::parse(prefix).map_err(|cause| invalid(&cause))?;
@@ -94,14 +95,8 @@ impl Backend {
 impl Objects for Backend {
     fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
         if let Some(root) = self.folder.clone() {
-            if let Condition::Unchanged(version) = condition {
-                let path = root.join(name);
-                return self.run_blocking(move || folder::swap(&path, &bytes, &version));
-            }
-            // The cluster's manifest is written first. Other users must not read the rows.
-            if !name.contains('/') {
-                self.run_blocking(move || make_dir(&root).map_err(std::io::Error::other))?;
-            }
+            let name = name.to_owned();
+            return self.run_blocking(move || folder::write(&root, &name, &bytes, &condition));
         }
         let mode = match condition {
             Condition::Always => PutMode::Overwrite,
@@ -176,5 +171,5 @@ fn unavailable(error: impl std::error::Error) -> ArchiveError {
         Some(root) => format!("{}: {error}", root.kind()),
         None => error.to_string(),
     };
-    ArchiveError::Unavailable(text.replace(char::is_control, " "))
+    ArchiveError::Unavailable(redact::message(&text.replace(char::is_control, " ")))
 }

@@ -1,7 +1,7 @@
 //! The download of a snapshot that consists of files.
 //!
-//! Chunks that an earlier attempt has written are checked, and not fetched again. No name from the
-//! archive leads out of the folder.
+//! Chunks that an earlier attempt has written are checked, and not fetched again.
+//! [`Archive::chunks`] has checked that no name leads out of the directory.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -9,8 +9,8 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use outrigger_replica::store::files::is_safe_name;
-use outrigger_wal::disk::plain::make_dir;
+use outrigger_wal::disk::plain::{free_bytes, make_dir};
+use outrigger_wal::disk::private;
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -28,9 +28,8 @@ pub(super) fn download(
 ) -> Result<()> {
     let (mut missing, mut paths, mut done) = (Vec::new(), BTreeSet::new(), 0);
     for Chunk { place, object } in chunks {
-        let place = place.as_ref().filter(|(name, _)| is_safe_name(name));
         let (name, offset) =
-            place.ok_or_else(|| ArchiveError::corrupt(&object.name, "has an invalid file name"))?;
+            place.as_ref().ok_or_else(|| ArchiveError::corrupt(&object.name, "is in no file"))?;
         let path = dir.join(name);
         let folder = path.parent().unwrap_or(dir);
         if paths.insert(folder.to_owned()) {
@@ -44,12 +43,19 @@ pub(super) fn download(
             missing.push((path, *offset, object));
         }
     }
+    // Files may repeat a chunk, so a small archive can describe a state that fills any disk.
+    let needed = missing.iter().fold(0, |sum, (.., object)| object.bytes.saturating_add(sum));
+    if let Some(free) = free_bytes(dir).filter(|free| *free < needed) {
+        return Err(ArchiveError::Local(format!(
+            "{}: the snapshot needs {needed} more bytes, and the disk has {free}; free some space",
+            dir.display()
+        )));
+    }
     let payloads =
         archive.read_each(missing.iter().map(|(.., object)| (*object).clone()).collect());
     for ((path, offset, _), payload) in missing.iter().zip(payloads) {
         let (payload, failed) = (payload?, ArchiveError::file(path));
-        let file =
-            File::options().write(true).create(true).truncate(false).open(path).map_err(&failed)?;
+        let file = private::options().open(path).map_err(&failed)?;
         file.write_all_at(&payload, *offset).map_err(&failed)?;
         // This hint starts the write-back, so the disk works while the next chunks are read.
         fadvise(&file, *offset, NonZeroU64::new(payload.len() as u64), Advice::DontNeed).ok();

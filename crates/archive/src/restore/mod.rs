@@ -16,14 +16,16 @@ use std::sync::Arc;
 use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::plain::{make_dir, move_to, remove_all, replace};
+use outrigger_wal::disk::private;
 
 pub use self::new_replica::{STAGING_DIR, create_replica, is_staged, stage};
 use crate::archive::Archive;
+use crate::document::{MAX_MANIFEST_BYTES, encode};
 use crate::error::{ArchiveError, Result};
 use crate::inventory::ShardPlan;
 use crate::log_reader::records;
 use crate::manifest::Manifest;
-use crate::snapshot::{self, Chunk};
+use crate::snapshot;
 
 /// Limits of the records that a store gets at once.
 const RUN_RECORDS: usize = 4096;
@@ -47,10 +49,10 @@ pub fn into_folder(
     open: OpenStore<'_>,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Arc<dyn StateStore>> {
-    prepare(dir, &crate::archive::encode(plan)?)?;
+    prepare(dir, &encode(plan, MAX_MANIFEST_BYTES)?)?;
     let (folder, download) = (dir.join("store"), dir.join("download"));
     if !folder.exists() {
-        let chunks: Vec<Chunk> = archive.read_index(&plan.snapshot.index)?;
+        let chunks = archive.chunks(&plan.snapshot)?;
         if chunks.iter().all(|chunk| chunk.place.is_some()) {
             files::download(archive, &chunks, &download, progress)?;
         } else {
@@ -103,7 +105,7 @@ fn prepare(dir: &Path, plan: &[u8]) -> Result<()> {
 
 fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
     let new = path.with_extension("new");
-    std::fs::write(&new, bytes).map_err(ArchiveError::file(&new))?;
+    private::write(&new, bytes).map_err(ArchiveError::file(&new))?;
     replace(&new, path).map_err(ArchiveError::local)
 }
 
@@ -113,7 +115,7 @@ fn load_pairs(
     store: &dyn StateStore,
     progress: &mut dyn FnMut(u64),
 ) -> Result<()> {
-    let chunks: Vec<Chunk> = archive.read_index(&plan.snapshot.index)?;
+    let chunks = archive.chunks(&plan.snapshot)?;
     if chunks.iter().any(|chunk| chunk.place.is_some()) {
         return Err(another_program());
     }

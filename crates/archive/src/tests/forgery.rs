@@ -7,6 +7,8 @@ use super::site::{Site, time};
 use crate::archive::ObjectRef;
 use crate::envelope::Keys;
 use crate::manifest::Manifest;
+use crate::snapshot::Chunk;
+use crate::timeline::Extent;
 use crate::*;
 
 /// Returns a document with each byte changed, and with each byte replaced by the largest number.
@@ -76,4 +78,98 @@ fn a_huge_object_is_corrupt_and_is_not_read() {
     assert!(matches!(read, Some(Err(ArchiveError::Corrupt { .. }))));
     archive.claim(ClusterId(0), 0).unwrap();
     assert!(path.metadata().unwrap().len() < 1000, "the copy has replaced it");
+}
+
+fn encode(value: &impl serde::Serialize) -> error::Result<Vec<u8>> {
+    document::encode(value, document::MAX_INDEX_BYTES)
+}
+
+/// Returns whether `verify` finds the one object corrupt, and reads nothing that it lists.
+fn is_refused(site: &Site, name: &str) -> bool {
+    let findings = verify(&site.archive, &mut |_| {}).unwrap().findings;
+    matches!(&*findings, [ArchiveError::Corrupt { object, .. }] if object == name)
+}
+
+#[test]
+fn a_small_object_cannot_expand_into_a_large_one() {
+    let site = Site::new();
+    let index = site.archive.manifest(0).unwrap().current.snapshots[0].index.name.clone();
+    let chunks = (0..100_000).map(|_| Chunk {
+        place: Some(("file".to_owned(), 0)),
+        object: ObjectRef::new(String::new(), b""),
+    });
+    let plain = postcard::to_stdvec(&Vec::from_iter(chunks)).unwrap();
+    let payload = zstd::bulk::compress(&plain, 1).unwrap();
+    assert!(payload.len() < 2000);
+    forge(&site, &index, payload);
+    let object = site.archive.manifest(0).unwrap().current.snapshots[0].index.clone();
+    assert!(site.archive.read_index::<Vec<Chunk>>(&object).is_err());
+    assert!(is_refused(&site, &index));
+}
+
+#[test]
+fn a_document_that_compresses_well_can_be_read_back() {
+    let site = Site::new();
+    let mut point = site.point("point");
+    point.layout.map = Some(RowMap { version: 1, moves: None, value: vec![0; 1 << 20] });
+    site.archive.try_create_point(ClusterId(0), &point).unwrap();
+    assert_eq!(site.inventory().points(), [point]);
+}
+
+#[test]
+fn an_index_cannot_make_a_restore_repeat_its_work() {
+    let in_file = |it: &Chunk, name: &str, offset| Chunk {
+        place: Some((name.to_owned(), offset)),
+        ..it.clone()
+    };
+    type Forgery<'a> = &'a dyn Fn(&Chunk) -> Vec<Chunk>;
+    let forgeries: [Forgery<'_>; 5] = [
+        &|it| vec![it.clone(); 3],
+        &|it| vec![in_file(it, "a", 0); 3],
+        &|it| vec![in_file(it, "a", 0), in_file(it, "b", 0), in_file(it, "a", 0)],
+        &|it| vec![in_file(it, "a", 1 << 40)],
+        &|it| vec![in_file(it, "../a", 0)],
+    ];
+    for (number, forgery) in forgeries.into_iter().enumerate() {
+        let site = Site::new();
+        let index = site.archive.manifest(0).unwrap().current.snapshots[0].index.clone();
+        let chunks = forgery(&site.archive.read_index::<Vec<Chunk>>(&index).unwrap()[0]);
+        forge(&site, &index.name, encode(&chunks).unwrap());
+        let bytes = chunks.iter().map(|it| it.object.bytes).sum();
+        site.archive.change(0, |it| it.current.snapshots[0].bytes = bytes).unwrap();
+        assert!(is_refused(&site, &index.name), "forgery {number}");
+    }
+}
+
+#[test]
+fn an_index_of_the_log_lists_its_own_range_once() {
+    let mut site = Site::with_options(ArchiveOptions { index_entries: 2, ..Default::default() });
+    site.write([1010, 1020, 1030]);
+    let extent = site.archive.manifest(0).unwrap().current.extents[0].clone();
+    let listed: Vec<Extent> = site.archive.expand(&extent).unwrap();
+    forge(&site, &extent.object.name, encode(&[&*listed, &*listed].concat()).unwrap());
+    assert!(is_refused(&site, &extent.object.name));
+}
+
+#[test]
+fn a_manifest_lists_each_range_of_the_log_once() {
+    let mut site = Site::new();
+    site.write([1010]);
+    let mut manifest = site.archive.manifest(0).unwrap();
+    manifest.current.extents.extend_from_within(..);
+    forge(&site, &Manifest::name(0), encode(&(9_u64, manifest)).unwrap());
+    assert!(matches!(site.archive.manifest(0), Err(ArchiveError::Corrupt { .. })));
+}
+
+#[test]
+fn a_chunk_of_empty_pairs_is_not_decoded() {
+    assert!(snapshot::pairs(vec![0; 8 << 20].into()).is_err());
+}
+
+#[test]
+fn the_length_of_an_index_is_checked_before_its_entries_are_decoded() {
+    let site = Site::new();
+    let manifest = site.archive.manifest(0).unwrap();
+    let index = site.archive.create_index(&manifest, &(1_u64 << 24)).unwrap();
+    assert!(site.archive.read_index::<Vec<()>>(&index).is_err());
 }

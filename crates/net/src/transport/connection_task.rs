@@ -169,11 +169,11 @@ impl<W: ConnectionObserver> Task<'_, W> {
         if let Some(Err(text)) =
             self.shared.peer_identity.get().map(|identity| identity.check_greeting(&frame.message))
         {
-            tracing::warn!(
+            crate::limited!(tracing::warn!(
                 %text,
                 "rejecting a peer: its greeting contradicts its certificate; check which \
                  certificate that peer uses"
-            );
+            ));
             return Err(Error::IdentityMismatch { text });
         }
         if self.side == Side::Accepted && self.shared.peer_identity.get().is_none() {

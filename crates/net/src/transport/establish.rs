@@ -37,11 +37,11 @@ pub(super) async fn establish_and_run<W: ConnectionObserver>(
             Err(error) => {
                 shared.mark_closed();
                 if error.is_protocol_violation() {
-                    tracing::warn!(
+                    crate::limited!(tracing::warn!(
                         %remote, %error,
                         "rejecting a peer: it violated the protocol before its greeting; check \
                          that it is meant to use this port, and TLS on both sides or on neither"
-                    );
+                    ));
                 }
                 Err(error)
             }

@@ -80,8 +80,10 @@ impl ConnectionObserver for TrackedConnection {
             AdmissionError::Evicted => Error::Evicted,
             AdmissionError::Full => {
                 count(&self.counts.over_limit);
-                tracing::warn!(remote = %self.remote, ?class, "connection limit reached; \
-                    dropping a new connection");
+                crate::limited!(
+                    tracing::warn!(remote = %self.remote, ?class, "connection limit reached; \
+                    dropping a new connection")
+                );
                 let source = io::Error::other(
                     "the connection limit for this kind of peer is \
                                                reached",
@@ -230,8 +232,7 @@ impl AcceptLoop {
                         self.admit(stream, remote, &mut tasks);
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "accepting a connection failed; trying again in \
-                                                50 ms");
+                        crate::limited!(tracing::warn!(%error, "accepting a connection failed; trying again"));
                         tokio::time::sleep(ACCEPT_PAUSE).await;
                     }
                 },
@@ -244,7 +245,9 @@ impl AcceptLoop {
         let shared = new_shared(&self.settings);
         if !self.admission.admit(&shared) {
             count(&self.counts.over_limit);
-            tracing::warn!(%remote, "connection limit reached; dropping a new connection");
+            crate::limited!(
+                tracing::warn!(%remote, "connection limit reached; dropping a new connection")
+            );
             return;
         }
         count(&self.counts.accepted);

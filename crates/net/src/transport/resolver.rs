@@ -74,6 +74,11 @@ impl Resolver {
         self.retired.lock().unwrap_or_else(PoisonError::into_inner).contains(address)
     }
 
+    /// Returns whether this process was given this name to look up or to remember.
+    pub fn knows(&self, name: &str) -> bool {
+        self.lock().keys().any(|known| known.trim_end_matches('.').eq_ignore_ascii_case(name))
+    }
+
     /// Returns the last known addresses at once, and starts a look-up if they are old.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use outrigger_cluster::agent::{ExitCause, Input, InstanceSpec};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
 use outrigger_wal::ClusterId;
+use outrigger_wal::disk::private;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::sync::mpsc::UnboundedSender;
@@ -411,7 +412,7 @@ impl ChildProcesses {
     fn write_pid(&self, dbid: Dbid, pid: Pid) -> Result<(), Error> {
         let path = self.pid_path(dbid);
         let start_time = start_time(pid).unwrap_or_default();
-        fs::write(&path, format!("{} {start_time}\n", pid.as_raw_nonzero()))
+        private::write(&path, format!("{} {start_time}\n", pid.as_raw_nonzero()))
             .map_err(|cause| Error::file("cannot be written", &path, cause))
     }
 

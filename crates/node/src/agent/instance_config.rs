@@ -10,6 +10,7 @@ use outrigger_cluster::agent::InstanceSpec;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_net::transport::{join_address, split_address};
 use outrigger_wal::disk::plain;
+use outrigger_wal::disk::private;
 
 use crate::config::{AgentConfig, TcpConfig};
 use crate::error::Error;
@@ -23,6 +24,7 @@ pub(super) struct InheritedConfig {
     metrics_port_offset: u16,
     metrics_tls: Option<PathBuf>,
     metrics_plaintext: bool,
+    metrics_hosts: Vec<String>,
     tcp: TcpConfig,
 }
 
@@ -38,6 +40,7 @@ impl InheritedConfig {
             metrics_port_offset: config.metrics_port_offset,
             metrics_tls: config.metrics_tls.as_ref().map(absolute),
             metrics_plaintext: config.metrics_plaintext,
+            metrics_hosts: config.metrics_hosts.clone(),
             tcp: config.tcp,
         }
     }
@@ -58,10 +61,10 @@ pub(super) fn write(
     if fs::read_to_string(&path).is_ok_and(|present| present == text) {
         return Ok(path);
     }
-    fs::create_dir_all(folder).map_err(failed)?;
+    crate::data_dir::create_dir(folder)?;
     // The file is replaced atomically, because a process that is starting may be reading it.
     let new = folder.join(format!("{dbid}.toml.new"));
-    fs::write(&new, text).map_err(failed)?;
+    private::write(&new, text).map_err(failed)?;
     plain::replace(&new, &path)
         .map_err(|fault| failed(std::io::Error::other(fault.to_string())))?;
     Ok(path)
@@ -111,6 +114,9 @@ fn toml_text(
     }
     if inherited.metrics_plaintext {
         key("metrics_plaintext", true.to_string());
+    }
+    if !inherited.metrics_hosts.is_empty() {
+        key("metrics_hosts", list(&inherited.metrics_hosts));
     }
     key("log", quoted(&inherited.log));
     key("tcp", inherited.tcp.to_toml());
@@ -168,6 +174,7 @@ mod tests {
             metrics_port_offset: 10_000,
             metrics_tls: Some("/etc/pages.pem".into()),
             metrics_plaintext: true,
+            metrics_hosts: vec!["status.example".to_owned()],
             tcp: TcpConfig::default(),
         }
     }

@@ -217,11 +217,11 @@ impl Shared {
         // All other roles are refused at the handshake.
         let allowed = is_allowed(Principal::identify(peer, Role::Operator), command);
         if let (false, Some(peer)) = (allowed, peer) {
-            tracing::warn!(
+            outrigger_net::limited!(tracing::warn!(
                 %peer,
                 "refused a request that this certificate does not permit; give that peer a \
                  certificate of the right kind"
-            );
+            ));
         }
         allowed
     }

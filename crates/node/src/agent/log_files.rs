@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use outrigger_cluster::catalog::tables::Dbid;
+use outrigger_wal::disk::private;
 
 use crate::error::Error;
 
@@ -20,7 +21,7 @@ const MAX_REMOVED: usize = 8;
 
 /// Opens the file for a process. If that fails, as on a full disk, it shares the agent's output.
 pub(super) fn open(path: &Path) -> Stdio {
-    File::options().create(true).append(true).open(path).map(Stdio::from).unwrap_or_else(|error| {
+    private::options().append(true).open(path).map(Stdio::from).unwrap_or_else(|error| {
         tracing::warn!(path = %path.display(), %error, "a log file cannot be opened; logging here");
         Stdio::inherit()
     })

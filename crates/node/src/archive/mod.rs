@@ -20,6 +20,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use outrigger_wal::disk::plain;
+use outrigger_wal::disk::private;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -44,7 +45,7 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
 /// Replaces a file atomically and durably.
 pub(crate) fn save(path: &Path, value: &impl Serialize) -> Result<(), Error> {
     let new = path.with_extension("new");
-    std::fs::write(&new, encode(b"", value))
+    private::write(&new, encode(b"", value))
         .and_then(|()| plain::replace(&new, path).map_err(std::io::Error::other))
         .map_err(|cause| Error::file("cannot be written", path, cause))
 }

@@ -34,6 +34,9 @@ pub struct AgentConfig {
     /// Whether the HTTP pages may use plaintext on all addresses.
     #[serde(default)]
     pub metrics_plaintext: bool,
+    /// Further names under which the HTTP pages are served.
+    #[serde(default)]
+    pub metrics_hosts: Vec<String>,
     /// The log level or directives, also for its instances.
     #[serde(default = "instance::log")]
     pub log: String,
@@ -75,6 +78,7 @@ impl ConfigFile for AgentConfig {
         keys::METRICS_PORT_OFFSET,
         keys::METRICS_TLS,
         keys::METRICS_PLAINTEXT,
+        keys::METRICS_HOSTS,
         Key {
             name: "log",
             unit: "level",

@@ -47,6 +47,9 @@ pub struct CoordinatorConfig {
     /// Whether the HTTP pages may use plaintext on all addresses.
     #[serde(default)]
     pub metrics_plaintext: bool,
+    /// Further names under which the HTTP pages are served.
+    #[serde(default)]
+    pub metrics_hosts: Vec<String>,
     /// The log level or directives.
     #[serde(default = "instance::log")]
     pub log: String,
@@ -108,6 +111,7 @@ impl ConfigFile for CoordinatorConfig {
         keys::METRICS_PORT_OFFSET,
         keys::METRICS_TLS,
         keys::METRICS_PLAINTEXT,
+        keys::METRICS_HOSTS,
         Key {
             name: "log",
             unit: "level",

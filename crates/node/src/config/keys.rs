@@ -65,6 +65,14 @@ pub(super) const METRICS_PLAINTEXT: Key = Key {
               `plaintext` allows that too",
 };
 
+/// Further names of the HTTP pages.
+pub(super) const METRICS_HOSTS: Key = Key {
+    name: "metrics_hosts",
+    unit: "list of text",
+    default: "[]",
+    meaning: "further names under which the pages are served, such as an alias or a proxy's name",
+};
+
 /// Returns the description of the keys for a command's help.
 pub fn key_help(keys: &[Key]) -> String {
     let lines = keys.iter().map(|Key { name, unit, default, meaning }| {

@@ -369,11 +369,11 @@ impl EventLoop {
             let peer = connection
                 .peer_identity()
                 .map_or_else(|| format!("{role:?}"), PeerIdentity::to_string);
-            tracing::warn!(
+            outrigger_net::limited!(tracing::warn!(
                 %peer,
                 "refused a request that this certificate or role does not permit; give that peer \
                  a certificate of the right kind"
-            );
+            ));
             return Some(Answer::Denied((format!("{peer} is not permitted to do this")).into()));
         }
         match (request, connection.peer_identity()) {
@@ -564,7 +564,7 @@ fn log_event(event: &CoreEvent) {
             %text,
             "the coordinator raised an alarm; see `outrigger state -e`"
         ),
-        CoreEvent::Refused { text } => tracing::info!(%text, "refused"),
+        CoreEvent::Refused { text } => outrigger_net::limited!(tracing::info!(%text, "refused")),
         CoreEvent::ConfigRecorded { shard, version, epoch, primary } => {
             tracing::info!(%shard, version = version.0, %epoch, %primary, "recorded");
         }

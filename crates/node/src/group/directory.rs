@@ -14,7 +14,7 @@ use outrigger_replica::control::{ControlError, Identity};
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::disk::plain;
+use outrigger_wal::disk::{plain, private};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
@@ -139,7 +139,7 @@ fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
         return Ok(instance);
     }
     let (instance, new) = (InstanceId(data_dir::random()?), path.with_extension("new"));
-    std::fs::write(&new, format!("{instance} {}\n", config.address))
+    private::write(&new, format!("{instance} {}\n", config.address))
         .and_then(|()| plain::replace(&new, &path).map_err(std::io::Error::other))
         .map_err(|cause| Error::file("cannot be written", &path, cause))?;
     Ok(instance)

@@ -94,7 +94,9 @@ impl AddressProbe {
                 .as_ref()
                 .and_then(|key| key.verify(heartbeat_auth::Direction::Response, datagram));
             let Some((inside, _)) = opened else {
-                tracing::debug!(%instance, "ignored a heartbeat that is forged, repeated or too old");
+                outrigger_net::limited!(
+                    tracing::debug!(%instance, "ignored a heartbeat that is forged, repeated or too old")
+                );
                 return;
             };
             datagram = inside;
@@ -106,7 +108,9 @@ impl AddressProbe {
                 (self.reachability.on_event)(Input::Heartbeat { from: instance, heartbeat: beat });
             }
             Err(error) => {
-                tracing::debug!(%instance, %error, "received an invalid heartbeat")
+                outrigger_net::limited!(
+                    tracing::debug!(%instance, %error, "received an invalid heartbeat")
+                )
             }
         }
     }

@@ -7,20 +7,18 @@
 //! A company's own authority can replace this one: SECURITY.md has the rules for its certificates.
 
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outrigger_net::peer_identity::is_valid_name;
-use outrigger_wal::disk::plain;
+use outrigger_wal::disk::{plain, private};
 use rcgen::{
     CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::folder::{AUTHORITY_FILE, IDENTITY_FILE, REVOKED_FILE};
+use super::folder::{AUTHORITY_FILE, IDENTITY_FILE, REVOKED_FILE, read_key};
 use super::issue::{CertificateUse, Signer, create_authority};
 use crate::error::Error;
 
@@ -70,7 +68,7 @@ impl CertificateAuthority {
             // ORDER: the key is written last, because the authority exists once it has a key.
             write_private_file(&own, IDENTITY_FILE, &made.pem())?;
         }
-        let text = fs::read(&at).map_err(|cause| Error::file("cannot be read", &at, cause))?;
+        let text = read_key(&at)?;
         let unreadable = |error: rustls::pki_types::pem::Error| ca_error(&at, error.to_string());
         let certificate = CertificateDer::from_pem_slice(&text).map_err(unreadable)?;
         let key = PrivateKeyDer::from_pem_slice(&text).map_err(unreadable)?;
@@ -191,10 +189,7 @@ fn make_private_dir(dir: &Path) -> Result<(), Error> {
 fn write_private_file(dir: &Path, name: &str, text: &str) -> Result<(), Error> {
     let (new, at) = (dir.join(format!("{name}.new")), dir.join(name));
     let failed = |cause| Error::file("cannot be written", &at, cause);
-    let mut options = fs::OpenOptions::new();
-    let file = options.create(true).write(true).truncate(true).mode(0o600).open(&new);
-    let mut file = file.map_err(failed)?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
+    private::write(&new, text).map_err(failed)?;
     plain::replace(&new, &at).map_err(|fault| failed(std::io::Error::other(fault.to_string())))
 }
 

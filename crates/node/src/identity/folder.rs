@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use outrigger_net::transport::tls::{Credentials, certificate_uri};
+use outrigger_wal::disk::private;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
@@ -68,15 +69,7 @@ impl IdentityFolder {
         let authority = CertificateDer::pem_slice_iter(&text(AUTHORITY_FILE)?)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| wrong(AUTHORITY_FILE, error.to_string()))?;
-        let identity = text(IDENTITY_FILE)?;
-        let mode = fs::metadata(at(IDENTITY_FILE)).map_or(0, |meta| meta.mode());
-        if mode & 0o007 != 0 {
-            return Err(Error::Path {
-                path: at(IDENTITY_FILE),
-                cause: "has a key that every user of this machine can read".to_owned(),
-                advice: "use chmod 600, and create a new key if somebody may have read it",
-            });
-        }
+        let identity = read_key(&at(IDENTITY_FILE))?;
         let certificate = CertificateDer::from_pem_slice(&identity)
             .map_err(|error| wrong(IDENTITY_FILE, error.to_string()))?;
         let key = PrivateKeyDer::from_pem_slice(&identity)
@@ -161,6 +154,16 @@ impl IdentityFiles {
             revocation_lists: revoked,
         })
     }
+}
+
+/// Reads a file with a private key.
+pub(super) fn read_key(path: &Path) -> Result<Vec<u8>, Error> {
+    private::check_key(path).map_err(|cause| Error::Config {
+        path: path.to_owned(),
+        line: 0,
+        cause: cause.to_string(),
+    })?;
+    private::read_key(path).map_err(|cause| Error::file("cannot be read", path, cause))
 }
 
 fn unusable(path: &Path, cause: String) -> Error {

@@ -2,12 +2,13 @@
 //!
 //! The head has the format's version, the LSN, and the length and checksum of the body.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::private;
 use outrigger_wal::disk::{DiskError, plain};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -27,9 +28,8 @@ pub(super) struct SnapshotFile {
 impl SnapshotFile {
     /// Creates the folder if it does not exist.
     pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
-        let file = Self { dir: dir.to_owned() };
-        fs::create_dir_all(dir).map_err(|cause| file.error("creating the directory", &cause))?;
-        Ok(file)
+        plain::make_dir(dir).map_err(StoreError::other)?;
+        Ok(Self { dir: dir.to_owned() })
     }
 
     /// Returns the LSN and the encoded state; `None` if no snapshot was written yet.
@@ -71,7 +71,7 @@ impl SnapshotFile {
 
     fn write(&self, at: Lsn, body: &[u8]) -> io::Result<()> {
         let new = self.dir.join(NEW_FILE);
-        let mut file = File::create(&new)?;
+        let mut file = private::create(&new)?;
         let mut head = Vec::with_capacity(HEAD_BYTES);
         head.extend_from_slice(&MAGIC);
         head.push(VERSION);

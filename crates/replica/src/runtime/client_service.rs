@@ -150,7 +150,7 @@ pub(super) fn refuse(
     reason: RefusalReason,
     text: String,
 ) {
-    tracing::info!(?reason, %text, "refused a client");
+    outrigger_net::limited!(tracing::info!(?reason, %text, "refused a client"));
     let connection = ConnectionHandle { outbox: outbox.clone() };
     connection.send(&answer_envelope(identity, envelope), &Message::Refuse { reason, text });
     connection.hang_up();

@@ -17,6 +17,7 @@ use outrigger_cluster::placement::{
 use outrigger_cluster::settings::encode_mirroring;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
+use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::admin_client::{AdminClient, Confirm};
@@ -368,7 +369,7 @@ fn write_undo_file(path: &Path, planned: &[PlannedMove]) -> Result<PathBuf, Erro
     let mut name = path.as_os_str().to_owned();
     name.push(format!("_backout_{}", stamp(micros)));
     let undo_file = PathBuf::from(name);
-    std::fs::write(&undo_file, undo_lines(planned))
+    private::write(&undo_file, undo_lines(planned))
         .map_err(|cause| Error::file("cannot be written", &undo_file, cause))?;
     Ok(undo_file)
 }

@@ -188,6 +188,10 @@ impl Verb {
 /// # Errors
 /// The command failed.
 pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
+    // The store's tables are created by another crate, with the mode that the umask leaves.
+    if !matches!(arguments.verb, Verb::ManPages(_)) {
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    }
     if arguments.verb.connects_to_cluster() {
         identity::init(arguments.tls.as_deref(), ProcessKind::Command)?;
     }

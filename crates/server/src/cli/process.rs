@@ -46,6 +46,8 @@ impl Agent {
         pages::serve(&PageOptions {
             listen: &config.listen,
             port_offset: config.metrics_port_offset,
+            names: &config.metrics_hosts,
+            advertise: &[],
             certificate: config.metrics_tls.as_deref(),
             is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
             has_status_page: false,
@@ -62,6 +64,8 @@ impl Process {
         pages::serve(&PageOptions {
             listen: &config.listen,
             port_offset: config.metrics_port_offset,
+            names: &config.metrics_hosts,
+            advertise: &config.advertise,
             certificate: config.metrics_tls.as_deref(),
             is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
             has_status_page: true,
@@ -80,6 +84,8 @@ impl Process {
         pages::serve(&PageOptions {
             listen: &config.listen,
             port_offset: config.metrics_port_offset,
+            names: &config.metrics_hosts,
+            advertise: &config.advertise,
             certificate: config.metrics_tls.as_deref(),
             is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
             has_status_page: false,

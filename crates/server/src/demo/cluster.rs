@@ -20,6 +20,7 @@ use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_node::config::ClusterConfig;
 use outrigger_node::error::Error;
 use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{sleep, timeout};
@@ -497,7 +498,7 @@ fn is_own_process(pid: u32) -> bool {
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Error> {
-    std::fs::write(path, text).map_err(|cause| Error::file("cannot be written", path, cause))
+    private::write(path, text).map_err(|cause| Error::file("cannot be written", path, cause))
 }
 
 fn check_deadline(began: Instant, max_wait: Duration, failure: &str) -> Result<(), Error> {

@@ -3,7 +3,6 @@
 //! A child ends with its handle, and also when this process is killed (`--die-with`). Ctrl-C at a
 //! terminal reaches this process alone, which then stops its children in order.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -11,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use outrigger_node::error::Error;
+use outrigger_wal::disk::private;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
@@ -34,8 +34,7 @@ impl ChildProcess {
     pub fn start(name: &'static str, arguments: &[&str], log: &Path) -> Result<Self, Error> {
         let start_error = |cause| Error::file("cannot be started", Path::new(name), cause);
         let program = std::env::current_exe().map_err(start_error)?;
-        let stderr = File::options()
-            .create(true)
+        let stderr = private::options()
             .append(true)
             .open(log)
             .map_err(|cause| Error::file("cannot be made", log, cause))?;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use outrigger_node::error::Error;
+use outrigger_wal::disk::private;
 
 /// Port of a host's agent.
 pub const AGENT_PORT: u16 = 6900;
@@ -50,6 +51,6 @@ pub fn write_cluster_file(
         ));
     }
     let file = dir.join("cluster.toml");
-    std::fs::write(&file, text).map_err(|cause| Error::file("cannot be written", &file, cause))?;
+    private::write(&file, text).map_err(|cause| Error::file("cannot be written", &file, cause))?;
     Ok(file)
 }

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use outrigger_node::error::Error;
+use outrigger_wal::disk::private;
 use serde::{Deserialize, Serialize};
 
 /// Acknowledgement of a committed row.
@@ -35,7 +36,7 @@ impl AckLog {
     /// Creates the file, or truncates an existing one.
     pub(crate) fn create(path: &Path) -> Result<Self, Error> {
         let file =
-            File::create(path).map_err(|cause| Error::file("cannot be made", path, cause))?;
+            private::create(path).map_err(|cause| Error::file("cannot be made", path, cause))?;
         Ok(Self { path: path.to_owned(), file, buffer: Vec::new() })
     }
 

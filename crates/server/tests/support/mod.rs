@@ -300,6 +300,14 @@ pub(crate) fn wait_until(mut holds: impl FnMut() -> bool) {
     }
 }
 
+/// Lists the files and directories inside `dir` that give other users any permission.
+pub(crate) fn open_to_others(dir: &Path) -> String {
+    let mut find = Command::new("find");
+    find.arg(dir).args(["-mindepth", "1", "-perm", "/077", "-printf", "%m %p\\n"]);
+    // Its exit code is 1 if a temporary file vanishes meanwhile.
+    run_command(find).out
+}
+
 /// Writes a configuration file. The data directory lies beside it.
 pub(crate) fn config(home: &Path, name: &str, more: &str) -> PathBuf {
     let path = home.join(format!("{name}.toml"));

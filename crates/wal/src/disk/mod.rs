@@ -24,6 +24,7 @@ pub mod method;
 pub mod method_benchmark;
 pub mod method_cache;
 pub mod plain;
+pub mod private;
 pub mod probe;
 
 pub use blocking::{BlockingDisk, DiskExt};

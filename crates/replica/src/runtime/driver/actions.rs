@@ -174,7 +174,9 @@ impl Shared {
                     "a replica needs a base backup; in a cluster, run `outrigger recover`"
                 );
             }
-            Event::Refused { .. } => tracing::debug!(%shard, ?event, "refused"),
+            Event::Refused { .. } => {
+                outrigger_net::limited!(tracing::debug!(%shard, ?event, "refused"))
+            }
             other => log_event(shard, other),
         }
     }
@@ -218,11 +220,11 @@ fn log_event(shard: ShardId, event: &Event) {
             "this replica has lost log that was durable, so it cannot be the primary; start \
              another replica that was in sync"
         ),
-        Event::ForeignNonce { ours, theirs } => tracing::warn!(
+        Event::ForeignNonce { ours, theirs } => outrigger_net::limited!(tracing::warn!(
             %shard, %ours, %theirs,
             "two primaries have used one epoch number, so one comes from a copied or older disk; \
              stop it, and see `outrigger state -e`"
-        ),
+        )),
         event => tracing::info!(%shard, ?event, "the state of the log has changed"),
     }
 }

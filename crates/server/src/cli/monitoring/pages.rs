@@ -18,6 +18,7 @@ use super::overview::Overview;
 use super::rates::Rates;
 use super::{cluster_metrics, process_metrics};
 use crate::cli::state::replicas::CATALOG;
+use crate::host_names::HostNames;
 use crate::http::{self, Pages, Response, Transport};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -28,6 +29,9 @@ pub(in crate::cli) struct PageOptions<'a> {
     pub(in crate::cli) listen: &'a [String],
     /// Added to each port of `listen`. 0: no pages, and no metrics are kept.
     pub(in crate::cli) port_offset: u16,
+    /// Further names of the pages.
+    pub(in crate::cli) names: &'a [String],
+    pub(in crate::cli) advertise: &'a [String],
     pub(in crate::cli) certificate: Option<&'a Path>,
     pub(in crate::cli) is_plaintext_allowed: bool,
     pub(in crate::cli) has_status_page: bool,
@@ -55,18 +59,20 @@ fn start(options: &PageOptions<'_>) -> Result<(), Box<dyn std::error::Error>> {
     let metrics = process_metrics::install()?;
     let site = Arc::new(Site { metrics, rates: Mutex::default(), port_offset, has_status_page });
     let runtime = outrigger_node::process::runtime()?;
+    let names = HostNames::new([listen, options.advertise, options.names].concat());
+    let page = Arc::clone(&site);
+    let pages = Arc::new(Pages { names, page: Box::new(move |path| page.page(path)) });
     for address in listen {
         let address = page_address(address, port_offset)
             .ok_or_else(|| format!("{address} plus `metrics_port_offset` is no port; lower it"))?;
-        let site = Arc::clone(&site);
-        runtime.spawn(serve_on(address, transport.clone(), Arc::new(move |path| site.page(path))));
+        runtime.spawn(serve_on(address, transport.clone(), Arc::clone(&pages)));
     }
     let run = move || runtime.block_on(site.keep_sampling());
     std::thread::Builder::new().name("pages".to_owned()).spawn(run)?;
     Ok(())
 }
 
-async fn serve_on(address: String, transport: Transport, pages: Pages) {
+async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
     let mut logged = None;
     loop {
         match http::bind(&address, &transport).await {
@@ -77,8 +83,8 @@ async fn serve_on(address: String, transport: Transport, pages: Pages) {
             Err(error) if logged.replace(error.kind()) != Some(error.kind()) => {
                 tracing::error!(
                     %address, %error,
-                    "cannot serve the pages of `metrics_port_offset`; free the port or choose \
-                     another offset, and restart this process"
+                    "cannot serve the pages of `metrics_port_offset`; remove the cause, or choose \
+                     another offset and restart this process"
                 );
             }
             Err(_) => {}
@@ -117,7 +123,7 @@ impl Site {
         let json = |value: Value| Response::ok("application/json", value.to_string());
         let missing = Response::error("404 Not Found", "this process serves /metrics and /health");
         match (path, monitoring::cluster().as_deref()) {
-            ("/health", _) => match monitoring::health() {
+            (http::HEALTH_PATH, _) => match monitoring::health() {
                 Ok(()) => Response::ok("text/plain", "ok\n"),
                 Err(why) => Response::error(UNAVAILABLE, why),
             },

@@ -30,6 +30,7 @@ use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
+use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::time::{Instant, sleep};
 
@@ -129,7 +130,7 @@ impl Recover {
         let plan = Plan::new(&self, &state)?;
         if let Some(path) = &self.output {
             let text = plan.to_file(&state);
-            std::fs::write(path, text)
+            private::write(path, text)
                 .map_err(|cause| Error::file("cannot be written", path, cause))?;
             self.client.print_done(&format!("{}: written; nothing was changed", path.display()))?;
             return Ok(Verdict::Good);

@@ -83,6 +83,21 @@ pub fn replace(from: &Path, to: &Path) -> Result<(), DiskError> {
     rename(from, to)
 }
 
+/// Gives a synced file a second name, durably. Returns `false` if that name is taken. Unlike with
+/// [`move_to`], only one of several processes that try this at the same time succeeds.
+///
+/// # Errors
+/// The error of the operating system, with the path.
+pub fn link(from: &Path, to: &Path) -> Result<bool, DiskError> {
+    let is_new = match std::fs::hard_link(from, to) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => false,
+        linked => linked.map(|()| true).map_err(|error| disk_error(to, "link", &error))?,
+    };
+    // The process that took the name may have been killed before its own sync.
+    let folder = to.parent().filter(|folder| !folder.as_os_str().is_empty());
+    sync_folder(folder.unwrap_or(Path::new("."))).map(|()| is_new)
+}
+
 fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
     std::fs::rename(from, to).map_err(|error| disk_error(from, "rename", &error))?;
     // ORDER: the new name is durable before the old one is durably gone.

@@ -33,7 +33,7 @@ mod tests;
 
 use files::Files;
 pub(super) use files::no_follow;
-pub use folder::{OpenFolder, free_bytes, make_dir, move_to, remove_all, replace};
+pub use folder::{OpenFolder, free_bytes, link, make_dir, move_to, remove_all, replace};
 pub use inline_disk::InlineDisk;
 #[cfg(test)]
 pub(crate) use pool::FaultInjector;

@@ -1,0 +1,74 @@
+//! The encoding of manifests and indexes, and the limits of what they may claim.
+//!
+//! Without a key, everybody who can write to an archive can forge these. So a document is at most
+//! 16 times as large as its object, and it lists each range of the log and of a file only once.
+//! Writers keep the same limits, so that nothing is archived that a restore would refuse.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::error::{ArchiveError, Result};
+
+/// A manifest is uploaded again after each change, so it is impractical long before this size.
+pub(crate) const MAX_MANIFEST_BYTES: usize = 16 << 20;
+pub(crate) const MAX_INDEX_BYTES: usize = 63 << 20;
+/// More real entries do not fit into [`MAX_INDEX_BYTES`]. Forged ones can be much shorter.
+const MAX_INDEX_ENTRIES: u64 = 1 << 20;
+const MAX_EXPANSION: usize = 16;
+/// The magic number of a frame that decoders of Zstandard skip (RFC 8878, section 3.1.2).
+const SKIPPABLE_FRAME: u32 = 0x184D_2A50;
+
+/// What is wrong with a document, as the end of a sentence that begins with its name.
+pub(crate) type Flaw = &'static str;
+
+/// A document that changes by compare-and-swap.
+pub(crate) trait Checked: Serialize + DeserializeOwned {
+    /// Checks what its readers rely on to bound their work.
+    fn check(&self) -> std::result::Result<(), Flaw>;
+}
+
+/// Encodes a document of at most `max_bytes`.
+pub(crate) fn encode(value: &impl Serialize, max_bytes: usize) -> Result<Vec<u8>> {
+    let plain = postcard::to_stdvec(value).map_err(ArchiveError::local)?;
+    if plain.len() > max_bytes {
+        return Err(ArchiveError::Local(format!(
+            "a manifest or an index of the archive would exceed {} MiB; keep a shorter history \
+             or fewer restore points, or use more contents",
+            max_bytes >> 20
+        )));
+    }
+    let mut payload = zstd::bulk::compress(&plain, 1).map_err(ArchiveError::local)?;
+    // A document that compresses too well is padded.
+    let missing = plain.len().div_ceil(MAX_EXPANSION).saturating_sub(payload.len());
+    if missing > 0 {
+        payload.extend(SKIPPABLE_FRAME.to_le_bytes());
+        payload.extend(u32::try_from(missing).map_err(ArchiveError::local)?.to_le_bytes());
+        payload.resize(payload.len() + missing, 0);
+    }
+    Ok(payload)
+}
+
+/// Decodes a manifest with its revision.
+pub(crate) fn decode_manifest<T: Checked>(name: &str, payload: &[u8]) -> Result<(u64, T)> {
+    let found: (u64, T) = parse(name, &decompress(name, payload, MAX_MANIFEST_BYTES)?)?;
+    found.1.check().map_err(|flaw| ArchiveError::corrupt(name, flaw))?;
+    Ok(found)
+}
+
+/// Decodes a list.
+pub(crate) fn decode_index<T: DeserializeOwned>(name: &str, payload: &[u8]) -> Result<T> {
+    let plain = decompress(name, payload, MAX_INDEX_BYTES)?;
+    if parse::<u64>(name, &plain)? > MAX_INDEX_ENTRIES {
+        return Err(ArchiveError::corrupt(name, "has too many entries"));
+    }
+    parse(name, &plain)
+}
+
+fn decompress(name: &str, payload: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
+    zstd::bulk::decompress(payload, payload.len().saturating_mul(MAX_EXPANSION).min(max_bytes))
+        .map_err(|_| ArchiveError::corrupt(name, "cannot be decompressed within its limit"))
+}
+
+fn parse<T: DeserializeOwned>(name: &str, plain: &[u8]) -> Result<T> {
+    postcard::from_bytes(plain).map_err(|_| ArchiveError::corrupt(name, "cannot be decoded"))
+}

@@ -1,0 +1,115 @@
+//! A node with TLS in an embedder's process: who may ask it, what strangers can make it log, and
+//! who can read its files.
+//!
+//! These tests have a process of their own, because the certificate, the umask and the subscriber
+//! of `tracing` belong to the whole process.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
+
+mod support;
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+
+use outrigger_node::group::{Node, NodeConfig};
+use outrigger_node::state_machine::StateMachine;
+use serde::{Deserialize, Serialize};
+use support::{open_to_others, run, wait_until};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Counter(u64);
+
+impl StateMachine for Counter {
+    type Command = u64;
+    type Reply = u64;
+
+    fn apply(&mut self, add: u64) -> u64 {
+        self.0 += add;
+        self.0
+    }
+}
+
+/// A group of one node, which archives into a directory that existed before.
+struct Group {
+    node: Node<Counter>,
+    address: String,
+    home: PathBuf,
+}
+
+impl Group {
+    fn open() -> Self {
+        rustix::process::umask(rustix::fs::Mode::empty());
+        let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("group-security");
+        drop(std::fs::remove_dir_all(&home));
+        std::fs::create_dir_all(&home).unwrap();
+        let path = |name: &str| home.join(name).display().to_string();
+        // An embedder's subscriber writes every line that it gets.
+        let log = Arc::new(std::fs::File::create(path("log")).unwrap());
+        tracing_subscriber::fmt().with_ansi(false).with_writer(log).init();
+        run(&["cert", &path("tls"), "--host", "h1", "--operator", "ann", "--client", "app"]).ok();
+        run(&["cert", &path("other"), "--operator", "ann"]).ok();
+        ["data", "archive"].iter().for_each(|name| std::fs::create_dir(path(name)).unwrap());
+        let [_, _, high, low] = std::process::id().to_be_bytes();
+        let address = format!("127.78.{high}.{low}:7411");
+        let mut config = NodeConfig::new(path("data"), &address, [&address]).with_replicas(1);
+        config.tls = Some(path("tls/host-h1").into());
+        config.archive = Some(format!("file://{}", path("archive")));
+        let node = Node::open_blocking(config).unwrap();
+        node.init_blocking().unwrap();
+        wait_until(|| node.write_blocking(1).is_ok());
+        Self { node, address, home }
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.home.join("log")).unwrap()
+    }
+}
+
+/// A process has one certificate, so the tests share one node. Its directory stays below `target`.
+static GROUP: LazyLock<Group> = LazyLock::new(Group::open);
+
+#[test]
+fn a_node_refuses_clients_other_authorities_and_plaintext() {
+    let ask = |identity: &str| {
+        let tls = GROUP.home.join(identity).display().to_string();
+        run(&["group", "--peers", &GROUP.address, "state", "--tls", &tls]).code
+    };
+    wait_until(|| ask("tls/operator-ann") == Some(0));
+    assert_eq!(ask("tls/client-app"), Some(2));
+    assert_eq!(ask("other/operator-ann"), Some(2));
+    assert_eq!(run(&["group", "--peers", &GROUP.address, "state"]).code, Some(2));
+}
+
+#[test]
+fn strangers_cannot_flood_the_log_of_an_embedder() {
+    const STRANGERS: usize = 500;
+    for _ in 0..STRANGERS {
+        let mut stream = TcpStream::connect(&GROUP.address).unwrap();
+        stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+        drop(stream.read_to_end(&mut Vec::new()));
+    }
+    let written = || GROUP.log().matches("rejecting a peer").count();
+    assert!((1..STRANGERS / 2).contains(&written()), "{} lines", written());
+    // The rest is counted, although no further stranger comes.
+    wait_until(|| {
+        let log = GROUP.log();
+        let counts = log.split_whitespace().filter_map(|it| it.strip_prefix("suppressed="));
+        written() + counts.map(|it| it.parse::<usize>().unwrap()).sum::<usize>() >= STRANGERS
+    });
+    assert!(GROUP.node.write_blocking(1).is_ok());
+}
+
+#[test]
+fn only_the_owner_can_read_the_files_of_a_node_under_any_umask() {
+    let [data, archive] = ["data", "archive"].map(|name| GROUP.home.join(name));
+    wait_until(|| archive.join("shards/0/index").exists());
+    assert_eq!([data, archive].map(|dir| open_to_others(&dir)).concat(), "");
+}
+
+#[test]
+fn a_node_without_a_certificate_stays_on_loopback() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), "192.0.2.1:7411");
+    let opened = Node::<Counter>::open_blocking(NodeConfig::new(dir.path(), address, [address]));
+    assert!(opened.err().unwrap().to_string().contains("plaintext"));
+}
