@@ -173,6 +173,16 @@ impl GroupState {
     /// A peer does not answer, is not empty, or has other settings.
     pub async fn init(&self) -> Result<(), Error> {
         let empty = self.nodes.values().flatten().find(|node| node.group.is_none());
+        // The empty node may have lost its disk, and not know the rest of its group as peers.
+        if let (Some(empty), Some(group), 1..) = (empty, self.newest.group(), self.newest.epoch) {
+            return Err(Error::Denied {
+                text: format!(
+                    "{} is empty, but {} belongs to group {group}, so no group was founded; see \
+                     `outrigger group state`",
+                    empty.address, self.newest.address
+                ),
+            });
+        }
         execute(&empty.unwrap_or(&self.newest).target(), &NodeRequest::Init, Duration::MAX).await
     }
 

@@ -78,6 +78,8 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
     std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
     let founder = open(&group, 0, &group.peers[..1]).await;
     wait_until_waiting(&founder, "name one of its running members").await;
+    let state = GroupState::read(&group.peers).await.unwrap();
+    assert!(state.init().await.is_err(), "nor does an administrator who names the survivors");
     assert_eq!(second.write(add("a")).await, Ok(2));
 }
 
