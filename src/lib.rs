@@ -89,6 +89,7 @@ pub mod rpc {
     pub use outrigger_net::frame::encode;
     pub use outrigger_net::message::{Envelope, Message, Role};
     pub use outrigger_net::transport::{ConnectionId, first_success};
+    pub use outrigger_node::known_cluster::KnownCluster;
     pub use outrigger_node::rpc::{PendingResponse, RpcConnection, RpcError, RpcTarget, hello};
 }
 

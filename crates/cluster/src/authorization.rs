@@ -42,6 +42,10 @@ pub enum Command<'a> {
     Archive,
     /// Having an agent restore data directories.
     Restore,
+    /// Asking an agent about its machine.
+    DescribeMachine,
+    /// Telling an agent that its machine has moved, or is a copy.
+    MoveMachine,
 }
 
 impl Principal {
@@ -89,7 +93,8 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
     match command {
         Command::Rows => operator || instance || client,
         Command::Move | Command::BaseBackup | Command::Archive => operator || instance,
-        Command::Restore => operator,
+        Command::Restore | Command::MoveMachine => operator,
+        Command::DescribeMachine => !client,
         Command::Coordinator(request) => match request {
             Request::State | Request::LookUp { .. } => operator || instance || client,
             Request::Register(_) => operator || instance,

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use outrigger::cluster::{ShardLocation, locate_shard};
-use outrigger::rpc::{Role, RpcConnection, RpcError, RpcTarget, first_success};
+use outrigger::rpc::{KnownCluster, Role, RpcConnection, RpcError, RpcTarget, first_success};
 use outrigger::wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -49,6 +49,8 @@ pub enum Route {
 pub(super) struct Connector {
     /// The coordinator and its standby.
     coordinators: Vec<String>,
+    /// The cluster that answered first. The client never changes to another one.
+    cluster: KnownCluster,
     route: Route,
     /// Index of the address that is tried first.
     next: AtomicUsize,
@@ -64,6 +66,7 @@ impl Connector {
     pub(super) fn new(coordinators: Vec<String>, route: Route) -> Self {
         Self {
             coordinators,
+            cluster: KnownCluster::default(),
             route,
             next: AtomicUsize::new(0),
             map_version: AtomicU64::new(0),
@@ -117,7 +120,7 @@ impl Connector {
         for coordinator in &self.coordinators {
             let target = Self::target(coordinator, CATALOG);
             attempts.push(async move {
-                let connection = RpcConnection::connect(&target).await.map_err(drop)?;
+                let connection = self.cluster.connect(&target).await.map_err(drop)?;
                 let answer = connection.request(body.clone()).map_err(drop)?.wait().await;
                 match answer.map(Answer::decode) {
                     Ok(Ok(Answer::BucketOwners(Some(owners)))) => Ok(owners),
@@ -211,7 +214,7 @@ impl Connector {
         };
         let body = request.encode().map_err(|error| RpcError(error.to_string()))?;
         let exchange = async {
-            let mut connection = RpcConnection::connect(target).await?;
+            let mut connection = self.cluster.connect(target).await?;
             let answer = connection.request(body)?.wait().await?;
             if self.is_by_key() {
                 // The coordinator's addresses on other networks, and the standby that may have
@@ -249,7 +252,9 @@ impl Connector {
                 let described = |RpcError(cause)| {
                     RpcError(format!("the coordinator at {coordinator}: {cause}"))
                 };
-                locate_shard(coordinator, shard, ADDRESS_TIMEOUT).await.map_err(described)
+                locate_shard(&self.cluster, coordinator, shard, ADDRESS_TIMEOUT)
+                    .await
+                    .map_err(described)
             });
         }
         match first_success(attempts, last_error.clone()).await {

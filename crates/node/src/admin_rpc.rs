@@ -6,11 +6,12 @@ use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, Request, ShardLocation};
 use outrigger_cluster::agent::AgentResponse;
 use outrigger_net::message::Role;
-use outrigger_wal::{ClusterId, InstanceId, ShardId};
+use outrigger_wal::{InstanceId, ShardId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::Error;
+use crate::known_cluster::KnownCluster;
 use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 
 /// Shard of the catalog.
@@ -21,12 +22,13 @@ const DIAL_DELAY: Duration = Duration::from_millis(200);
 
 /// Sends one request to the coordinator at `address`.
 pub async fn ask_once(
+    cluster: &KnownCluster,
     address: &str,
     request: &Request,
     max_wait: Duration,
 ) -> Result<Answer, RpcError> {
     let until = Instant::now() + max_wait;
-    let connection = connect(address.to_owned(), max_wait).await;
+    let connection = connect(cluster, address.to_owned(), max_wait).await;
     exchange(connection, request, (until, max_wait)).await.map_err(|(_, error)| error)
 }
 
@@ -63,15 +65,19 @@ fn late(max_wait: Duration) -> RpcError {
     RpcError(format!("no answer within {} ms", max_wait.as_millis()))
 }
 
-async fn connect(address: String, max_wait: Duration) -> Result<RpcConnection, RpcError> {
+async fn connect(
+    cluster: &KnownCluster,
+    address: String,
+    max_wait: Duration,
+) -> Result<RpcConnection, RpcError> {
     let target = RpcTarget {
         addresses: vec![address],
-        cluster: ClusterId::default(),
+        cluster: cluster.id(),
         shard: CATALOG,
         instance: InstanceId::default(),
         role: Role::Operator,
     };
-    timeout(max_wait, RpcConnection::connect(&target)).await.map_err(|_| late(max_wait))?
+    timeout(max_wait, cluster.connect(&target)).await.map_err(|_| late(max_wait))?
 }
 
 async fn exchange(
@@ -98,7 +104,12 @@ async fn exchange(
 /// # Errors
 /// [`Error::Peer`] if no coordinator answers. It has the cause for each address, the most telling
 /// one first.
-pub async fn ask(address: &str, request: &Request, max_wait: Duration) -> Result<Answer, Error> {
+pub async fn ask(
+    cluster: &KnownCluster,
+    address: &str,
+    request: &Request,
+    max_wait: Duration,
+) -> Result<Answer, Error> {
     let mut failures = Vec::new();
     let mut first_refusal = None;
     let candidates = address.split(',').map(str::trim).filter(|candidate| !candidate.is_empty());
@@ -106,9 +117,10 @@ pub async fn ask(address: &str, request: &Request, max_wait: Duration) -> Result
     let mut dials = JoinSet::new();
     loop {
         if let Some((place, candidate)) = waiting.next() {
-            dials.spawn(
-                async move { (connect(candidate.clone(), max_wait).await, place, candidate) },
-            );
+            let cluster = cluster.clone();
+            dials.spawn(async move {
+                (connect(&cluster, candidate.clone(), max_wait).await, place, candidate)
+            });
         }
         let Ok(dialled) = timeout(DIAL_DELAY, dials.join_next()).await else { continue };
         let Some(Ok((connection, place, candidate))) = dialled else { break };
@@ -138,11 +150,12 @@ pub async fn ask(address: &str, request: &Request, max_wait: Duration) -> Result
 
 /// Asks the coordinator where the replicas of a shard are.
 pub async fn locate_shard(
+    cluster: &KnownCluster,
     address: &str,
     shard: ShardId,
     max_wait: Duration,
 ) -> Result<ShardLocation, RpcError> {
-    match ask_once(address, &Request::LookUp { shard }, max_wait).await? {
+    match ask_once(cluster, address, &Request::LookUp { shard }, max_wait).await? {
         Answer::Location(place) => Ok(place),
         Answer::Denied(Denial { text, .. }) => Err(RpcError(text)),
         _ => Err(RpcError("unexpected answer from the coordinator".to_owned())),
@@ -161,7 +174,9 @@ mod tests {
         let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let both = format!("{},{}", first.local_addr().unwrap(), second.local_addr().unwrap());
         let accepted = async { (first.accept().await.unwrap().0, second.accept().await.unwrap()) };
-        let mut asked = std::pin::pin!(ask(&both, &Request::State, Duration::from_secs(60)));
+        let cluster = KnownCluster::default();
+        let mut asked =
+            std::pin::pin!(ask(&cluster, &both, &Request::State, Duration::from_secs(60)));
         let (silent, _) = tokio::select! {
             accepted = accepted => accepted,
             answer = &mut asked => panic!("{answer:?}"),

@@ -6,31 +6,76 @@ use outrigger_cluster::admin::Answer;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::voters::Acceptor;
 use outrigger_net::message::Role;
+use outrigger_net::peer_identity::agent_id;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::error::Error;
+use crate::known_cluster::KnownCluster;
 use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 
-/// Connects to the first of these addresses that answers. A nil `cluster` accepts an agent of any
-/// cluster.
-pub async fn connect(addresses: &[String], cluster: ClusterId) -> Result<RpcConnection, RpcError> {
-    let target = RpcTarget {
-        addresses: addresses.to_vec(),
-        cluster,
-        shard: ShardId(-1),
-        instance: InstanceId::default(),
-        role: Role::Operator,
-    };
-    RpcConnection::connect(&target).await
+/// The agent that a request is meant for.
+#[derive(Clone, Debug)]
+pub struct AgentTarget {
+    cluster: KnownCluster,
+    /// Nil if the name of its host is not known.
+    id: InstanceId,
+    pub(crate) addresses: Vec<String>,
 }
 
-/// Returns the voters of those of these agents that have one, and answer within `max_wait`.
-pub async fn read_voters(agents: Vec<Vec<String>>, max_wait: Duration) -> Vec<Acceptor> {
+impl AgentTarget {
+    /// The agent of this host, at the first of its addresses that answers.
+    #[must_use]
+    pub fn of_host(cluster: &KnownCluster, host: &str, addresses: &[String]) -> Self {
+        Self { id: agent_id(host), ..Self::at(cluster, addresses) }
+    }
+
+    /// Whichever agent of the cluster answers first at these addresses.
+    #[must_use]
+    pub fn at(cluster: &KnownCluster, addresses: &[String]) -> Self {
+        Self { cluster: cluster.clone(), id: InstanceId::default(), addresses: addresses.to_vec() }
+    }
+
+    pub(crate) async fn connect(&self) -> Result<RpcConnection, RpcError> {
+        self.cluster.connect(&self.rpc_target()).await
+    }
+
+    /// Connects for a single order. An agent is silent while it syncs its files, which must not be
+    /// taken for a dead network path, because nobody would repeat the order.
+    pub(crate) async fn connect_for_order(&self) -> Result<RpcConnection, RpcError> {
+        let mut connection = self.connect().await?;
+        connection.set_alternatives(Vec::new());
+        Ok(connection)
+    }
+
+    /// Connects for requests that only tell who the agent is and what it has.
+    pub(crate) async fn discover(&self) -> Result<RpcConnection, RpcError> {
+        self.cluster.discover(&self.rpc_target()).await
+    }
+
+    fn rpc_target(&self) -> RpcTarget {
+        RpcTarget {
+            addresses: self.addresses.clone(),
+            cluster: self.cluster.id(),
+            shard: ShardId(-1),
+            instance: self.id,
+            role: Role::Operator,
+        }
+    }
+}
+
+/// Returns the voters of those of these agents that have one and answer within `max_wait`, each
+/// with the addresses of its agent.
+pub async fn read_voters(
+    cluster: ClusterId,
+    agents: Vec<Vec<String>>,
+    max_wait: Duration,
+) -> Vec<(Acceptor, Vec<String>)> {
     let read = |addresses: Vec<String>| async move {
-        match ask_agent(&addresses, &AgentRequest::ReadVoter, max_wait).await {
-            Ok(AgentResponse::Voted { body }) => Acceptor::decode(&body).ok(),
+        let agent = AgentTarget::at(&cluster.into(), &addresses);
+        match ask_agent(&agent, &AgentRequest::ReadVoter, max_wait).await {
+            Ok(AgentResponse::Voted { body }) => Some((Acceptor::decode(&body).ok()?, addresses)),
             _ => None,
         }
     };
@@ -40,13 +85,17 @@ pub async fn read_voters(agents: Vec<Vec<String>>, max_wait: Duration) -> Vec<Ac
 
 /// Sends one request to an agent and waits at most `max_wait` for the response.
 pub async fn ask_agent(
-    addresses: &[String],
+    agent: &AgentTarget,
     ask: &AgentRequest,
     max_wait: Duration,
 ) -> Result<AgentResponse, Error> {
     let exchange = async {
         let body = ask.encode().map_err(|error| RpcError(error.to_string()))?;
-        let connection = connect(addresses, ClusterId::default()).await?;
+        let connection = if ask.is_discovery() {
+            agent.discover().await?
+        } else {
+            agent.connect_for_order().await?
+        };
         let answer = connection.request(body)?.wait().await?;
         AgentResponse::decode(&answer).map_err(|error| match Answer::decode(&answer) {
             Ok(_) => RpcError("it is a coordinator".to_owned()),
@@ -58,7 +107,7 @@ pub async fn ask_agent(
         Err(_) => Err(RpcError(format!("no answer within {} ms", max_wait.as_millis()))),
     };
     result.map_err(|RpcError(cause)| Error::Peer {
-        address: addresses.join(", "),
+        address: agent.addresses.join(", "),
         what: "the request to the agent failed",
         cause,
         advice: "start it with `outrigger agent`, and check its address",

@@ -115,6 +115,7 @@ impl ConnectionHandler for ClientPort {
         let client = self.clients.lock().get(&connection.id()).cloned();
         match (client, message) {
             (Some(_), Message::Keepalive) => {}
+            (Some(client), _) if !client.is_named() => client.refuse_unnamed(),
             (Some(client), Message::Request { op, body }) => {
                 self.requests.request(&client, op, body);
             }

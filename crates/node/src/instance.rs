@@ -18,11 +18,11 @@ use outrigger_replica::compare::Comparison;
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::{Event, Role};
 use outrigger_replica::runtime::{
-    ClientService, ConfigStore, Replica, ReplicaError, ReplicaOptions, RequestHandler,
+    ClientHandle, ClientService, ConfigStore, Replica, ReplicaError, ReplicaOptions, RequestHandler,
 };
 use outrigger_replica::store::StateStore;
 use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::{InstanceId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -40,6 +40,7 @@ use crate::error::{Error, Verdict};
 use crate::heartbeat_auth::HeartbeatKeyring;
 use crate::heartbeat_responder::HeartbeatResponder;
 use crate::identity::{self, ProcessKind};
+use crate::known_cluster::KnownCluster;
 use crate::monitoring::{self, ReplicaReporter};
 use crate::process::{StartMode, close_replica, exit_result, replica_error};
 use crate::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};
@@ -149,6 +150,15 @@ struct Running {
     _store_check: StoreCheck,
     _heartbeat: HeartbeatResponder,
     disk_probe: DiskProbe,
+}
+
+/// Serves only clients that name this instance. The handshake is all that discovery needs.
+struct NamedRequests(Arc<RequestDispatcher>);
+
+impl RequestHandler for NamedRequests {
+    fn request(&self, caller: &ClientHandle, op: u64, body: bytes::Bytes) {
+        if caller.is_named() { self.0.request(caller, op, body) } else { caller.refuse_unnamed() }
+    }
 }
 
 /// Wakes the instance when its primary says that this replica must be rebuilt.
@@ -284,7 +294,9 @@ fn open(
     let progress = Arc::new(AtomicU64::new(0));
     let (first, others) =
         listen.split_first().map_or(("", &[][..]), |(first, others)| (first.as_str(), others));
-    let keys = identity::process_tls().map(|_| heartbeat_keys(config, config_path)).transpose()?;
+    let keys = identity::process_tls()
+        .map(|_| heartbeat_keys(identity.cluster, config, config_path))
+        .transpose()?;
     let (age, read) = (Some(disk_probe.age()), Arc::clone(&progress));
     let heartbeat = HeartbeatResponder::start(listen, identity, incarnation, age, read, keys)?;
     let folder = dir.join("store");
@@ -316,7 +328,7 @@ fn open(
         options,
         Arc::clone(&store),
         Arc::clone(&coordinator) as Arc<dyn ConfigStore>,
-        ClientService::Requests(Arc::clone(&dispatcher) as Arc<dyn RequestHandler>),
+        ClientService::Requests(Arc::new(NamedRequests(Arc::clone(&dispatcher)))),
     )
     .map_err(failed)?;
     requests.set_replica(&replica);
@@ -365,7 +377,11 @@ fn open(
 
 /// Returns the instance's heartbeat keys. Each new key is sent over TLS to whichever coordinator is
 /// active.
-fn heartbeat_keys(config: &InstanceConfig, config_path: &Path) -> Result<HeartbeatKeyring, Error> {
+fn heartbeat_keys(
+    cluster: ClusterId,
+    config: &InstanceConfig,
+    config_path: &Path,
+) -> Result<HeartbeatKeyring, Error> {
     let (configured, config_path) = (config.coordinator.clone(), config_path.to_owned());
     let runtime = crate::process::runtime()?;
     HeartbeatKeyring::start(move |key| {
@@ -377,7 +393,8 @@ fn heartbeat_keys(config: &InstanceConfig, config_path: &Path) -> Result<Heartbe
             for coordinator in coordinators {
                 telling.spawn(async move {
                     let request = Request::HeartbeatKey { key };
-                    admin_rpc::ask_once(&coordinator, &request, REQUEST_TIMEOUT).await
+                    admin_rpc::ask_once(&cluster.into(), &coordinator, &request, REQUEST_TIMEOUT)
+                        .await
                 });
             }
             // All are asked at once, so that an unreachable coordinator does not delay the active
@@ -451,16 +468,19 @@ async fn register(
     mut registration: Registration,
 ) -> Result<ShardLocation, Error> {
     let until = Instant::now() + INIT_TIMEOUT;
+    let cluster = KnownCluster::default();
     // The first instance of a shard chooses the segment size; the others adopt it.
     let mut coordinators = config.coordinator.iter().cycle();
     let mut next = || coordinators.next().map(String::as_str).unwrap_or_default();
-    if let Ok(place) = admin_rpc::locate_shard(next(), registration.shard, REQUEST_TIMEOUT).await {
+    if let Ok(place) =
+        admin_rpc::locate_shard(&cluster, next(), registration.shard, REQUEST_TIMEOUT).await
+    {
         registration.segment_bytes = place.segment_bytes;
     }
     let shard = registration.shard;
     let request = Request::Register(registration);
     loop {
-        match admin_rpc::ask(next(), &request, REQUEST_TIMEOUT).await {
+        match admin_rpc::ask(&cluster, next(), &request, REQUEST_TIMEOUT).await {
             Ok(Answer::Registered(place)) => return Ok(place),
             Ok(Answer::Denied(Denial { text, .. })) => {
                 return Err(Error::Refused { shard, text });
@@ -524,7 +544,14 @@ async fn keep_registered(config: &InstanceConfig, running: &Running) {
         segment_bytes: running.identity.segment_bytes,
     });
     for coordinator in config.coordinator.iter().cycle() {
-        match admin_rpc::ask_once(coordinator, &request, REQUEST_TIMEOUT).await {
+        match admin_rpc::ask_once(
+            &running.identity.cluster.into(),
+            coordinator,
+            &request,
+            REQUEST_TIMEOUT,
+        )
+        .await
+        {
             Ok(Answer::Registered(_)) => break,
             Ok(Answer::Denied(Denial { text, .. })) => {
                 tracing::warn!(%text, "the coordinator rejected this instance's address; retrying");

@@ -1,8 +1,10 @@
 //! The last known addresses of the cluster's host names, in a file of the agent.
 //!
-//! With it the agent and its instances can start while the name service is down.
+//! With it the agent and its instances can start while the name service is down. A second file
+//! lists the addresses from which the cluster has moved away. The catalog and the voters still have
+//! those for a while, and no process may contact them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +16,11 @@ use outrigger_net::transport::{Resolver, join_address, split_address};
 use outrigger_wal::disk::plain;
 use outrigger_wal::disk::private;
 
+use crate::archive::{load, save};
+use crate::error::Error;
+
 const FILE_NAME: &str = "addresses.json";
+const RETIRED_FILE_NAME: &str = "retired.json";
 /// Set by an agent for the processes it starts: the path of the file.
 const VARIABLE: &str = "OUTRIGGER_KNOWN_ADDRESSES";
 /// Calls of [`KnownAddresses::update`] after which all names are looked up again.
@@ -75,6 +81,23 @@ impl KnownAddresses {
     }
 }
 
+/// Retires the `old` addresses for the agent in `dir` and its instances, and takes those that are
+/// `in_use` out of retirement.
+pub(crate) fn retire(
+    dir: &Path,
+    old: BTreeSet<String>,
+    in_use: &BTreeSet<String>,
+) -> Result<(), Error> {
+    let path = dir.join(RETIRED_FILE_NAME);
+    let before: BTreeSet<String> = load(&path).unwrap_or_default();
+    let retired = &(&before | &old) - in_use;
+    if retired != before {
+        save(&path, &retired)?;
+        Resolver::system().set_retired(retired);
+    }
+    Ok(())
+}
+
 /// Tells a process that is about to start where the file of the agent in `dir` is.
 pub(crate) fn pass_on(dir: &Path, command: &mut Command) {
     command.env(VARIABLE, dir.join(FILE_NAME));
@@ -96,6 +119,9 @@ pub(crate) fn inherit() {
 
 /// Returns the file's addresses, and gives the resolver those that differ from `known`.
 fn read(path: &Path, known: &Names) -> Names {
+    if let Some(retired) = load(&path.with_file_name(RETIRED_FILE_NAME)) {
+        Resolver::system().set_retired(retired);
+    }
     let bytes = std::fs::read(path).unwrap_or_default();
     let names: Names = serde_json::from_slice(&bytes).unwrap_or_default();
     for (name, addresses) in names.iter().filter(|(name, now)| known.get(*name) != Some(now)) {

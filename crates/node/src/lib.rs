@@ -18,6 +18,7 @@
 //! - [`identity`]: their certificates
 //! - [`monitoring`]: their health and metrics
 //! - [`rpc`], [`admin_rpc`], [`agent_rpc`]: requests to instances, the coordinator, and agents
+//! - [`known_cluster`]: the cluster that a client means; [`machine_rpc`]: moved and copied machines
 //! - [`coordinator_client`]: an instance's connection to the coordinator
 //! - `voter_host`: the voter of a process; `voter_client`: the voters as a configuration store
 //! - `heartbeat_responder`, `heartbeat_prober`: heartbeats over UDP, from both sides
@@ -63,6 +64,8 @@ pub mod identity;
 pub mod instance;
 mod instance_program;
 mod known_addresses;
+pub mod known_cluster;
+pub mod machine_rpc;
 pub mod monitoring;
 pub mod partition_map_writer;
 mod port_holder;

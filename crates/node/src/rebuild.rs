@@ -24,6 +24,7 @@ use crate::config::InstanceConfig;
 use crate::data_dir;
 use crate::error::{Error, Verdict};
 use crate::exit_report::is_child_of_agent;
+use crate::known_cluster::KnownCluster;
 use crate::repair_worker::{OfflineRepair, repair_offline};
 use crate::reserved_ports::ReservedPorts;
 use crate::rpc::{PendingResponse, RpcConnection, RpcTarget};
@@ -282,7 +283,10 @@ impl<'a> SourceClient<'a> {
                         instance: InstanceId::default(),
                         role: Role::Operator,
                     };
-                    RpcConnection::connect(&target).await.map_err(|broken| broken.0)?
+                    KnownCluster::from(target.cluster)
+                        .connect(&target)
+                        .await
+                        .map_err(|broken| broken.0)?
                 }
             };
             let mut ask = |body: bytes::Bytes| {

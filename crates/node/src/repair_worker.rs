@@ -28,7 +28,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::error::Error;
-use crate::rpc::{RpcConnection, RpcError, RpcTarget};
+use crate::known_cluster::KnownCluster;
+use crate::rpc::{RpcError, RpcTarget};
 
 /// Time limit of one answer from another replica.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -334,7 +335,7 @@ async fn fetch_from(
         *away = Some(why.clone());
         RepairError::Refused(why)
     };
-    let line = RpcConnection::connect(target).await.map_err(&mut unasked)?;
+    let line = KnownCluster::from(target.cluster).connect(target).await.map_err(&mut unasked)?;
     while let Some(ask) = job.next_request() {
         let asked = line.request(ask.encode()).map_err(&mut unasked)?;
         let answer = timeout(RESPONSE_TIMEOUT, asked.wait()).await;

@@ -48,11 +48,11 @@ pub struct RpcError(pub String);
 pub struct RpcTarget {
     /// In order of preference; the first that answers is used.
     pub addresses: Vec<String>,
-    /// Nil if it is not known yet.
+    /// Nil only for discovery: see [`KnownCluster`](crate::known_cluster::KnownCluster).
     pub cluster: ClusterId,
     /// The shard, -1 for the catalog.
     pub shard: ShardId,
-    /// Nil to accept any instance.
+    /// Nil only for discovery.
     pub instance: InstanceId,
     /// Ordinary client or administrator.
     pub role: Role,
@@ -184,14 +184,14 @@ impl RpcConnection {
 
     /// Closes the connection if a response is due, the server is silent, and one of these addresses
     /// answers. They belong to the same server on another network, or to the one that may have
-    /// replaced it.
+    /// replaced it. Without any, the connection waits for a silent server.
     pub fn set_alternatives(&mut self, alternatives: Vec<String>) {
+        if let Some(previous) = self.path_task.take() {
+            previous.abort();
+        }
         if !alternatives.is_empty() {
-            let path_task =
-                tokio::spawn(monitor_path(Arc::clone(&self.shared), alternatives)).abort_handle();
-            if let Some(previous) = self.path_task.replace(path_task) {
-                previous.abort();
-            }
+            let monitor = monitor_path(Arc::clone(&self.shared), alternatives);
+            self.path_task = Some(tokio::spawn(monitor).abort_handle());
         }
     }
 

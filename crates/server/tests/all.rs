@@ -13,6 +13,7 @@ mod demo_command;
 mod embedders_program;
 mod group_commands;
 mod host_troubles;
+mod identity;
 mod init_interruption;
 mod init_plan;
 mod network_loss;

@@ -116,7 +116,7 @@ impl Hostile {
         let hello = Message::Hello {
             role: Role::Client,
             from: InstanceId::default(),
-            to: InstanceId::default(),
+            to: who.instance,
             log: LogId::default(),
             capabilities: Capabilities::CURRENT,
             history: History::default(),
@@ -240,7 +240,7 @@ fn coordinator_memory_is_bounded_with_clients_that_never_read() {
     // The same through the coordinator's router, which holds the requests and the unread answers.
     let cluster = cluster();
     let peaks = Peaks::of(&[&cluster.coordinator, &cluster.primary]);
-    let who = Replica::read_identity(&cluster.home.path().join("one")).unwrap();
+    let who = Replica::read_identity(&cluster.home.path().join("c")).unwrap();
     let kinds = [Flood::Gets, Flood::Puts, Flood::Nonsense];
     let clients = flood(&cluster.coordinator.address, &who, (ShardId(-1), 64), &kinds, 4 << 20);
     let mib: Vec<_> = peaks.bytes().iter().map(|bytes| bytes >> 20).collect();

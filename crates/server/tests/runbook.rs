@@ -545,7 +545,11 @@ fn a_certificate_that_expires_soon_is_shown_and_renewed_without_a_restart() {
 fn every_runbook_situation_is_tested() {
     let page = page();
     let told: BTreeSet<_> = situations(&page).into_iter().map(|(title, _)| title).collect();
-    let tests = concat!(include_str!("runbook.rs"), include_str!("rolling_upgrade.rs"));
+    let tests = concat!(
+        include_str!("runbook.rs"),
+        include_str!("rolling_upgrade.rs"),
+        include_str!("identity.rs")
+    );
     let here = tests.split("= situation(\"").skip(1);
     let here: BTreeSet<_> =
         here.filter_map(|rest| rest.split('"').next()).map(str::to_owned).collect();

@@ -10,6 +10,7 @@ use outrigger_kv::open_store;
 use outrigger_node::admin_rpc;
 use outrigger_node::archive::{ArchiveReport, ArchiveSettings, detached};
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use outrigger_wal::ShardId;
 
 use super::super::POLL_INTERVAL;
@@ -38,8 +39,13 @@ pub(super) async fn wait_complete(cluster: &Cluster, max_wait: Duration) -> Resu
             return Err(Error::Partial(format!("the archive does not catch up: {report:?}")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        if let Ok(Answer::Diagnostics(found)) =
-            admin_rpc::ask(&cluster.coordinators.join(","), &Request::Diagnostics, max_wait).await
+        if let Ok(Answer::Diagnostics(found)) = admin_rpc::ask(
+            &KnownCluster::default(),
+            &cluster.coordinators.join(","),
+            &Request::Diagnostics,
+            max_wait,
+        )
+        .await
         {
             report = ArchiveReport::of(&found);
         }

@@ -9,6 +9,7 @@ use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_node::admin_rpc;
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
@@ -304,7 +305,14 @@ async fn activate_standby(cluster: &Cluster, standby: usize) -> Result<(), Error
     let deadline = Instant::now() + ACTIVATION_TIME;
     loop {
         let request = Request::Activate { force: false };
-        let cause = match admin_rpc::ask(&address, &request, Duration::from_secs(5)).await {
+        let cause = match admin_rpc::ask(
+            &KnownCluster::default(),
+            &address,
+            &request,
+            Duration::from_secs(5),
+        )
+        .await
+        {
             Ok(Answer::Done { .. }) => return Ok(()),
             Ok(Answer::Denied(Denial { text, .. })) => text,
             Ok(_) => "unexpected answer".to_owned(),

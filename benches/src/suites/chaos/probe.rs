@@ -112,6 +112,8 @@ impl Probe {
             instance: InstanceId::default(),
             role: Role::Client,
         };
+        let found = RpcConnection::connect(&target).await?;
+        let target = RpcTarget { cluster: found.cluster(), instance: found.instance(), ..target };
         RpcConnection::connect_with_idle_timeout(&target, MAX_WAIT).await
     }
 

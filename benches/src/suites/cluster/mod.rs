@@ -23,8 +23,9 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::hosts::{Hosts, signal};
 pub(super) use self::network::{Endpoint, HostNetwork};
 use outrigger_node::admin_rpc;
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use outrigger_server::launcher::{
     COORDINATOR_PORT, agent_addresses, create_cluster, plan_cluster, write_cluster_file,
 };
@@ -70,9 +71,12 @@ impl Cluster {
         let deadline = Instant::now() + Duration::from_secs(20);
         for host in &hosts.all {
             let agent = agent_addresses(&host.addresses);
-            while let Err(error) =
-                ask_agent(&agent, &AgentRequest::Watch { known_generation: 0 }, REQUEST_TIMEOUT)
-                    .await
+            while let Err(error) = ask_agent(
+                &AgentTarget::at(&KnownCluster::default(), &agent),
+                &AgentRequest::Watch { known_generation: 0 },
+                REQUEST_TIMEOUT,
+            )
+            .await
             {
                 if Instant::now() >= deadline {
                     return Err(error);
@@ -96,7 +100,14 @@ impl Cluster {
         let mut last_error = None;
         let mut found: Option<ClusterState> = None;
         for address in &self.coordinators {
-            match admin_rpc::ask(address, &Request::State, REQUEST_TIMEOUT).await {
+            match admin_rpc::ask(
+                &KnownCluster::default(),
+                address,
+                &Request::State,
+                REQUEST_TIMEOUT,
+            )
+            .await
+            {
                 Ok(Answer::State(state)) => {
                     let newer = found
                         .as_ref()
@@ -119,7 +130,8 @@ impl Cluster {
     pub(super) async fn command(&self, request: &Request) -> Result<String, Error> {
         let mut last_error = Error::Partial("no coordinator is serving".to_owned());
         for address in &self.coordinators {
-            match admin_rpc::ask(address, request, REQUEST_TIMEOUT).await {
+            match admin_rpc::ask(&KnownCluster::default(), address, request, REQUEST_TIMEOUT).await
+            {
                 Ok(Answer::Done { text }) => return Ok(text),
                 Ok(Answer::Denied(Denial { text, .. })) => last_error = Error::Partial(text),
                 Ok(_) => {}
@@ -211,7 +223,17 @@ impl Cluster {
             let host = self.hosts.all.iter().find(|host| host.name == placed.location.host);
             if let (false, Some(host)) = (runs, host) {
                 let ask = AgentRequest::SetRunning { dbid: placed.dbid, up: true };
-                drop(ask_agent(&agent_addresses(&host.addresses), &ask, REQUEST_TIMEOUT).await);
+                drop(
+                    ask_agent(
+                        &AgentTarget::at(
+                            &KnownCluster::default(),
+                            &agent_addresses(&host.addresses),
+                        ),
+                        &ask,
+                        REQUEST_TIMEOUT,
+                    )
+                    .await,
+                );
             }
         }
     }

@@ -318,6 +318,16 @@ pub enum AgentResponse {
 }
 
 impl AgentRequest {
+    /// Returns whether the request only tells who the agent is and what it has. An agent answers
+    /// such a request on a connection that does not name it.
+    #[must_use]
+    pub const fn is_discovery(&self) -> bool {
+        matches!(
+            self,
+            Self::Watch { .. } | Self::Inspect | Self::ReadVoter | Self::SurveyNetwork { .. }
+        )
+    }
+
     /// Encodes the request.
     ///
     /// # Errors

@@ -230,6 +230,12 @@ impl Agent {
         &self.state
     }
 
+    /// Assigns the agent of a copied machine to the cluster that the copies become. The caller
+    /// saves the state.
+    pub const fn set_cluster(&mut self, cluster: ClusterId) {
+        self.state.cluster = cluster;
+    }
+
     /// Encodes the persistent state.
     ///
     /// # Errors

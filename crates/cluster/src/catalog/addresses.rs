@@ -1,5 +1,7 @@
 //! New addresses for hosts, and what follows from them for their instances.
 
+use std::collections::BTreeSet;
+
 use outrigger_net::transport::join_address;
 
 use super::CatalogState;
@@ -37,6 +39,13 @@ pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState,
         row.agent_addresses.clone_from(&host.agent_addresses);
     }
     Ok(new)
+}
+
+/// Returns the addresses (`host:port`) of all agents and instances.
+#[must_use]
+pub fn addresses_in_use(state: &CatalogState) -> BTreeSet<String> {
+    let agents = state.hosts.values().flat_map(|host| &host.agent_addresses);
+    agents.chain(state.instances.values().flat_map(|row| &row.addresses)).cloned().collect()
 }
 
 /// Returns the addresses of an instance, which keeps the network that it prefers.

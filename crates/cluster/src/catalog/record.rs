@@ -56,6 +56,11 @@ pub enum Change {
         /// Identity of the cluster.
         cluster: ClusterId,
     },
+    /// Gives a copy of a cluster its own id, and takes the archive of the original from it.
+    AdoptCopy {
+        /// The new id.
+        cluster: ClusterId,
+    },
     /// Creates a shard.
     CreateShard {
         /// The shard.
@@ -163,12 +168,15 @@ impl Record {
             Change::Restore { .. } => 12,
             Change::RecordReports { .. } => 13,
             Change::SetArchiveSettings(_) => 14,
+            Change::AdoptCopy { .. } => 15,
         });
         put.u64(self.ticket.epoch);
         put.u64(self.ticket.number);
         put.u64(self.at);
         match &self.change {
-            Change::CreateCluster { cluster } => put.u128(cluster.0),
+            Change::CreateCluster { cluster } | Change::AdoptCopy { cluster } => {
+                put.u128(cluster.0)
+            }
             Change::CreateShard { shard, log, segment_bytes, config } => {
                 put.i32(shard.0);
                 put.u128(log.0);
@@ -275,6 +283,7 @@ impl Record {
                 })?,
             },
             14 => Change::SetArchiveSettings(rows::take_archive(&mut take)?),
+            15 => Change::AdoptCopy { cluster: take.cluster()? },
             found => return Err(CodecError::UnknownKind { found }),
         };
         take.expect_end()?;

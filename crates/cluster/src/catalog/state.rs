@@ -310,6 +310,13 @@ impl CatalogState {
                 }
                 _ => Ok(()),
             },
+            Change::AdoptCopy { cluster } => {
+                let original = self.cluster.replace(*cluster).unwrap_or_default();
+                self.archive_settings.clear();
+                let text = format!("this copy of cluster {original} has become cluster {cluster}");
+                self.add_history(at, Dbid(0), text);
+                Ok(())
+            }
             Change::CreateShard { shard, log, segment_bytes, config } => {
                 if self.shards.contains_key(shard) {
                     return Err(CatalogError::ShardExists { shard: *shard });

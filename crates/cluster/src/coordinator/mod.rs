@@ -129,6 +129,9 @@ pub struct CoordinatorOptions {
     /// The wall-clock time at the zero of the coordinator's clock, in microseconds UTC. Only the
     /// history uses it. Default 0.
     pub utc_micros: u64,
+    /// The cluster from which this one was copied. A catalog that still has that id is taken over.
+    /// Default `None`.
+    pub copied_from: Option<ClusterId>,
 }
 
 impl Default for CoordinatorOptions {
@@ -139,6 +142,7 @@ impl Default for CoordinatorOptions {
             replicas: 2,
             max_pending: 1_024,
             utc_micros: 0,
+            copied_from: None,
         }
     }
 }
@@ -386,6 +390,9 @@ impl Coordinator {
             return;
         };
         match self.catalog.read(|state| state.cluster) {
+            Some(found) if found != cluster && Some(found) == self.options.copied_from => {
+                self.append(Change::AdoptCopy { cluster }, PendingRecord::RecordClusterId, out);
+            }
             Some(found) if found != cluster => {
                 self.catalog.reject();
                 let text = format!(

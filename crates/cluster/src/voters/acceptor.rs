@@ -179,6 +179,11 @@ impl Acceptor {
         None
     }
 
+    /// Returns the same promise and value for the cluster that a copy of this voter joins.
+    pub(super) fn in_cluster(&self, cluster: ClusterId) -> Self {
+        Self { cluster, ..self.clone() }
+    }
+
     /// Returns the voter's cluster.
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {

@@ -91,6 +91,17 @@ impl VoterFile {
         Ok(is_new)
     }
 
+    /// Durably assigns the copy of a voter to another cluster.
+    ///
+    /// # Errors
+    /// An I/O error, as for [`Self::handle`].
+    pub fn set_cluster(&mut self, cluster: outrigger_wal::ClusterId) -> Result<(), Error> {
+        let next = self.acceptor.in_cluster(cluster);
+        save(&mut self.file, &next)?;
+        self.acceptor = next;
+        Ok(())
+    }
+
     /// Returns whether a write has failed, so that the voter no longer answers.
     #[must_use]
     pub fn has_failed(&self) -> bool {

@@ -1,5 +1,8 @@
 //! The agent's listener: the coordinator and administrators connect here.
 //!
+//! A connection that names another cluster or host is refused. One that leaves a name out may only
+//! discover who the agent is, unless the agent belongs to no cluster yet.
+//!
 //! The number of connections and of unread bytes is limited. An answer goes to the connection of
 //! its request, or nowhere.
 
@@ -8,12 +11,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outrigger_cluster::agent::{AgentRequest, AgentResponse, Input};
+use outrigger_cluster::agent::{AgentRequest, AgentResponse, AgentState, Input};
 use outrigger_cluster::authorization::{Command, Principal, is_allowed};
 use outrigger_net::frame::{Limits, encode};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
+use outrigger_net::peer_identity::agent_id;
 use outrigger_net::transport::{ConnectionId, Listener, Outbox, PeerEvent, TransportConfig};
-use outrigger_wal::InstanceId;
+use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -22,6 +26,7 @@ use super::restores::Restores;
 use crate::archive::{self, restore};
 use crate::config::AgentConfig;
 use crate::error::Error;
+use crate::machine_rpc::{self, MachineRequest};
 use crate::reserved_ports::ReservedPorts;
 
 /// A client with more unread bytes of answers is disconnected.
@@ -40,11 +45,57 @@ struct Shared {
     pending: Mutex<BTreeMap<u64, (ConnectionId, u64)>>,
     last_op: AtomicU64,
     restores: Mutex<Restores>,
+    /// The agent's cluster and host; nil and empty until it is claimed.
+    names: Mutex<(ClusterId, String)>,
 }
 
 struct ClientConnection {
     outbox: Outbox,
     hello: Option<Envelope>,
+    wanted: Wanted,
+}
+
+/// The names in a `Hello`; nil where it left one out.
+#[derive(Clone, Copy, Default)]
+struct Wanted {
+    cluster: ClusterId,
+    agent: InstanceId,
+}
+
+impl Wanted {
+    /// Checks a message against the names of the agent. Each message is checked, because an agent
+    /// may be claimed while a connection is open.
+    fn check(
+        self,
+        cluster: ClusterId,
+        host: &str,
+        message: &Message,
+    ) -> Result<(), (RefusalReason, String)> {
+        if cluster == ClusterId::default() {
+            return Ok(());
+        }
+        let (has_cluster, has_agent) =
+            (self.cluster != ClusterId::default(), self.agent != InstanceId::default());
+        let (reason, fault) = if has_cluster && self.cluster != cluster {
+            (RefusalReason::WrongCluster, format!("not to cluster {}", self.cluster))
+        } else if has_agent && self.agent != agent_id(host) {
+            (RefusalReason::WrongInstance, "not as the host that was named".to_owned())
+        } else {
+            let body = match message {
+                Message::Request { body, .. } if !(has_cluster && has_agent) => body,
+                _ => return Ok(()),
+            };
+            match AgentRequest::decode(body) {
+                Ok(request) if request.is_discovery() => return Ok(()),
+                // The request itself names the voter, which may have moved to another host.
+                Ok(AgentRequest::Vote { .. }) if has_cluster => return Ok(()),
+                _ => {
+                    (RefusalReason::WrongInstance, "and the connection does not name it".to_owned())
+                }
+            }
+        };
+        Err((reason, format!("this agent belongs to cluster {cluster} as host {host:?}, {fault}")))
+    }
 }
 
 impl AgentListener {
@@ -54,11 +105,13 @@ impl AgentListener {
     /// An address is in use or cannot be bound.
     pub(super) async fn open(
         config: &AgentConfig,
+        state: &AgentState,
         events: UnboundedSender<AgentEvent>,
     ) -> Result<Self, Error> {
         let addresses = &config.listen;
         let shared = Arc::new(Shared {
             restores: Mutex::new(Restores::new(config)),
+            names: Mutex::new((state.cluster, state.host.clone())),
             events,
             connections: Mutex::default(),
             pending: Mutex::default(),
@@ -88,6 +141,11 @@ impl AgentListener {
         self.listener.local_addr()
     }
 
+    /// Sets the names to which the agent answers.
+    pub(super) fn set_names(&self, state: &AgentState) {
+        *self.shared.names.lock() = (state.cluster, state.host.clone());
+    }
+
     /// Answers a request.
     pub(super) fn respond(&self, op: u64, response: &AgentResponse) {
         let Some((id, asked)) = self.shared.pending.lock().remove(&op) else { return };
@@ -105,9 +163,10 @@ impl Shared {
     fn on_event(self: &Arc<Self>, event: PeerEvent) {
         match event {
             PeerEvent::Connected { outbox, .. } => {
-                self.connections
-                    .lock()
-                    .insert(outbox.id(), ClientConnection { outbox, hello: None });
+                self.connections.lock().insert(
+                    outbox.id(),
+                    ClientConnection { outbox, hello: None, wanted: Wanted::default() },
+                );
             }
             PeerEvent::Frame { id, frame, .. } => {
                 self.on_message(id, frame.envelope, frame.message);
@@ -121,11 +180,27 @@ impl Shared {
     }
 
     fn on_message(self: &Arc<Self>, id: ConnectionId, envelope: Envelope, message: Message) {
-        let greeted =
-            self.connections.lock().get(&id).is_some_and(|connection| connection.hello.is_some());
+        let known = self.connections.lock().get(&id).and_then(|it| it.hello.map(|_| it.wanted));
+        let greeted = known.is_some();
+        let wanted = match (known, &message) {
+            (None, Message::Hello { to, .. }) => Wanted { cluster: envelope.cluster, agent: *to },
+            (known, _) => known.unwrap_or_default(),
+        };
+        let (cluster, host) = self.names.lock().clone();
+        if let Err((reason, text)) = wanted.check(cluster, &host, &message) {
+            self.send(id, &Message::Refuse { reason, text });
+            return self.disconnect(id);
+        }
         match message {
             Message::Hello { role: Role::Operator, .. } if !greeted => {
+                // An agent that is not claimed yet may become whichever one is wanted.
+                let (envelope, from) = if cluster == ClusterId::default() {
+                    (envelope, wanted.agent)
+                } else {
+                    (Envelope { cluster, ..envelope }, agent_id(&host))
+                };
                 if let Some(connection) = self.connections.lock().get_mut(&id) {
+                    connection.wanted = wanted;
                     connection.hello = Some(envelope);
                     connection.outbox.open(Limits::REQUESTS);
                     if let Ok(keepalive) = encode(&envelope, &Message::Keepalive) {
@@ -133,7 +208,7 @@ impl Shared {
                     }
                 }
                 let welcome = Message::Welcome {
-                    from: InstanceId::default(),
+                    from,
                     protocol: 1,
                     capabilities: Capabilities::CURRENT,
                     history: History::default(),
@@ -157,6 +232,13 @@ impl Shared {
                             Err("the request cannot be read; is it of another release?".to_owned())
                         }
                     };
+                    shared.send(id, &Message::Response { op, body: archive::encode(b"", &answer) });
+                });
+            }
+            Message::Request { op, body } if greeted && body.starts_with(machine_rpc::QUESTION) => {
+                let shared = Arc::clone(self);
+                tokio::spawn(async move {
+                    let answer = shared.ask_machine(id, &body).await;
                     shared.send(id, &Message::Response { op, body: archive::encode(b"", &answer) });
                 });
             }
@@ -208,6 +290,25 @@ impl Shared {
                 self.disconnect(id);
             }
         }
+    }
+
+    async fn ask_machine(
+        &self,
+        id: ConnectionId,
+        body: &[u8],
+    ) -> Result<machine_rpc::MachineReport, String> {
+        let request = archive::decode(machine_rpc::QUESTION, body)
+            .ok_or("the request cannot be read; is it of another release?")?;
+        let command = match request {
+            MachineRequest::Describe { .. } => Command::DescribeMachine,
+            _ => Command::MoveMachine,
+        };
+        if !self.is_allowed(id, &command) {
+            return Err("this certificate does not permit it".to_owned());
+        }
+        let (answer, report) = tokio::sync::oneshot::channel();
+        drop(self.events.send(AgentEvent::Machine(request, answer)));
+        report.await.map_err(|_| "the agent is exiting")?
     }
 
     /// Returns whether the client may send this request.

@@ -12,14 +12,17 @@
 //! - `network_survey`: the network as this host sees it
 //! - `inspection`: reads their control files
 //! - `listener`: the connections to the agent
+//! - `machine`: whether this machine is the recorded one; `admission`: the decision about that
 //! - `restores`: the processes that restore data directories from an archive
 //! - `voter`: its vote
 
+mod admission;
 mod children;
 mod inspection;
 mod instance_config;
 mod listener;
 mod log_files;
+mod machine;
 mod network_survey;
 mod obstacles;
 mod restores;
@@ -27,17 +30,22 @@ mod voter;
 
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::agent::{Action, Agent, AgentRequest, AgentState, Input};
+use outrigger_cluster::agent::{
+    Action, Agent, AgentRequest, AgentResponse, AgentState, ExitCause, Input,
+};
 use outrigger_cluster::catalog::tables::DesiredState;
 use outrigger_cluster::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
 use outrigger_cluster::voters::Acceptor;
+use outrigger_wal::ClusterId;
 use outrigger_wal::disk::lock::DirLock;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
 
 use self::children::ChildProcesses;
 use self::listener::AgentListener;
 use self::log_files::LogLimiter;
+use self::machine::Machine;
 use self::voter::AgentVoter;
 use crate::application::OnListening;
 use crate::config::AgentConfig;
@@ -45,6 +53,7 @@ use crate::data_dir;
 use crate::error::{Error, Verdict};
 use crate::identity::{self, ProcessKind};
 use crate::known_addresses::KnownAddresses;
+use crate::machine_rpc::{MachineReport, MachineRequest};
 use crate::monitoring::report_agent;
 use crate::process::exit_result;
 use crate::signals::{Signals, Stop};
@@ -56,6 +65,10 @@ pub(crate) enum AgentEvent {
     Agent(Input),
     /// The other voters that answered after the start.
     OtherVoters(Vec<Acceptor>),
+    /// A request about the machine, and where its answer goes.
+    Machine(MachineRequest, oneshot::Sender<Result<MachineReport, String>>),
+    /// The machine was examined again; this is the objection to it, if there still is one.
+    Examined(Option<String>),
 }
 
 /// Runs an agent until it is told to stop. With `die_with_agent` its instances are killed when it
@@ -94,13 +107,25 @@ pub fn run(
     if memory == AgentState::default() {
         tracing::info!("a new agent, in no cluster yet; `outrigger init` creates one");
     }
-    let voter = AgentVoter::open(dir, events.clone());
+    let voter = AgentVoter::open(dir);
+    let machine = Machine::open(dir, &config.listen, &memory)?;
     memory.coordinator_epoch = inspection::followed_epoch(&memory);
     let agent = Agent::new(memory);
     let logs = LogLimiter::start(dir.join("instances"))?;
-    let mut agent_loop = AgentLoop { agent, memory_file, children, logs, listener: None, voter };
+    let mut agent_loop = AgentLoop {
+        agent,
+        memory_file,
+        children,
+        logs,
+        listener: None,
+        voter,
+        machine,
+        events: events.clone(),
+    };
     runtime.block_on(async {
-        let listener = AgentListener::open(config, events).await?;
+        let objection = agent_loop.machine.clone().examine().await;
+        agent_loop.machine.set_objection(objection);
+        let listener = AgentListener::open(config, agent_loop.agent.state(), events).await?;
         on_listening(listener.local_addr());
         agent_loop.listener = Some(listener);
         agent_loop.start()?;
@@ -121,6 +146,8 @@ struct AgentLoop {
     logs: LogLimiter,
     listener: Option<AgentListener>,
     voter: AgentVoter,
+    machine: Machine,
+    events: UnboundedSender<AgentEvent>,
 }
 
 impl AgentLoop {
@@ -130,6 +157,10 @@ impl AgentLoop {
         let found = self.children.adopt_running(&memory.specs);
         let mut out = Vec::new();
         self.agent.start(&found, &mut out);
+        match self.machine.stays_out() {
+            Some(_) => self.examine_later(),
+            None => self.voter.ask_others(self.events.clone()),
+        }
         self.perform(out)
     }
 
@@ -143,6 +174,7 @@ impl AgentLoop {
         // Without a handler, the signal would be ignored under `nohup` and in a container.
         let mut hangup = signal(SignalKind::hangup()).ok();
         let mut last_watch = Instant::now();
+        let mut stays_out = self.machine.stays_out().is_some();
         let restarts = metrics::counter!("outrigger_agent_restarts_total");
         loop {
             let wait = WATCH_INTERVAL.saturating_sub(last_watch.elapsed());
@@ -158,6 +190,15 @@ impl AgentLoop {
                     Some(AgentEvent::OtherVoters(others)) => {
                         for (op, request) in self.voter.catch_up(&others) {
                             out.extend(self.ask_voter(op, request));
+                        }
+                    }
+                    Some(AgentEvent::Machine(request, answer)) => self.ask_machine(request, answer),
+                    // An administrator may have moved the machine during the examination.
+                    Some(AgentEvent::Examined(_)) if self.machine.stays_out().is_none() => {}
+                    Some(AgentEvent::Examined(objection)) => {
+                        self.machine.set_objection(objection);
+                        if self.machine.stays_out().is_some() {
+                            self.examine_later();
                         }
                     }
                     Some(AgentEvent::Agent(event)) => {
@@ -177,11 +218,72 @@ impl AgentLoop {
                 last_watch = Instant::now();
                 self.limit_logs();
                 addresses.update(self.agent.state());
+                self.machine.update(self.agent.state());
                 report_agent(&self.agent);
                 self.agent.notify_all_watchers(&mut out);
             }
             self.perform(out)?;
+            if stays_out && self.machine.stays_out().is_none() {
+                stays_out = false;
+                self.take_part()?;
+            }
         }
+    }
+
+    fn examine_later(&self) {
+        let (machine, events) = (self.machine.clone(), self.events.clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            // If the queue is closed, the process is ending.
+            drop(events.send(AgentEvent::Examined(machine.examine().await)));
+        });
+    }
+
+    /// Does what the agent has left undone while its machine stayed out.
+    fn take_part(&mut self) -> Result<(), Error> {
+        self.voter.ask_others(self.events.clone());
+        let mut out = Vec::new();
+        for dbid in self.agent.state().specs.keys().copied().collect::<Vec<_>>() {
+            self.agent.step(Input::StartAgain { dbid }, &mut out);
+        }
+        self.perform(out)
+    }
+
+    fn ask_machine(
+        &mut self,
+        request: MachineRequest,
+        answer: oneshot::Sender<Result<MachineReport, String>>,
+    ) {
+        let (done, resolve) = match request {
+            MachineRequest::Describe { resolve } => (Ok(()), resolve),
+            MachineRequest::Probe => {
+                let machine = self.machine.clone();
+                tokio::spawn(async move {
+                    let report = machine.report(None);
+                    answer.send(Ok(MachineReport {
+                        neighbours: machine.neighbours().await,
+                        ..report
+                    }))
+                });
+                return;
+            }
+            MachineRequest::Move { old, new } => (self.machine.relocate(old, &new), None),
+            MachineRequest::NewId { cluster } => (self.set_cluster(ClusterId(cluster)), None),
+        };
+        let report = done.map(|()| self.machine.report(resolve.as_deref()));
+        // The administrator may have given up.
+        drop(answer.send(report.map_err(|error| error.to_string())));
+    }
+
+    /// Assigns everything on a copied machine to another cluster.
+    fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), Error> {
+        self.machine.rename_data(self.agent.state(), cluster)?;
+        let dir = self.memory_file.location().into();
+        self.voter.set_cluster(cluster).map_err(|error| Error::Catalog { dir, error })?;
+        // ORDER: the agent's own state is saved last, because it shows that the rest is done.
+        self.save(&AgentState { cluster, ..self.agent.state().clone() })?;
+        self.agent.set_cluster(cluster);
+        Ok(())
     }
 
     fn perform(&mut self, actions: Vec<Action>) -> Result<(), Error> {
@@ -200,7 +302,13 @@ impl AgentLoop {
                     self.agent.step(Input::Saved { number }, &mut more);
                 }
                 Action::Start { dbid, spec: order } => {
-                    if let Some(event) = self.children.start(dbid, &order) {
+                    let event = match self.machine.stays_out().map(str::to_owned) {
+                        Some(text) => {
+                            Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text })
+                        }
+                        None => self.children.start(dbid, &order),
+                    };
+                    if let Some(event) = event {
                         self.agent.step(event, &mut more);
                     }
                 }
@@ -230,7 +338,10 @@ impl AgentLoop {
     }
 
     fn ask_voter(&mut self, op: u64, request: AgentRequest) -> Option<Action> {
-        let response = self.voter.handle(op, request, self.agent.state())?;
+        let response = match self.machine.stays_out().filter(|_| !request.is_discovery()) {
+            Some(reason) => AgentResponse::Denied(reason.into()),
+            None => self.voter.handle(op, request, self.agent.state())?,
+        };
         Some(Action::Respond { op, response })
     }
 
@@ -241,7 +352,12 @@ impl AgentLoop {
             failed(outrigger_cluster::Error::Malformed { place: place.clone(), cause })
         })?;
         self.children.set_cluster(memory.cluster);
-        self.memory_file.save(&body).map_err(failed)
+        self.memory_file.save(&body).map_err(failed)?;
+        self.machine.update(memory);
+        if let Some(listener) = &self.listener {
+            listener.set_names(memory);
+        }
+        Ok(())
     }
 
     fn limit_logs(&self) {

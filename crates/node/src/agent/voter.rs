@@ -28,24 +28,40 @@ pub(super) struct AgentVoter {
 }
 
 impl AgentVoter {
-    /// Opens the voter, if there is one. [`AgentEvent::OtherVoters`] follows then.
-    pub(super) fn open(dir: &Path, events: UnboundedSender<AgentEvent>) -> Self {
+    /// Opens the voter, if there is one. It votes only after [`Self::ask_others`].
+    pub(super) fn open(dir: &Path) -> Self {
         let file = VoterFile::open(Box::new(FileSlots::new(dir, "voter")), Rules::all());
         match &file {
-            Ok(file) => {
-                let others = file.acceptor().other_voters().map(<[String]>::to_vec).collect();
-                tokio::spawn(async move {
-                    let others = read_voters(others, CATCH_UP_TIMEOUT).await;
-                    // If the queue is closed, the process is ending.
-                    drop(events.send(AgentEvent::OtherVoters(others)));
-                });
-            }
+            Ok(_) => {}
             Err(Error::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
             Err(error) => tracing::error!(%error, "this agent cannot vote; it gets a new vote \
                                                    once these files are removed"),
         }
         let waiting = file.is_ok().then(Vec::new);
         Self { dir: dir.to_owned(), voter: file.ok().map(VoterHost::new), waiting }
+    }
+
+    /// Asks the other voters what they hold. [`AgentEvent::OtherVoters`] follows.
+    pub(super) fn ask_others(&self, events: UnboundedSender<AgentEvent>) {
+        let Some(own) = self.voter.as_ref().map(VoterHost::acceptor) else { return };
+        let (cluster, others) = (own.cluster(), own.other_voters().map(Vec::from).collect());
+        tokio::spawn(async move {
+            let others = read_voters(cluster, others, CATCH_UP_TIMEOUT).await;
+            let others = others.into_iter().map(|(voter, _)| voter).collect();
+            // If the queue is closed, the process is ending.
+            drop(events.send(AgentEvent::OtherVoters(others)));
+        });
+    }
+
+    /// Durably assigns the voter of a copied machine to another cluster.
+    pub(super) fn set_cluster(&mut self, cluster: outrigger_wal::ClusterId) -> Result<(), Error> {
+        if self.voter.is_some() {
+            let slots = Box::new(FileSlots::new(&self.dir, "voter"));
+            let mut file = VoterFile::open(slots, Rules::all())?;
+            file.set_cluster(cluster)?;
+            self.voter = Some(VoterHost::new(file));
+        }
+        Ok(())
     }
 
     /// Returns whether a request is for the voter.

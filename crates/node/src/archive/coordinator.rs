@@ -62,6 +62,8 @@ impl ClusterArchive {
         epoch: Option<u64>,
     ) {
         let (encoded, epoch) = catalog.read(|it| {
+            // The catalog of a copy has the archive of its original until it records its own id.
+            let epoch = epoch.filter(|_| it.cluster == Some(cluster));
             (it.archive_settings.clone(), epoch.map(|epoch| Self::move_epoch(it, epoch)))
         });
         if let Some((_, task)) =

@@ -64,6 +64,11 @@ impl InstanceArchive {
         super::load(&dir.join(FILE_NAME)).unwrap_or_default()
     }
 
+    /// Durably resets the settings in the data directory of a stopped instance.
+    pub(crate) fn forget_settings(dir: &Path) -> Result<(), crate::error::Error> {
+        super::save(&dir.join(FILE_NAME), &ArchiveSettings::default())
+    }
+
     pub(crate) fn start(
         dir: &Path,
         replica: &Replica,

@@ -96,12 +96,12 @@ impl HostJob {
 /// # Errors
 /// The agent does not answer within `max_wait`, or refuses.
 pub async fn ask_agent(
-    addresses: &[String],
+    agent: &crate::agent_rpc::AgentTarget,
     job: Option<&HostJob>,
     max_wait: Duration,
 ) -> Result<HostProgress, Error> {
     let exchange = async {
-        let connection = crate::agent_rpc::connect(addresses, ClusterId::default()).await?;
+        let connection = agent.connect().await?;
         let answer = connection.request(super::encode(QUESTION, &job))?.wait().await?;
         super::decode(b"", &answer)
             .unwrap_or_else(|| Err("its release cannot restore".to_owned()))
@@ -111,7 +111,7 @@ pub async fn ask_agent(
         .await
         .unwrap_or_else(|_| Err(RpcError("no answer".to_owned())));
     answer.map_err(|RpcError(cause)| Error::Peer {
-        address: addresses.join(", "),
+        address: agent.addresses.join(", "),
         what: "the request to the agent failed",
         cause,
         advice: "check the agent, then repeat the command, which continues",

@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::event_loop::LoopEvent;
-use crate::agent_rpc;
+use crate::agent_rpc::AgentTarget;
 use crate::rpc::{RpcConnection, RpcError};
 
 /// Time until an unreachable agent is tried again.
@@ -112,8 +112,9 @@ struct ConnectionTask {
 
 impl ConnectionTask {
     async fn run(self, mut requests: UnboundedReceiver<Bytes>, mut lines: Receiver<String>) {
+        let agent = AgentTarget::of_host(&self.cluster.into(), &self.host, &self.addresses);
         loop {
-            match agent_rpc::connect(&self.addresses, self.cluster).await {
+            match agent.connect().await {
                 Ok(connection) => {
                     // The coordinator repeats requests that were meant for an earlier connection.
                     while requests.try_recv().is_ok() {}

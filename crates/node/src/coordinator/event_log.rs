@@ -20,6 +20,8 @@ pub(super) struct EventLog {
     journal: Journal,
     /// Whether something has happened that the journal should see soon.
     pub(super) is_stale: bool,
+    /// Whether this process's log ends below the durable floor that the voters have recorded.
+    pub(super) is_below_floor: bool,
     /// Whether an administrator has asked this standby to become the coordinator.
     pub(super) is_activation_requested: bool,
     pub(super) certificates: BTreeMap<String, CertificateEnd>,
@@ -38,6 +40,7 @@ impl EventLog {
             own,
             journal: Journal::default(),
             is_stale: false,
+            is_below_floor: false,
             is_activation_requested: false,
             certificates: BTreeMap::new(),
             config: None,
@@ -174,6 +177,12 @@ impl EventLog {
                 "it is the standby of {primary} (if that host is lost: `outrigger \
                  activate-standby --standby {own}`)"
             ),
+            None if self.is_below_floor => {
+                "its catalog lacks changes that the voters have seen under its name, as after its \
+                 disk was rolled back or a copy of it ran; activate the standby, or else see \
+                 \"Copies of machines\" in docs/operations.md for `outrigger rebuild-catalog`"
+                    .to_owned()
+            }
             None => "it does not serve before a majority of the agents has answered it".to_owned(),
         }
     }

@@ -14,9 +14,10 @@ use outrigger_cluster::admin::{Answer, CertificateEnd, Notice, Request};
 use outrigger_cluster::authorization::{Command, Principal, is_allowed};
 use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
-    Action, Coordinator, CoordinatorIdentity, Event as CoreEvent, Input,
+    Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoreEvent, Input,
 };
 use outrigger_cluster::detect::Health;
+use outrigger_net::handshake::{LocalIdentity, check_hello, is_named};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::transport::ConnectionId;
@@ -26,7 +27,7 @@ use outrigger_replica::runtime::{
     ConnectionHandle, ConnectionHandler, Replica, RequestHandler as _, Status, StreamState,
     StreamStatus,
 };
-use outrigger_wal::Micros;
+use outrigger_wal::{ClusterId, LogId, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use super::agent_connections::AgentConnections;
@@ -105,6 +106,8 @@ pub(super) struct EventLoop {
     pub(super) standby_clients: BTreeSet<LinkId>,
     /// The role that each client named in its `Hello`.
     pub(super) client_roles: BTreeMap<LinkId, Role>,
+    /// Administrators who did not name this process. They get the handshake and nothing else.
+    pub(super) unnamed_clients: BTreeSet<LinkId>,
     pub(super) events: UnboundedSender<LoopEvent>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) identity: CoordinatorIdentity,
@@ -136,6 +139,9 @@ impl EventLoop {
                     return why;
                 }
                 self.event_log.set_config(status.config.as_deref());
+                let own = status.config.as_ref().and_then(|it| it.replica(self.identity.instance));
+                self.event_log.is_below_floor =
+                    own.is_some_and(|it| status.durable < it.durable.lsn);
                 self.report_progress(&status);
                 self.check_disk(&status);
                 if self.reporter.is_due() {
@@ -256,7 +262,18 @@ impl EventLoop {
             LoopEvent::Message(connection, envelope, message) => {
                 let link = LinkId(connection.id().0);
                 match &message {
-                    Message::Hello { role, .. } => drop(self.client_roles.insert(link, *role)),
+                    Message::Hello { role, .. } => {
+                        self.client_roles.insert(link, *role);
+                        // An instance wants whichever process coordinates its cluster. The
+                        // coordinator checks its cluster, its own id and its epochs.
+                        if *role != Role::Instance && !is_named(&envelope, &message) {
+                            self.unnamed_clients.insert(link);
+                        }
+                    }
+                    Message::Keepalive => {}
+                    _ if self.unnamed_clients.contains(&link) => {
+                        return connection.client(envelope, Role::Operator, false).refuse_unnamed();
+                    }
                     Message::Request { op, body } if body == crate::release::QUESTION => {
                         let (op, body) = (*op, crate::release::answer());
                         return connection.send(&envelope, &Message::Response { op, body });
@@ -311,6 +328,7 @@ impl EventLoop {
                 self.connections.remove(&link);
                 self.standby_clients.remove(&link);
                 self.client_roles.remove(&link);
+                self.unnamed_clients.remove(&link);
                 self.step_coordinator(Input::Closed(link));
             }
             LoopEvent::Activated(connection, envelope, op, answer) => {
@@ -409,14 +427,7 @@ impl EventLoop {
     ) -> bool {
         match message {
             Message::Hello { role: Role::Operator, .. } => {
-                self.standby_clients.insert(link);
-                let welcome = Message::Welcome {
-                    from: self.identity.instance,
-                    protocol: 1,
-                    capabilities: Capabilities::CURRENT,
-                    history: History::default(),
-                };
-                connection.send(envelope, &welcome);
+                self.greet_as_standby(link, connection, *envelope, message);
                 true
             }
             Message::Keepalive if self.standby_clients.contains(&link) => true,
@@ -425,6 +436,39 @@ impl EventLoop {
                 true
             }
             _ => false,
+        }
+    }
+
+    fn greet_as_standby(
+        &mut self,
+        link: LinkId,
+        connection: &ConnectionHandle,
+        mut envelope: Envelope,
+        hello: &Message,
+    ) {
+        let CoordinatorIdentity { cluster, instance, .. } = self.identity;
+        let capabilities = Capabilities::CURRENT;
+        let own = LocalIdentity {
+            cluster,
+            shard: CATALOG,
+            instance,
+            log: LogId::default(),
+            capabilities,
+        };
+        if envelope.cluster == ClusterId::default() {
+            envelope.cluster = cluster;
+        }
+        match check_hello(&own, &envelope, hello) {
+            Ok(chosen) => {
+                self.standby_clients.insert(link);
+                let (protocol, history) = (chosen.protocol, History::default());
+                let welcome = Message::Welcome { from: instance, protocol, capabilities, history };
+                connection.send(&envelope, &welcome);
+            }
+            Err((reason, text)) => {
+                connection.send(&envelope, &Message::Refuse { reason, text });
+                connection.hang_up();
+            }
         }
     }
 

@@ -113,6 +113,7 @@ pub fn run(
     } = open(config, ports.bound(), &events, start_router)?;
     on_listening(catalog_replica.local_addr());
     let mut options = CoordinatorOptions::default();
+    options.copied_from = crate::archive::load(&copied_from_path(dir)).map(ClusterId);
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     options.utc_micros = u64::try_from(since.as_micros()).unwrap_or_default();
     let started = Instant::now();
@@ -148,6 +149,7 @@ pub fn run(
         event_log,
         standby_clients: BTreeSet::new(),
         client_roles: BTreeMap::new(),
+        unnamed_clients: BTreeSet::new(),
         agents: AgentConnections::new(coordinator_identity.cluster, events.clone()),
         map_requests: MapRequests::default(),
         events,
@@ -189,6 +191,11 @@ pub fn run(
         runtime.block_on(base_backup::fetch(config, from))?;
     }
     exit_result(stop)
+}
+
+/// Returns the file that names the cluster from which the catalog in `dir` was copied.
+pub(crate) fn copied_from_path(dir: &std::path::Path) -> std::path::PathBuf {
+    dir.join(STORE_DIR).join("copied-from.json")
 }
 
 /// Creates the data directory.

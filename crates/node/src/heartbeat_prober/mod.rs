@@ -163,6 +163,9 @@ fn targets(addresses: Vec<String>) -> Vec<Target> {
     let mut targets = Vec::new();
     for address in addresses {
         let mut known = Resolver::system().last_known(&address).unwrap_or_default();
+        if Resolver::system().is_retired(&address) {
+            known.clear();
+        }
         // A name service may rotate its answers.
         known.sort_unstable();
         targets.extend(known.iter().map(|at| (address.clone(), Some(*at))));

@@ -11,6 +11,7 @@ use outrigger_cluster::catalog::tables::HistoryEntry;
 use outrigger_cluster::{Denial, DenialReason};
 use outrigger_node::admin_rpc::ask;
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use outrigger_wal::ShardId;
 use serde_json::json;
 
@@ -81,6 +82,9 @@ pub(super) struct AdminClient {
     /// Print one JSON object
     #[arg(long)]
     pub(super) json: bool,
+    /// The cluster that answered first. The command never changes to another one.
+    #[arg(skip)]
+    pub(super) cluster: KnownCluster,
 }
 
 impl AdminClient {
@@ -89,7 +93,7 @@ impl AdminClient {
     /// # Errors
     /// The coordinator cannot be reached.
     pub(super) async fn ask(&self, request: &Request) -> Result<Answer, Error> {
-        ask(&self.address.coordinator, request, self.timeouts.response()).await
+        ask(&self.cluster, &self.address.coordinator, request, self.timeouts.response()).await
     }
 
     /// Repeats a request while the coordinator is not ready for it, within the time of an answer.

@@ -7,9 +7,10 @@ use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::tables;
 use outrigger_cluster::placement::HostSpec;
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::config::{self, ClusterConfig};
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 
 use super::admin_client::AdminClient;
 
@@ -46,6 +47,15 @@ pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<tables::Host>) -> Vec<t
     new.map(|host| tables::Host { program: program.clone(), ..host }).collect()
 }
 
+/// Returns the agent of a host. A host that was given by an address alone has that as its name.
+pub(super) fn agent_of(cluster: &KnownCluster, host: &tables::Host) -> AgentTarget {
+    if host.agent_addresses.contains(&host.name) {
+        AgentTarget::at(cluster, &host.agent_addresses)
+    } else {
+        AgentTarget::of_host(cluster, &host.name, &host.agent_addresses)
+    }
+}
+
 /// Sends a request to the agent of a host, at the first of its addresses that answers.
 ///
 /// # Errors
@@ -58,7 +68,7 @@ pub(super) async fn ask_host(
     if host.agent_addresses.is_empty() {
         return Err(Error::Denied { text: format!("host {} has no agent", host.name) });
     }
-    match ask_agent(&host.agent_addresses, ask, client.timeouts.response()).await? {
+    match ask_agent(&agent_of(&client.cluster, host), ask, client.timeouts.response()).await? {
         AgentResponse::Denied(Denial { text, .. }) => {
             Err(Error::Denied { text: format!("the agent of host {}: {text}", host.name) })
         }

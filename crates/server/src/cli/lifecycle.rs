@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::hosts::{ask_host, hosts_from_file};
 use super::page::Page;
+use super::readdress::{Machines, readdress};
 use super::rolling_restart::restart;
 use super::state::replicas::{CATALOG, ReplicaEntry, data_pairs, pairs};
 use super::state::{findings, problems};
@@ -37,6 +38,10 @@ pub(super) struct Start {
     /// Give the hosts the addresses in the cluster file first; whatever runs is stopped for that
     #[arg(long, requires = "cluster")]
     readdress: bool,
+    /// Like --readdress, for copies of a cluster's machines: they become a cluster with its own id
+    /// and without an archive
+    #[arg(long, requires = "cluster", conflicts_with = "readdress")]
+    new_id: bool,
     #[command(flatten)]
     agents: Agents,
     #[command(flatten)]
@@ -195,9 +200,10 @@ async fn wait_for_coordinator(client: &AdminClient, hosts: &[tables::Host]) -> R
 
 impl Start {
     pub(super) fn run(mut self) -> Result<Verdict, Error> {
-        if self.readdress {
+        if self.readdress || self.new_id {
+            let machines = if self.new_id { Machines::Copied } else { Machines::Moved };
             let hosts = self.agents.hosts()?;
-            process::runtime()?.block_on(super::readdress::readdress(&mut self.client, hosts))?;
+            process::runtime()?.block_on(readdress(&mut self.client, hosts, machines))?;
         }
         process::runtime()?.block_on(start(&self.client, &self.agents))
     }
@@ -405,7 +411,9 @@ impl Stop {
 
 async fn stop(client: &AdminClient, host: Option<&str>) -> Result<Verdict, Error> {
     let before = client.state().await?;
-    let report = archive::report(&client.address.coordinator, client.timeouts.response()).await;
+    let report =
+        archive::report(&client.cluster, &client.address.coordinator, client.timeouts.response())
+            .await;
     let report = report.ok().flatten().unwrap_or_default();
     if let Some(failure) = report.archive_failure().filter(|it| !it.is_over) {
         print_error(format_args!(

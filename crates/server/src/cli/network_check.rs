@@ -9,8 +9,9 @@ use std::time::Duration;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, NetworkView};
 use outrigger_cluster::catalog::tables::Host;
 use outrigger_net::transport::split_address;
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 
 use crate::output::print_error;
 
@@ -27,7 +28,8 @@ pub(super) async fn check(
     let request = AgentRequest::SurveyNetwork { names };
     let mut views = Vec::new();
     for host in hosts {
-        let answer = ask_agent(&host.agent_addresses, &request, timeout).await;
+        let agent = AgentTarget::at(&KnownCluster::default(), &host.agent_addresses);
+        let answer = ask_agent(&agent, &request, timeout).await;
         // An agent of an earlier release does not know the request.
         if let AgentResponse::Network(view) = answer.map_err(|error| with_advice(host, error))? {
             views.push((host, view));

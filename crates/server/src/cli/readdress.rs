@@ -1,49 +1,81 @@
-//! `outrigger start --readdress`: a cluster whose hosts have other addresses.
+//! `outrigger start --readdress` and `--new-id`: a cluster whose hosts have other addresses.
 //!
 //! The agents stop what runs, and start the coordinator at its new address. It records the new
 //! addresses of all others. Roles and data stay, and an interrupted command can be repeated.
+//!
+//! Until the addresses are recorded, the catalog and the voters have the old ones, at which the
+//! originals of copied machines may run. So the agents retire those before any process starts.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_cluster::Denial;
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{
     AgentRequest, AgentResponse, InstanceSpec, ProcessState, StoredCatalogBackup,
 };
-use outrigger_cluster::catalog::addresses::readdressed;
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Host};
+use outrigger_cluster::catalog::addresses::{addresses_in_use, readdressed};
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Host, Instance};
 use outrigger_cluster::catalog::{CatalogBackup, CatalogState};
 use outrigger_cluster::coordinator::CATALOG;
+use outrigger_net::message::Role;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
+use outrigger_node::archive::ArchiveSettings;
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
+use outrigger_node::machine_rpc::{
+    MachineReport, MachineRequest, PROBE_TIMEOUT, ask_machine, find_neighbours,
+};
+use outrigger_node::rpc::{RpcConnection, RpcTarget};
 use outrigger_wal::ClusterId;
-use tokio::time::{Instant, sleep};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::admin_client::AdminClient;
-use super::hosts::ask_host;
 use super::network_check;
 use crate::output::print_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Why the hosts have other addresses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Machines {
+    /// The cluster has left its old addresses.
+    Moved,
+    /// The machines are copies, and the cluster may still run at its old addresses.
+    Copied,
+}
+
 /// Records the addresses of these hosts, and points the client at the coordinator's new ones.
 ///
 /// # Errors
-/// The hosts do not fit the cluster, too few agents answer, or no coordinator starts.
-pub(super) async fn readdress(client: &mut AdminClient, hosts: Vec<Host>) -> Result<(), Error> {
-    let agents = find_agents(client, &hosts).await?;
+/// The hosts do not fit the cluster, too few agents answer, a cluster that has moved still answers
+/// at its old addresses, or no coordinator starts.
+pub(super) async fn readdress(
+    client: &mut AdminClient,
+    hosts: Vec<Host>,
+    machines: Machines,
+) -> Result<(), Error> {
+    let mut agents = find_agents(client, &hosts).await?;
     let newest = agents.iter().map(|agent| &agent.backup).max().map(|backup| &backup.body);
-    let old = newest.and_then(|body| CatalogBackup::decode(body).ok());
-    let old =
-        old.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?.rows;
+    let backup = newest.and_then(|body| CatalogBackup::decode(body).ok());
+    let CatalogBackup { rows: old, voters } =
+        backup.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?;
     let new = readdressed(&old, &hosts).map_err(denied)?;
-    if agents.len() * 2 <= old.hosts.len() {
-        let (found, all) = (agents.len(), old.hosts.len());
+    let (found, all) = (agents.len(), old.hosts.len());
+    if found * 2 <= all || (machines == Machines::Copied && found < all) {
         return Err(denied(format!(
             "the agents of {found} of {all} hosts answer; start the others"
         )));
     }
+    let cluster = match machines {
+        Machines::Moved => check_moved(client, &agents, &old).await?,
+        Machines::Copied => check_copied(&agents, &old)?,
+    };
+    client.cluster = cluster.into();
     client.address.coordinator = coordinators(&new).join(",");
-    if new.hosts == old.hosts && client.state().await.is_ok() {
+    let takes_part = agents.iter().all(|agent| agent.machine.stays_out.is_none());
+    if new.hosts == old.hosts && takes_part && is_recorded(client, &new).await {
         return Ok(());
     }
     let reached: Vec<_> = agents.iter().map(|agent| agent.host.clone()).collect();
@@ -55,14 +87,25 @@ pub(super) async fn readdress(client: &mut AdminClient, hosts: Vec<Host>) -> Res
     for agent in &agents {
         agent.stop(client, |spec| spec.shard != CATALOG).await?;
     }
+    for agent in agents.iter_mut().filter(|agent| agent.cluster != cluster) {
+        agent.ask_machine(client, &MachineRequest::NewId { cluster: cluster.0 }).await?;
+        agent.cluster = cluster;
+    }
+    if machines == Machines::Moved {
+        check_instances_gone(cluster, &old, &new).await?;
+    }
+    let mut left = addresses_in_use(&old);
+    left.extend(voters.into_iter().flatten());
+    let request = MachineRequest::Move { old: left, new: addresses_in_use(&new) };
     for agent in &agents {
+        agent.ask_machine(client, &request).await?;
         let specs = agent.specs.iter().filter_map(|(dbid, spec)| moved(*dbid, spec, &new));
         agent.send(client, specs.collect()).await?;
     }
     // ORDER: no coordinator starts before that, because its new epoch would lock this command out.
     for agent in &agents {
         for (dbid, _) in agent.specs.iter().filter_map(|(dbid, spec)| moved(*dbid, spec, &new)) {
-            ask_host(client, &agent.host, &AgentRequest::SetRunning { dbid, up: true }).await?;
+            agent.ask(client, &AgentRequest::SetRunning { dbid, up: true }).await?;
         }
     }
     let (request, started) = (Request::Readdress { hosts }, Instant::now());
@@ -72,11 +115,111 @@ pub(super) async fn readdress(client: &mut AdminClient, hosts: Vec<Host>) -> Res
         }
         sleep(POLL_INTERVAL).await;
     }
+    if machines == Machines::Copied {
+        print_error(format_args!("the copies are cluster {cluster} now, without an archive"));
+    }
     let address = &client.address.coordinator;
     print_error(format_args!(
         "the new addresses are recorded; set OUTRIGGER_COORDINATOR={address}"
     ));
     Ok(())
+}
+
+/// Returns whether a coordinator serves, and has only the new addresses for all replicas. A rebuilt
+/// catalog has those that the instances were told last.
+async fn is_recorded(client: &AdminClient, new: &CatalogState) -> bool {
+    let in_use = addresses_in_use(new);
+    client.state().await.is_ok_and(|state| {
+        let replicas = state.shards.iter().flat_map(|shard| &shard.replicas);
+        replicas.flat_map(|replica| &replica.addresses).all(|at| in_use.contains(at))
+    })
+}
+
+/// Checks that no other agent of the cluster answers at an old address, neither here nor on any of
+/// the hosts. Returns the id of the cluster.
+async fn check_moved(
+    client: &AdminClient,
+    agents: &[HostAgent],
+    old: &CatalogState,
+) -> Result<ClusterId, Error> {
+    let cluster = agents.first().map(|agent| agent.cluster).unwrap_or_default();
+    if let Some(other) = agents.iter().find(|agent| agent.cluster != cluster) {
+        return Err(other.misplaced());
+    }
+    let max_wait = client.timeouts.response() + PROBE_TIMEOUT;
+    let probe = |agent: &HostAgent| {
+        let agent = agent.target();
+        async move { ask_machine(&agent, &MachineRequest::Probe, max_wait).await }
+    };
+    let probes: JoinSet<_> = agents.iter().map(probe).collect();
+    let addresses = old.hosts.values().flat_map(|host| host.agent_addresses.clone());
+    let mut neighbours = find_neighbours(&cluster.into(), addresses).await;
+    for report in probes.join_all().await {
+        neighbours.extend(report?.neighbours);
+    }
+    neighbours.retain(|it| agents.iter().all(|own| own.machine.incarnation != it.incarnation));
+    match neighbours.into_iter().map(|it| it.address).min() {
+        Some(address) => Err(still_answers(&address)),
+        None => Ok(cluster),
+    }
+}
+
+/// Checks that no instance has outlived its agent at an old address. Those of the agents that
+/// answer are stopped.
+async fn check_instances_gone(
+    cluster: ClusterId,
+    old: &CatalogState,
+    new: &CatalogState,
+) -> Result<(), Error> {
+    let in_use = addresses_in_use(new);
+    let probe = |row: &Instance| {
+        let addresses = row.addresses.iter().filter(|at| !in_use.contains(*at)).cloned().collect();
+        let (shard, instance) = (row.shard, row.instance);
+        let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
+        async move {
+            timeout(PROBE_TIMEOUT, RpcConnection::connect(&target)).await.ok()?.ok()?;
+            Some(target.addresses.join(", "))
+        }
+    };
+    let probes: JoinSet<_> = old.instances.values().map(probe).collect();
+    probes.join_all().await.into_iter().flatten().min().map_or(Ok(()), |at| Err(still_answers(&at)))
+}
+
+fn still_answers(address: &str) -> Error {
+    denied(format!(
+        "the cluster still answers at its old address {address}. If it has moved, switch the old \
+         machines off first; if the new ones are copies, use --new-id instead of --readdress"
+    ))
+}
+
+/// Checks that every machine is a copy. Returns the id for the copies: that of an interrupted
+/// command, or else a new one.
+fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, Error> {
+    let settings = serde_json::from_slice::<ArchiveSettings>(&old.archive_settings);
+    if settings.is_ok_and(|settings| settings.follow.is_some()) {
+        return Err(denied("a second site cannot be copied; restore its archive instead"));
+    }
+    let mut renamed = None;
+    for agent in agents {
+        // An agent of an unrelated cluster has a backup of that cluster.
+        let backup = CatalogBackup::decode(&agent.backup.body).unwrap_or_default();
+        if backup.rows.cluster != old.cluster {
+            return Err(agent.misplaced());
+        }
+        if Some(agent.cluster) != old.cluster {
+            if *renamed.get_or_insert(agent.cluster) != agent.cluster {
+                return Err(agent.misplaced());
+            }
+        } else if agent.machine.stays_out.is_none() {
+            return Err(denied(format!(
+                "the agent at {} takes part in cluster {}, so its machine is not a copy; nothing \
+                 was changed",
+                agent.host.agent_addresses.join(", "),
+                agent.cluster
+            )));
+        }
+    }
+    renamed.map_or_else(|| outrigger_node::data_dir::random().map(ClusterId), Ok)
 }
 
 /// Returns the specification of a stopped coordinator or standby with its new addresses.
@@ -106,41 +249,43 @@ fn denied(text: impl Into<String>) -> Error {
 /// An agent that answers at its new address.
 struct HostAgent {
     host: Host,
+    /// The name of the host according to the agent.
+    name: String,
     cluster: ClusterId,
     coordinator_epoch: u64,
     backup: StoredCatalogBackup,
     specs: Vec<(Dbid, InstanceSpec)>,
+    machine: MachineReport,
 }
 
 /// Returns the agents that answer. The others learn their addresses from the coordinator later.
 async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAgent>, Error> {
-    let mut agents: Vec<HostAgent> = Vec::new();
+    let mut agents = Vec::new();
     for host in hosts {
-        match ask_host(client, host, &AgentRequest::Inspect).await {
+        let target = AgentTarget::at(&KnownCluster::default(), &host.agent_addresses);
+        match ask_agent(&target, &AgentRequest::Inspect, client.timeouts.response()).await {
             Ok(AgentResponse::Inventory {
                 cluster,
                 host: name,
                 coordinator_epoch,
                 catalog_backup: backup,
                 instances,
-                ..
             }) => {
-                if name != host.name || agents.iter().any(|other| other.cluster != cluster) {
-                    return Err(denied(format!(
-                        "{} is the agent of host {name:?} in cluster {cluster}; correct `agent` \
-                         of {} in the cluster file",
-                        host.agent_addresses.join(", "),
-                        host.name
-                    )));
-                }
                 let specs = instances.into_iter().map(|found| (found.dbid, found.spec)).collect();
+                let (host, machine) = (host.clone(), MachineReport::default());
+                let agent =
+                    HostAgent { host, name, cluster, coordinator_epoch, backup, specs, machine };
+                if agent.name != agent.host.name {
+                    return Err(agent.misplaced());
+                }
+                let request = MachineRequest::Describe { resolve: None };
                 agents.push(HostAgent {
-                    host: host.clone(),
-                    cluster,
-                    coordinator_epoch,
-                    backup,
-                    specs,
+                    machine: agent.ask_machine(client, &request).await?,
+                    ..agent
                 });
+            }
+            Ok(AgentResponse::Denied(Denial { text, .. })) => {
+                return Err(denied(format!("the agent of host {}: {text}", host.name)));
             }
             Ok(_) => {
                 return Err(denied(format!(
@@ -155,6 +300,41 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
 }
 
 impl HostAgent {
+    fn misplaced(&self) -> Error {
+        denied(format!(
+            "{} is the agent of host {:?} in cluster {}; correct `agent` of {} in the cluster file",
+            self.host.agent_addresses.join(", "),
+            self.name,
+            self.cluster,
+            self.host.name
+        ))
+    }
+
+    fn target(&self) -> AgentTarget {
+        AgentTarget::of_host(&self.cluster.into(), &self.name, &self.host.agent_addresses)
+    }
+
+    async fn ask(
+        &self,
+        client: &AdminClient,
+        request: &AgentRequest,
+    ) -> Result<AgentResponse, Error> {
+        match ask_agent(&self.target(), request, client.timeouts.response()).await? {
+            AgentResponse::Denied(Denial { text, .. }) => {
+                Err(denied(format!("the agent of host {}: {text}", self.name)))
+            }
+            response => Ok(response),
+        }
+    }
+
+    async fn ask_machine(
+        &self,
+        client: &AdminClient,
+        request: &MachineRequest,
+    ) -> Result<MachineReport, Error> {
+        ask_machine(&self.target(), request, client.timeouts.response()).await
+    }
+
     async fn send(
         &self,
         client: &AdminClient,
@@ -170,7 +350,7 @@ impl HostAgent {
             specs,
             catalog_backup: Bytes::new(),
         };
-        ask_host(client, &self.host, &request).await.map(drop)
+        self.ask(client, &request).await.map(drop)
     }
 
     /// Stops these instances, and waits for their end.
@@ -184,8 +364,7 @@ impl HostAgent {
         specs.iter_mut().for_each(|(_, spec)| spec.desired_state = DesiredState::Down);
         self.send(client, specs.clone()).await?;
         let (request, started) = (AgentRequest::Watch { known_generation: 0 }, Instant::now());
-        while let AgentResponse::Status { instances, .. } =
-            ask_host(client, &self.host, &request).await?
+        while let AgentResponse::Status { instances, .. } = self.ask(client, &request).await?
             && let Some(left) = instances.iter().find(|seen| {
                 matches!(seen.process, ProcessState::Running { .. })
                     && specs.iter().any(|(dbid, _)| *dbid == seen.dbid)

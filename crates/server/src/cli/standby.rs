@@ -216,7 +216,7 @@ impl ActivateStandby {
         let time_limit = client.timeouts.stall();
         // A coordinator that is forced still answers in its old epoch for a moment.
         let old_epoch = if self.force { self.serving_epoch().await } else { None };
-        let text = match ask(&self.standby, &request, time_limit).await? {
+        let text = match ask(&self.client.cluster, &self.standby, &request, time_limit).await? {
             Answer::Done { text } => text,
             answer => return Err(answer_error(answer)),
         };
@@ -238,7 +238,14 @@ impl ActivateStandby {
 
     /// Returns the epoch in which the process serves as the coordinator, if it does.
     async fn serving_epoch(&self) -> Option<u64> {
-        match ask(&self.standby, &Request::State, self.client.timeouts.response()).await {
+        match ask(
+            &self.client.cluster,
+            &self.standby,
+            &Request::State,
+            self.client.timeouts.response(),
+        )
+        .await
+        {
             Ok(Answer::State(state)) => Some(state.coordinator_epoch),
             _ => None,
         }

@@ -4,11 +4,11 @@
 
 use clap::Args;
 use outrigger_net::message::Role;
+use outrigger_net::peer_identity::agent_id;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_node::release::{QUESTION, Release};
 use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
-use outrigger_wal::InstanceId;
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row};
@@ -43,7 +43,7 @@ impl Version {
         };
         let mut asked = Vec::new();
         for host in state.hosts.iter().map(|at| &at.host) {
-            let agent = ask(&host.agent_addresses, CATALOG, InstanceId::default());
+            let agent = ask(&host.agent_addresses, CATALOG, agent_id(&host.name));
             asked.push((&host.name, "agent".to_owned(), agent));
             for it in state.instances.iter().filter(|it| it.row.host == host.name) {
                 let name = format!("dbid {}, content {}", it.dbid, it.row.shard);

@@ -15,11 +15,12 @@ use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role};
 use outrigger_kv::protocol::{Answer as KvAnswer, Request, Status};
 use outrigger_net::message::Role as PeerRole;
 use outrigger_node::admin_rpc;
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_node::config::ClusterConfig;
 use outrigger_node::error::Error;
-use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_node::known_cluster::KnownCluster;
+use outrigger_node::rpc::{RpcError, RpcTarget};
 use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
 use rustix::process::{Pid, Signal, kill_process};
@@ -147,7 +148,13 @@ impl Cluster {
     /// Starts a coordinator or standby that has died.
     pub(super) async fn start_catalog(&self, placed: &PlacedInstance) -> Result<(), Error> {
         let ask = AgentRequest::SetRunning { dbid: placed.dbid, up: true };
-        match ask_agent(self.agent_of(&placed.location.host), &ask, REQUEST_TIMEOUT).await? {
+        match ask_agent(
+            &AgentTarget::at(&KnownCluster::default(), self.agent_of(&placed.location.host)),
+            &ask,
+            REQUEST_TIMEOUT,
+        )
+        .await?
+        {
             AgentResponse::Accepted { .. } => Ok(()),
             AgentResponse::Denied(Denial { text, .. }) => Err(cluster_error(&text)),
             _ => Err(cluster_error("unexpected answer from an agent")),
@@ -158,8 +165,13 @@ impl Cluster {
         let standby = self.layout.replica(CATALOG, Role::Mirror).map(address).unwrap_or_default();
         let began = Instant::now();
         loop {
-            match admin_rpc::ask(&standby, &AdminRequest::Activate { force: false }, max_wait)
-                .await?
+            match admin_rpc::ask(
+                &KnownCluster::default(),
+                &standby,
+                &AdminRequest::Activate { force: false },
+                max_wait,
+            )
+            .await?
             {
                 Answer::Done { .. } => return Ok(()),
                 Answer::Denied(Denial { text, .. }) => check_deadline(began, max_wait, &text)?,
@@ -179,7 +191,13 @@ impl Cluster {
 
     /// Sends a request to the coordinator, on any of its hosts.
     pub(super) async fn ask(&self, request: &AdminRequest) -> Result<Answer, Error> {
-        admin_rpc::ask(&self.coordinators().join(","), request, REQUEST_TIMEOUT).await
+        admin_rpc::ask(
+            &KnownCluster::default(),
+            &self.coordinators().join(","),
+            request,
+            REQUEST_TIMEOUT,
+        )
+        .await
     }
 
     /// Sends a request that must succeed, and returns the coordinator's message.
@@ -222,7 +240,7 @@ impl Cluster {
             let body = Request::Status { shard: None }
                 .encode()
                 .map_err(|error| RpcError(error.to_string()))?;
-            RpcConnection::connect(&target).await?.request(body)?.wait().await
+            KnownCluster::from(cluster).connect(&target).await?.request(body)?.wait().await
         };
         let body = timeout(REQUEST_TIMEOUT, exchange)
             .await
@@ -382,7 +400,7 @@ impl Cluster {
         let mut all = Vec::new();
         for host in self.agents.keys() {
             match ask_agent(
-                self.agent_of(host),
+                &AgentTarget::at(&KnownCluster::default(), self.agent_of(host)),
                 &AgentRequest::Watch { known_generation: 0 },
                 REQUEST_TIMEOUT,
             )

@@ -17,6 +17,7 @@ use outrigger_node::admin_rpc;
 use outrigger_node::archive::ArchiveSettings;
 use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -131,9 +132,12 @@ impl DemoRun<'_> {
             ArchiveSettings { location: Some(location.clone()), ..ArchiveSettings::default() };
         settings.options.interval = Duration::from_secs(1);
         cluster.command(&AdminRequest::SetArchiveSettings(settings.encode())).await?;
-        self.print(archive::wait_restorable(&address, MAX_WAIT, false).await?)?;
+        self.print(
+            archive::wait_restorable(&KnownCluster::default(), &address, MAX_WAIT, false).await?,
+        )?;
         load(&client, second).await?;
         match admin_rpc::ask(
+            &KnownCluster::default(),
             &address,
             &AdminRequest::CreateRestorePoint("demo".to_owned()),
             MAX_WAIT,
@@ -172,7 +176,9 @@ impl DemoRun<'_> {
         ))?;
         let address = cluster.coordinators().join(",");
         let is_archived = async || {
-            Ok(archive::report(&address, MAX_WAIT).await?.and_then(|it| it.restorable_until())
+            Ok(archive::report(&KnownCluster::default(), &address, MAX_WAIT)
+                .await?
+                .and_then(|it| it.restorable_until())
                 >= Some(time))
         };
         cluster.wait("the archive does not get the deletions", MAX_WAIT, is_archived).await?;

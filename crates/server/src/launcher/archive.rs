@@ -7,6 +7,7 @@ use outrigger_cluster::admin::{Answer, Request};
 use outrigger_node::admin_rpc;
 use outrigger_node::archive::{ArchiveReport, detached};
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,10 +36,11 @@ pub(crate) async fn check_free(
 
 /// Asks the coordinator for the status of the archive.
 pub(crate) async fn report(
+    cluster: &KnownCluster,
     address: &str,
     max_wait: Duration,
 ) -> Result<Option<ArchiveReport>, Error> {
-    match admin_rpc::ask(address, &Request::Diagnostics, max_wait).await? {
+    match admin_rpc::ask(cluster, address, &Request::Diagnostics, max_wait).await? {
         Answer::Diagnostics(diagnostics) => Ok(ArchiveReport::of(&diagnostics)),
         _ => Err(Error::Denied {
             text: "the coordinator does not tell the status of its archive".to_owned(),
@@ -48,6 +50,7 @@ pub(crate) async fn report(
 
 /// Waits until the archive is restorable, and describes it. A large state may need longer.
 pub(crate) async fn wait_restorable(
+    cluster: &KnownCluster,
     address: &str,
     max_wait: Duration,
     show_progress: bool,
@@ -55,7 +58,7 @@ pub(crate) async fn wait_restorable(
     let _progress = WaitProgress::new("waiting for the first snapshots", show_progress);
     let deadline = Instant::now() + max_wait;
     loop {
-        let report = report(address, max_wait).await?.unwrap_or_default();
+        let report = report(cluster, address, max_wait).await?.unwrap_or_default();
         let Some(Location { url, key_file }) = &report.settings.location else {
             return Ok("the cluster is not archived".to_owned());
         };

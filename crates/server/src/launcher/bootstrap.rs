@@ -18,10 +18,11 @@ use outrigger_cluster::{Denial, DenialReason};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_net::transport::join_address;
 use outrigger_node::admin_rpc;
-use outrigger_node::agent_rpc::{ask_agent, read_voters};
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent, read_voters};
 use outrigger_node::archive::{ArchiveSettings, FollowSettings};
 use outrigger_node::config::{self, ClusterConfig};
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId};
@@ -82,6 +83,7 @@ pub(crate) async fn create_cluster_within(
 /// # Errors
 /// The replicas that are missing after the time limit.
 async fn wait_in_sync(
+    cluster: &KnownCluster,
     address: &str,
     timeout: Duration,
     show_progress: bool,
@@ -92,7 +94,7 @@ async fn wait_in_sync(
     loop {
         let mut missing = "the coordinator does not answer".to_owned();
         if let Ok(Answer::State(state)) =
-            admin_rpc::ask(address, &Request::State, REQUEST_TIMEOUT).await
+            admin_rpc::ask(cluster, address, &Request::State, REQUEST_TIMEOUT).await
         {
             let waiting = |replica: &&outrigger_cluster::admin::ReplicaState| !replica.in_sync;
             let late: Vec<_> = state
@@ -112,7 +114,7 @@ async fn wait_in_sync(
                 missing = ended.join("; ");
                 if first_exit.is_none() && state.run_state.is_running() {
                     // The cause may be gone, and the agent's next attempt a minute away.
-                    drop(admin_rpc::ask(address, &Request::Start, REQUEST_TIMEOUT).await);
+                    drop(admin_rpc::ask(cluster, address, &Request::Start, REQUEST_TIMEOUT).await);
                 }
                 if first_exit.get_or_insert_with(Instant::now).elapsed() >= ENDED_PROCESS_TIMEOUT {
                     return Err(Error::Partial(format!("{missing}; {REPEAT}")));
@@ -142,7 +144,8 @@ async fn existing_or_new_cluster(
 ) -> Result<ClusterId, Error> {
     let mut found = BTreeSet::new();
     for host in &config.hosts {
-        match ask_agent(&host.agent, &AgentRequest::Watch { known_generation: 0 }, timeout).await? {
+        let agent = AgentTarget::at(&KnownCluster::default(), &host.agent);
+        match ask_agent(&agent, &AgentRequest::Watch { known_generation: 0 }, timeout).await? {
             AgentResponse::Status { cluster, .. } if cluster != ClusterId::default() => {
                 found.insert(cluster);
             }
@@ -203,7 +206,8 @@ impl<'a> ClusterCreation<'a> {
         drop(progress);
         self.report(&format!("the coordinator runs at {address}"))?;
         self.submit_plan(&address, settings).await?;
-        let state = wait_in_sync(&address, self.timeout, self.show_progress).await?;
+        let state =
+            wait_in_sync(&self.cluster.into(), &address, self.timeout, self.show_progress).await?;
         let wanted = ArchiveSettings {
             location: self.config.archive(),
             options: self.config.archive_options(),
@@ -211,11 +215,12 @@ impl<'a> ClusterCreation<'a> {
         };
         // A repeated command must not undo what an administrator has changed since.
         if wanted != ArchiveSettings::default()
-            && archive::report(&address, self.timeout).await?.is_none()
+            && archive::report(&self.cluster.into(), &address, self.timeout).await?.is_none()
         {
             self.execute(&address, &Request::SetArchiveSettings(wanted.encode())).await?;
         }
-        super::heartbeat_check::wait_for_heartbeats(&address, self.timeout).await?;
+        super::heartbeat_check::wait_for_heartbeats(&self.cluster.into(), &address, self.timeout)
+            .await?;
         self.report(&format!(
             "{} instances of {} contents are up and in sync",
             state.instances.len(),
@@ -227,7 +232,13 @@ impl<'a> ClusterCreation<'a> {
     pub(super) async fn wait_for_archive(&self, address: &str) -> Result<(), Error> {
         match self.config.archive() {
             Some(_) => self.report(
-                &archive::wait_restorable(address, self.timeout, self.show_progress).await?,
+                &archive::wait_restorable(
+                    &self.cluster.into(),
+                    address,
+                    self.timeout,
+                    self.show_progress,
+                )
+                .await?,
             ),
             None => Ok(()),
         }
@@ -295,16 +306,17 @@ impl<'a> ClusterCreation<'a> {
         let first = RegisterValue { config: self.initial_catalog_config()?, voters };
         // S8: once anybody has voted, an agent without a vote may have lost it. It must not come
         // back under its first id; the coordinator gives it a new one.
-        let found = read_voters(self.voters(), REQUEST_TIMEOUT).await;
-        let has_voted = found.iter().any(|voter| voter.promised() != first.config.epoch);
+        let found = read_voters(self.cluster, self.voters(), REQUEST_TIMEOUT).await;
+        let has_voted = found.iter().any(|(voter, _)| voter.promised() != first.config.epoch);
         for (host, voter_id) in self.config.hosts.iter().zip(first.voters.voter_ids()) {
+            let agent = AgentTarget::of_host(&self.cluster.into(), host.name(), &host.agent);
             let ask = AgentRequest::Claim { cluster: self.cluster, host: host.name().to_owned() };
-            expect_accepted(&host.agent, ask_agent(&host.agent, &ask, REQUEST_TIMEOUT).await?)?;
+            expect_accepted(&host.agent, ask_agent(&agent, &ask, REQUEST_TIMEOUT).await?)?;
             if has_voted {
                 continue;
             }
             let voter = self.create_voter_request(&first, voter_id)?;
-            expect_accepted(&host.agent, ask_agent(&host.agent, &voter, REQUEST_TIMEOUT).await?)?;
+            expect_accepted(&host.agent, ask_agent(&agent, &voter, REQUEST_TIMEOUT).await?)?;
         }
         Ok(())
     }
@@ -344,8 +356,9 @@ impl<'a> ClusterCreation<'a> {
         };
         let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
         let agent = host.map(|host| host.agent.clone()).unwrap_or_default();
+        let target = AgentTarget::of_host(&self.cluster.into(), &placed.location.host, &agent);
         let failed_before =
-            coordinator_status(&agent, placed).await.map(|(generation, _)| generation);
+            coordinator_status(&target, placed).await.map(|(generation, _)| generation);
         let orders = vec![(placed.dbid, order)];
         let kept = bytes::Bytes::new();
         let cluster = self.cluster;
@@ -356,7 +369,7 @@ impl<'a> ClusterCreation<'a> {
             specs: orders,
             catalog_backup: kept,
         };
-        let has_served = match ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
+        let has_served = match ask_agent(&target, &ask, REQUEST_TIMEOUT).await? {
             // The coordinator has already contacted this agent: an earlier attempt got this far.
             AgentResponse::Denied(Denial { reason: DenialReason::StaleEpoch, .. }) => true,
             answer => expect_accepted(&agent, answer).map(|()| false)?,
@@ -365,12 +378,14 @@ impl<'a> ClusterCreation<'a> {
 
         // The coordinator may be reachable on one network only.
         for address in addresses.iter().cycle() {
-            match admin_rpc::ask(address, &Request::State, REQUEST_TIMEOUT).await {
+            match admin_rpc::ask(&self.cluster.into(), address, &Request::State, REQUEST_TIMEOUT)
+                .await
+            {
                 Ok(Answer::State(_)) => return Ok(address.clone()),
                 answer => {
                     let is_late = Instant::now() >= until;
                     let host = &placed.location.host;
-                    match coordinator_status(&agent, placed).await {
+                    match coordinator_status(&target, placed).await {
                         // An exit from before this command may have a cause that is gone.
                         Some((generation, ProcessState::Exited { text, .. }))
                             if is_late || Some(generation) != failed_before =>
@@ -435,7 +450,7 @@ impl<'a> ClusterCreation<'a> {
     }
 
     pub(super) async fn execute(&self, address: &str, request: &Request) -> Result<(), Error> {
-        match admin_rpc::ask(address, request, self.timeout).await? {
+        match admin_rpc::ask(&self.cluster.into(), address, request, self.timeout).await? {
             Answer::Done { .. } => Ok(()),
             Answer::Denied(Denial { text, .. }) => Err(Error::Refused { shard: CATALOG, text }),
             _ => Err(Error::Partial("the coordinator sent an unexpected answer".to_owned())),
@@ -445,7 +460,7 @@ impl<'a> ClusterCreation<'a> {
 
 /// Returns the generation of an agent's status, and the coordinator's process in it.
 async fn coordinator_status(
-    agent: &[String],
+    agent: &AgentTarget,
     placed: &PlacedInstance,
 ) -> Option<(u64, ProcessState)> {
     let answer =

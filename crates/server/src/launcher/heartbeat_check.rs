@@ -5,6 +5,7 @@ use std::time::Duration;
 use outrigger_cluster::admin::{Answer, InstanceCondition, Request};
 use outrigger_node::admin_rpc;
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use tokio::time::{Instant, sleep};
 
 use crate::output::print_error;
@@ -18,11 +19,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// An instance is still not heard after the time limit.
-pub(super) async fn wait_for_heartbeats(address: &str, timeout: Duration) -> Result<(), Error> {
+pub(super) async fn wait_for_heartbeats(
+    cluster: &KnownCluster,
+    address: &str,
+    timeout: Duration,
+) -> Result<(), Error> {
     let started = Instant::now();
     let mut steady_since = started;
     loop {
-        let Answer::State(state) = admin_rpc::ask(address, &Request::State, timeout).await? else {
+        let Answer::State(state) =
+            admin_rpc::ask(cluster, address, &Request::State, timeout).await?
+        else {
             return Err(Error::Partial("the coordinator sent an unexpected answer".to_owned()));
         };
         let find = |condition| state.instances.iter().find(|at| at.condition == condition);

@@ -8,7 +8,8 @@ use outrigger_cluster::agent::{
 use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_cluster::catalog::tables::{DesiredState, Host};
 use outrigger_cluster::placement::CATALOG;
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
+use outrigger_node::known_cluster::KnownCluster;
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
 pub(crate) const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,6 +24,7 @@ pub(crate) struct HostSurvey {
     /// The newest backup of the catalog that an agent has.
     backup: CatalogBackup,
     backup_age: (u64, u64),
+    cluster: KnownCluster,
 }
 
 impl HostSurvey {
@@ -44,8 +46,9 @@ impl HostSurvey {
     }
 
     async fn add(&mut self, hosts: Vec<Host>) {
-        let ask = |host: Host| async move {
-            (ask_agent(&host.agent_addresses, &AgentRequest::Inspect, AGENT_TIMEOUT).await, host)
+        let ask = |host: Host| {
+            let agent = AgentTarget::at(&self.cluster, &host.agent_addresses);
+            async move { (ask_agent(&agent, &AgentRequest::Inspect, AGENT_TIMEOUT).await, host) }
         };
         let asked: tokio::task::JoinSet<_> = hosts.into_iter().map(ask).collect();
         for (answer, host) in asked.join_all().await {

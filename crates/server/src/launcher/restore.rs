@@ -14,11 +14,12 @@ use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
 use outrigger_cluster::placement::{Layout, Role};
 use outrigger_cluster::settings::{RESTORED_EPOCH, RESTORED_SHARDS};
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::archive::restore::{self, HostJob, RestoreRequest};
 use outrigger_node::archive::{FollowSettings, detached};
 use outrigger_node::config::ClusterConfig;
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
 use outrigger_wal::{ClusterId, ShardId};
 use tokio::time::{Instant, sleep};
 
@@ -98,12 +99,12 @@ impl EarlierRestore {
     ) -> Result<Self, Error> {
         let mut earlier = Self::default();
         for host in &config.hosts {
+            let agent = AgentTarget::at(&KnownCluster::default(), &host.agent);
             let status =
-                ask_agent(&host.agent, &AgentRequest::Watch { known_generation: 0 }, max_wait)
-                    .await?;
+                ask_agent(&agent, &AgentRequest::Watch { known_generation: 0 }, max_wait).await?;
             let has_instances =
                 !matches!(status, AgentResponse::Status { instances, .. } if instances.is_empty());
-            let job = restore::ask_agent(&host.agent, None, max_wait)
+            let job = restore::ask_agent(&agent, None, max_wait)
                 .await?
                 .job
                 .filter(|job| job.request == *request);
@@ -213,14 +214,25 @@ impl<'a> ClusterRestore<'a> {
             .iter()
             .map(|host| (host, self.job(creation.cluster, host.name())))
             .collect();
+        let cluster = KnownCluster::from(creation.cluster);
         for (host, job) in &jobs {
-            restore::ask_agent(&host.agent, Some(job), timeout).await?;
+            restore::ask_agent(
+                &AgentTarget::of_host(&cluster, host.name(), &host.agent),
+                Some(job),
+                timeout,
+            )
+            .await?;
         }
         let (bar, mut reported) = (WaitProgress::new("restoring", show_progress), Instant::now());
         loop {
             let (mut done, mut total, mut is_complete) = (0_u64, 0_u64, true);
             for (host, job) in &jobs {
-                let found = restore::ask_agent(&host.agent, None, timeout).await?;
+                let found = restore::ask_agent(
+                    &AgentTarget::of_host(&cluster, host.name(), &host.agent),
+                    None,
+                    timeout,
+                )
+                .await?;
                 if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
                     let host = host.name();
                     return Err(Error::Partial(format!(

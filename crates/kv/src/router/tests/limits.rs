@@ -32,7 +32,7 @@ impl HostileClient {
             addresses: Vec::new(),
             cluster: CLUSTER,
             shard: ShardId(-1),
-            instance: InstanceId::default(),
+            instance: InstanceId(1),
             role: Role::Client,
         };
         let (envelope, hello) = hello(&target).unwrap();

@@ -215,7 +215,7 @@ impl TestCluster {
             instance: InstanceId::default(),
             role: Role::Client,
         };
-        self.runtime.block_on(RpcConnection::connect(&target)).unwrap()
+        self.runtime.block_on(outrigger::rpc::KnownCluster::default().connect(&target)).unwrap()
     }
 
     pub(super) fn request(&self, connection: &RpcConnection, request: &Request) -> Answer {
@@ -281,8 +281,7 @@ fn primary_route(replica: &Replica, epoch: u64) -> PrimaryRoute {
 }
 
 fn open_router(home: &TempDir, number: usize, options: RouterOptions) -> TestRouter {
-    let publisher =
-        RoutingTablePublisher::new(RoutingTable::not_serving(CLUSTER, InstanceId::default()));
+    let publisher = RoutingTablePublisher::new(RoutingTable::not_serving(CLUSTER, InstanceId(1)));
     let router = Router::new(options, RouteReceiver::new(publisher.subscribe()));
     let local = LocalCluster::for_shard(CLUSTER, ShardId(-1), MIN_SEGMENT_BYTES).unwrap();
     let requests = Arc::new(RouterRequests(Arc::clone(&router)));

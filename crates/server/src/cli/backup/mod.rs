@@ -96,7 +96,11 @@ impl Source {
         let named = match &self.from {
             Some(url) => Location::new(url),
             None => process::runtime()?
-                .block_on(report(&self.client.address.coordinator, self.client.timeouts.response()))
+                .block_on(report(
+                    &self.client.cluster,
+                    &self.client.address.coordinator,
+                    self.client.timeouts.response(),
+                ))
                 .map_err(|_| {
                     missing(format!(
                         "no coordinator answers at {}",
@@ -137,6 +141,7 @@ impl Backup {
                 Target::check_name(&name)?;
                 let request = Request::CreateRestorePoint(name);
                 match process::runtime()?.block_on(admin_rpc::ask(
+                    &client.cluster,
                     &client.address.coordinator,
                     &request,
                     client.timeouts.stall(),

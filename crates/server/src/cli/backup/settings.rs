@@ -41,7 +41,7 @@ pub(in crate::cli) struct Configure {
 }
 
 async fn report(client: &AdminClient) -> Result<ArchiveReport, Error> {
-    Ok(archive::report(&client.address.coordinator, client.timeouts.response())
+    Ok(archive::report(&client.cluster, &client.address.coordinator, client.timeouts.response())
         .await?
         .unwrap_or_default())
 }
@@ -73,6 +73,7 @@ impl Configure {
         set(client, &ArchiveSettings { location, options, follow }).await?;
         client.print_done(
             &archive::wait_restorable(
+                &client.cluster,
                 &client.address.coordinator,
                 client.timeouts.stall(),
                 !client.json,

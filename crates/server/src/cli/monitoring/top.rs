@@ -103,7 +103,8 @@ impl Top {
         let mut asked = JoinSet::new();
         for (at, address) in self.client.address.coordinator.split(',').enumerate() {
             let address = CoordinatorAddress { coordinator: address.to_owned() };
-            let client = AdminClient { address, ..self.client };
+            let client =
+                AdminClient { address, cluster: self.client.cluster.clone(), ..self.client };
             asked.spawn(async move {
                 let diagnostics = async { Ok(client.diagnostics().await.unwrap_or_default()) };
                 let history = client.history(HISTORY_ENTRIES.into());

@@ -9,8 +9,10 @@ use std::time::Duration;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::tables::Host;
 use outrigger_cluster::catalog_recovery::{ClusterInventory, HostInventory, newest_backup};
-use outrigger_node::agent_rpc::ask_agent;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
+use outrigger_node::machine_rpc::{MachineRequest, ask_machine};
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 
@@ -29,7 +31,19 @@ pub(super) struct AgentSurvey {
     pub(super) unreachable: Vec<(String, String)>,
 }
 
+fn addresses(inventory: &HostInventory) -> Vec<String> {
+    inventory.agent.split(',').map(str::to_owned).collect()
+}
+
 impl AgentSurvey {
+    /// Returns the addresses of the agents that answered, and the `listed` ones.
+    pub(super) fn agents(&self, listed: Vec<Vec<String>>) -> Vec<Vec<String>> {
+        let answered = self.inventories.iter().map(addresses);
+        let mut agents: Vec<_> = answered.filter(|at| !listed.contains(at)).collect();
+        agents.extend(listed);
+        agents
+    }
+
     /// Returns the host with this name.
     ///
     /// # Errors
@@ -54,6 +68,17 @@ pub(super) async fn survey_agents(
         Error::Denied { text: format!("{refusal}{}", why.concat()) }
     };
     let (_, kept, _) = newest_backup(&found).map_err(no)?;
+    // The backup of a copy lists the agents of its original, which must not get the orders. This
+    // also tells the client which cluster it means.
+    for inventory in &found {
+        let agent = AgentTarget::of_host(&client.cluster, &inventory.host, &addresses(inventory));
+        let request = MachineRequest::Describe { resolve: None };
+        if let Some(reason) = ask_machine(&agent, &request, RESPONSE_TIMEOUT).await?.stays_out {
+            return Err(Error::Denied {
+                text: format!("the agent at {}: {reason}", inventory.agent),
+            });
+        }
+    }
     let known: BTreeSet<_> = found.iter().map(|at| at.host.clone()).collect();
     let missing = |host: &&Host| {
         let asked = named.iter().any(|at| at.agent_addresses == host.agent_addresses);
@@ -87,29 +112,30 @@ async fn ask_all(
     let time_limit = client.timeouts.response().min(RESPONSE_TIMEOUT);
     let mut asked = JoinSet::new();
     for host in hosts {
+        // Agents of different clusters must all answer, so that the plan can refuse them.
+        let agent = AgentTarget::at(&KnownCluster::default(), &host.agent_addresses);
         asked.spawn(async move {
-            let why =
-                match ask_agent(&host.agent_addresses, &AgentRequest::Inspect, time_limit).await {
-                    Ok(AgentResponse::Inventory {
+            let why = match ask_agent(&agent, &AgentRequest::Inspect, time_limit).await {
+                Ok(AgentResponse::Inventory {
+                    cluster,
+                    host: name,
+                    coordinator_epoch,
+                    catalog_backup: kept,
+                    instances,
+                }) => {
+                    let agent = host.agent_addresses.join(",");
+                    return Ok(HostInventory {
+                        agent,
                         cluster,
                         host: name,
                         coordinator_epoch,
-                        catalog_backup: kept,
+                        backup: kept,
                         instances,
-                    }) => {
-                        let agent = host.agent_addresses.join(",");
-                        return Ok(HostInventory {
-                            agent,
-                            cluster,
-                            host: name,
-                            coordinator_epoch,
-                            backup: kept,
-                            instances,
-                        });
-                    }
-                    Ok(_) => "it sent an unexpected answer; is it of another release?".to_owned(),
-                    Err(error) => error.to_string(),
-                };
+                    });
+                }
+                Ok(_) => "it sent an unexpected answer; is it of another release?".to_owned(),
+                Err(error) => error.to_string(),
+            };
             Err((host.name, why))
         });
     }

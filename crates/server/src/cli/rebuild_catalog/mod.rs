@@ -107,7 +107,9 @@ impl RebuildCatalog {
         let (address, epoch) = match unfinished {
             Some(unfinished) => (unfinished.address, plan.highest_epoch),
             None => {
-                let epoch = voters::replace(&self.client, &plan, &found.voters, self.force).await?;
+                let agents = survey.agents(plan.voters.clone());
+                let (epoch, places) =
+                    voters::replace(&self.client, &plan, agents, &found.voters, self.force).await?;
                 self.forget_old_catalogs(&survey, &plan, epoch).await?;
                 // ORDER: the voters come first. From now on no other coordinator can start an
                 // epoch, and the second survey finds everything that instances were told before.
@@ -127,6 +129,7 @@ impl RebuildCatalog {
                 plan = plan_of(&found, &location, Force::Yes)
                     .map_err(refusal)?
                     .with_coordinator(coordinator);
+                plan.voters = places;
                 plan.add_caveats(
                     shown.iter().filter(|doubt| matches!(doubt, Caveat::CatalogAbandoned { .. })),
                 );
@@ -134,7 +137,13 @@ impl RebuildCatalog {
             }
         };
         let body = plan.encode_body(epoch).map_err(refusal)?;
-        match ask_once(&address, &Request::Restore { body }, self.client.timeouts.response()).await
+        match ask_once(
+            &self.client.cluster,
+            &address,
+            &Request::Restore { body },
+            self.client.timeouts.response(),
+        )
+        .await
         {
             Ok(Answer::Done { .. }) => {}
             Ok(answer) => return Err(answer_error(answer)),
@@ -161,7 +170,7 @@ impl RebuildCatalog {
 
     async fn collect(&self, survey: &AgentSurvey) -> Result<ClusterInventory, Error> {
         let (cluster, kept, _) = newest_backup(&survey.inventories).map_err(refusal)?;
-        let voters = voters::read(&self.client, cluster, &kept.voters).await?;
+        let voters = voters::read(&self.client, cluster, survey.agents(kept.voters)).await?;
         Ok(ClusterInventory {
             hosts: survey.inventories.clone(),
             unreachable: survey.unreachable.clone(),
@@ -191,7 +200,9 @@ impl RebuildCatalog {
                     continue;
                 }
                 tried.push(address.clone());
-                match ask_once(&address, &Request::State, COORDINATOR_TIMEOUT).await {
+                match ask_once(&self.client.cluster, &address, &Request::State, COORDINATOR_TIMEOUT)
+                    .await
+                {
                     Ok(Answer::State(state))
                         if state.run_state == ClusterRunState::Creating
                             && state.instances.is_empty() =>
@@ -286,7 +297,7 @@ impl RebuildCatalog {
         let until = Instant::now() + self.client.timeouts.stall();
         loop {
             if let Ok(Answer::State(_)) =
-                ask_once(&address, &Request::State, COORDINATOR_TIMEOUT).await
+                ask_once(&self.client.cluster, &address, &Request::State, COORDINATOR_TIMEOUT).await
             {
                 return Ok(address);
             }
@@ -311,7 +322,9 @@ impl RebuildCatalog {
     async fn wait_until_restored(&self, address: &str) -> Result<(), Error> {
         let until = Instant::now() + self.client.timeouts.stall();
         loop {
-            match ask_once(address, &Request::State, COORDINATOR_TIMEOUT).await {
+            match ask_once(&self.client.cluster, address, &Request::State, COORDINATOR_TIMEOUT)
+                .await
+            {
                 Ok(Answer::State(state)) if state.run_state != ClusterRunState::Creating => {
                     return Ok(());
                 }

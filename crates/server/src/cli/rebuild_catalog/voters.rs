@@ -2,16 +2,20 @@
 //!
 //! The new coordinator is recorded by a majority; with `--force`, by every voter that made a
 //! promise. A change that another proposer has overtaken is never repeated.
+//!
+//! A voter is asked wherever it was found. The addresses on record may be those of an interrupted
+//! move, or of a copy of the cluster.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_cluster::agent;
 use outrigger_cluster::catalog_recovery::{CatalogRecoveryPlan, QuorumState};
 use outrigger_cluster::voters::{
     Acceptor, CatalogReplacement, Ineligibility, PaxosProposer, ProposerAction, ProposerIdentity,
-    RegisterValue, VoterList, VoterReply, VoterRequest,
+    RegisterValue, VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_node::agent_rpc::{ask_agent, read_voters};
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent, read_voters};
 use outrigger_node::error::Error;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::ClusterId;
@@ -30,9 +34,10 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn read(
     client: &AdminClient,
     cluster: ClusterId,
-    voters: &[Vec<String>],
+    agents: Vec<Vec<String>>,
 ) -> Result<QuorumState, Error> {
-    let (RegisterValue { config: newest, voters }, found) = survey(client, cluster, voters).await?;
+    let (RegisterValue { config: newest, voters }, found) = survey(client, cluster, agents).await?;
+    let found: Vec<_> = found.into_iter().map(|(voter, _)| voter).collect();
     let promised = found.iter().map(|voter| voter.promised().number).max().unwrap_or_default();
     let answered = voters.iter().filter(|(id, _)| found.iter().any(|it| it.id() == *id)).count();
     Ok(QuorumState { newest, promised, answered, voters: voters.len() })
@@ -43,30 +48,41 @@ pub(super) async fn read(
 async fn survey(
     client: &AdminClient,
     cluster: ClusterId,
-    voters: &[Vec<String>],
-) -> Result<(RegisterValue, Vec<Acceptor>), Error> {
+    agents: Vec<Vec<String>>,
+) -> Result<(RegisterValue, Vec<(Acceptor, Vec<String>)>), Error> {
     let time_limit = client.timeouts.response().min(VOTE_TIMEOUT);
-    let mut found = read_voters(voters.to_vec(), time_limit).await;
-    found.retain(|voter| voter.cluster() == cluster);
-    let values = found.iter().map(Acceptor::accepted);
+    let found = read_voters(cluster, agents, time_limit).await;
+    let values = found.iter().map(|(voter, _)| voter.accepted());
     let newest = values.max_by_key(|value| (value.config.epoch.number, value.config.version));
     let newest = newest.cloned().ok_or_else(|| refusal("no voter answered; start the agents"))?;
     Ok((newest, found))
 }
 
-/// Has the voters record the new coordinator as the only replica of the catalog. Returns its epoch.
+/// Has the voters record the new coordinator as the only replica of the catalog. Returns its epoch,
+/// and the addresses of the voters.
 ///
 /// # Errors
 /// Too few voters answered, or there is another proposer.
 pub(super) async fn replace(
     client: &AdminClient,
     plan: &CatalogRecoveryPlan,
+    agents: Vec<Vec<String>>,
     found: &QuorumState,
     force: bool,
-) -> Result<u64, Error> {
+) -> Result<(u64, Vec<Vec<String>>), Error> {
     let coordinator = plan.coordinator.instance;
     let whose = ProposerIdentity { cluster: plan.cluster, instance: coordinator };
-    let voters = survey(client, plan.cluster, &plan.voters).await?.0.voters;
+    let (RegisterValue { voters, .. }, answered) = survey(client, plan.cluster, agents).await?;
+    let mut seen = BTreeMap::new();
+    for (voter, at) in answered {
+        // An agent may have been named by one of its addresses only.
+        if voters.addresses(voter.id()) == Some(&at) || !seen.contains_key(&voter.id()) {
+            seen.insert(voter.id(), at);
+        }
+    }
+    let place =
+        |(id, listed): (VoterId, &[String])| seen.get(&id).map_or(listed, Vec::as_slice).to_vec();
+    let places = voters.iter().map(place).collect();
     let first_op = u64::try_from(outrigger_node::data_dir::random()? >> 64).unwrap_or_default();
     let mut proposer = PaxosProposer::new(whose, voters, first_op, Rules::all());
     let replacement = CatalogReplacement {
@@ -82,7 +98,7 @@ pub(super) async fn replace(
         for act in std::mem::take(&mut acts) {
             match act {
                 ProposerAction::Send(ask) => asks.push(ask),
-                ProposerAction::Recorded(config) => return Ok(config.epoch.number),
+                ProposerAction::Recorded(config) => return Ok((config.epoch.number, places)),
                 ProposerAction::Ineligible(why) => return Err(refusal(overtaken_text(&why))),
                 ProposerAction::Preempted { by, .. } => {
                     return Err(refusal(format!(
@@ -97,7 +113,7 @@ pub(super) async fn replace(
             }
         }
         let asked = !asks.is_empty();
-        for reply in ask_all(client, proposer.voters(), asks).await {
+        for reply in ask_all(client, proposer.voters(), &seen, asks).await {
             proposer.receive(reply, &mut acts);
         }
         if acts.is_empty() {
@@ -134,15 +150,19 @@ fn overtaken_text(why: &Ineligibility) -> String {
 async fn ask_all(
     client: &AdminClient,
     voters: &VoterList,
+    seen: &BTreeMap<VoterId, Vec<String>>,
     asks: Vec<VoterRequest>,
 ) -> Vec<VoterReply> {
     let time_limit = client.timeouts.response().min(VOTE_TIMEOUT);
     let mut asked = JoinSet::new();
     for ask in asks {
-        let Some(addresses) = voters.addresses(ask.voter).map(<[String]>::to_vec) else { continue };
+        let addresses =
+            seen.get(&ask.voter).map(Vec::as_slice).or_else(|| voters.addresses(ask.voter));
+        let Some(addresses) = addresses else { continue };
+        let agent = AgentTarget::at(&client.cluster, addresses);
         asked.spawn(async move {
             let body = agent::AgentRequest::Vote { body: ask.encode().ok()? };
-            match ask_agent(&addresses, &body, time_limit).await {
+            match ask_agent(&agent, &body, time_limit).await {
                 Ok(agent::AgentResponse::Voted { body }) => VoterReply::decode(&body).ok(),
                 _ => None,
             }

@@ -1,0 +1,278 @@
+//! The machine of an agent: the IP addresses at which it has served, and whether it still has them.
+//!
+//! An agent that starts without them stays out of its cluster until [`super::admission`] has no
+//! objection, or an administrator says that the cluster has moved. Meanwhile it answers questions,
+//! but starts no process and does not vote.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use outrigger_cluster::agent::AgentState;
+use outrigger_cluster::catalog::addresses::addresses_in_use;
+use outrigger_cluster::catalog::tables::{DesiredState, Host};
+use outrigger_cluster::catalog::{CatalogBackup, CatalogState};
+use outrigger_net::transport::{Resolver, join_address, split_address};
+use outrigger_replica::runtime::Replica;
+use outrigger_wal::ClusterId;
+use tokio::task::JoinSet;
+
+use super::admission::{Evidence, Witness, objection};
+use crate::agent_rpc::AgentTarget;
+use crate::archive::{InstanceArchive, load, save};
+use crate::error::Error;
+use crate::known_addresses;
+use crate::known_cluster::KnownCluster;
+use crate::machine_rpc::{
+    MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
+};
+use crate::process::replica_error;
+
+const FILE_NAME: &str = "machine.json";
+
+#[derive(Clone)]
+pub(super) struct Machine {
+    dir: PathBuf,
+    /// The IP addresses on which the agent listens.
+    listen: Vec<IpAddr>,
+    incarnation: u128,
+    /// The addresses of this host that the machine had when it last took part.
+    recorded: BTreeSet<IpAddr>,
+    stays_out: Option<String>,
+    cluster: ClusterId,
+    host: String,
+    /// The agent's catalog backup, and its rows.
+    backup: Bytes,
+    rows: CatalogState,
+}
+
+impl Machine {
+    pub(super) fn open(dir: &Path, listen: &[String], state: &AgentState) -> Result<Self, Error> {
+        let listen = listen.iter().flat_map(|at| Resolver::system().resolve_blocking(at));
+        let backup = state.catalog_backup.body.clone();
+        Ok(Self {
+            dir: dir.to_owned(),
+            listen: listen.flatten().map(|at| at.ip()).collect(),
+            incarnation: crate::data_dir::random()?,
+            recorded: load(&dir.join(FILE_NAME)).unwrap_or_default(),
+            stays_out: None,
+            cluster: state.cluster,
+            host: state.host.clone(),
+            rows: CatalogBackup::decode(&backup).unwrap_or_default().rows,
+            backup,
+        })
+    }
+
+    /// Returns why the machine stays out of its cluster, if it does.
+    pub(super) fn stays_out(&self) -> Option<&str> {
+        self.stays_out.as_deref()
+    }
+
+    /// Takes the result of [`Self::examine`].
+    pub(super) fn set_objection(&mut self, objection: Option<String>) {
+        let recorded: Vec<_> = self.recorded.iter().map(IpAddr::to_string).collect();
+        let reason = objection.map(|objection| {
+            format!(
+                "this machine stays out of the cluster: host {} was at {}, and {objection}. If it \
+                 is a copy, use `outrigger start --cluster COPY.toml --new-id`; if the host has \
+                 moved, use `--readdress` instead",
+                self.host,
+                recorded.join(", ")
+            )
+        });
+        match &reason {
+            _ if reason == self.stays_out => {}
+            Some(reason) => tracing::error!("{reason}"),
+            None => tracing::info!("this machine takes part in the cluster"),
+        }
+        self.stays_out = reason;
+    }
+
+    /// Returns why the machine must stay out, if it must. Only a machine that lacks a recorded
+    /// address asks other agents, and it gives them no orders.
+    pub(super) async fn examine(self) -> Option<String> {
+        let host = self.rows.hosts.get(&self.host)?;
+        let missing: Vec<_> = self.recorded.iter().filter(|ip| !self.has(**ip)).copied().collect();
+        if missing.is_empty() {
+            return None;
+        }
+        let mut evidence = Evidence {
+            has_recorded_address: missing.len() < self.recorded.len(),
+            has_catalog_address: resolve(host).into_iter().any(|ip| self.has(ip)),
+            ..Evidence::default()
+        };
+        if evidence.has_recorded_address {
+            evidence.original = self.find_original(host, &missing).await;
+        } else if evidence.has_catalog_address {
+            (evidence.original, evidence.witnesses) =
+                tokio::join!(self.find_original(host, &missing), self.ask_witnesses());
+        }
+        objection(&evidence)
+    }
+
+    async fn find_original(&self, host: &Host, ips: &[IpAddr]) -> Option<String> {
+        let cluster = KnownCluster::from(self.cluster);
+        let probe = |address: String| {
+            let agent = AgentTarget::of_host(&cluster, &self.host, std::slice::from_ref(&address));
+            let own = self.incarnation;
+            async move {
+                let request = MachineRequest::Describe { resolve: None };
+                let found = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?.incarnation;
+                (found != 0 && found != own).then_some(address)
+            }
+        };
+        let asked: JoinSet<_> = agent_addresses_at(host, ips).into_iter().map(probe).collect();
+        asked.join_all().await.into_iter().flatten().min()
+    }
+
+    async fn ask_witnesses(&self) -> Vec<Witness> {
+        let cluster = KnownCluster::from(self.cluster);
+        let ask = |other: &Host| {
+            let agent = AgentTarget::of_host(&cluster, &other.name, &other.agent_addresses);
+            let request = MachineRequest::Describe { resolve: Some(self.host.clone()) };
+            async move { ask_machine(&agent, &request, PROBE_TIMEOUT).await }
+        };
+        let others = self.rows.hosts.values().filter(|other| other.name != self.host);
+        let asked: JoinSet<_> = others.map(ask).collect();
+        let witness = |answer: Result<MachineReport, Error>| match answer {
+            Ok(report) if report.resolved.iter().any(|ip| self.has(*ip)) => {
+                Witness::Confirms { stays_out: report.stays_out.is_some() }
+            }
+            Ok(report) if !report.resolved.is_empty() => Witness::Denies,
+            _ => Witness::Silent,
+        };
+        asked.join_all().await.into_iter().map(witness).collect()
+    }
+
+    /// Returns the agents that answer wherever this one has known an agent.
+    pub(super) async fn neighbours(self) -> Vec<Neighbour> {
+        let recorded: Vec<_> = self.recorded.iter().copied().collect();
+        let own = self.rows.hosts.get(&self.host).map(|host| agent_addresses_at(host, &recorded));
+        let mut addresses = own.unwrap_or_default();
+        addresses.extend(self.rows.hosts.values().flat_map(|host| host.agent_addresses.clone()));
+        find_neighbours(&self.cluster.into(), addresses).await
+    }
+
+    pub(super) fn report(&self, resolved_host: Option<&str>) -> MachineReport {
+        let host = resolved_host.and_then(|name| self.rows.hosts.get(name));
+        let is_claimed = self.cluster != ClusterId::default();
+        MachineReport {
+            incarnation: if is_claimed { self.incarnation } else { 0 },
+            stays_out: self.stays_out.clone(),
+            resolved: host.map(resolve).unwrap_or_default().into_iter().collect(),
+            neighbours: Vec::new(),
+        }
+    }
+
+    /// Follows the agent's state, and records the addresses of a machine that takes part.
+    pub(super) fn update(&mut self, state: &AgentState) {
+        self.cluster = state.cluster;
+        self.host.clone_from(&state.host);
+        if let Err(error) = self.follow_backup(state).and_then(|()| self.record()) {
+            tracing::warn!(%error, "the addresses of this machine are not saved; check the disk");
+        }
+    }
+
+    fn follow_backup(&mut self, state: &AgentState) -> Result<(), Error> {
+        if state.catalog_backup.body == self.backup {
+            return Ok(());
+        }
+        let rows = CatalogBackup::decode(&state.catalog_backup.body).unwrap_or_default().rows;
+        let (old, new) = (addresses_in_use(&self.rows), addresses_in_use(&rows));
+        let place = |rows: &CatalogState| {
+            let host = rows.hosts.get(&self.host)?;
+            Some((host.addresses.clone(), host.agent_addresses.clone()))
+        };
+        if self.stays_out.is_some() && place(&rows) != place(&self.rows) {
+            // This agent was down during the move, and the coordinator has found it here.
+            self.relocate(old, &new)?;
+        } else {
+            // A host that is added may get an address that the cluster once had.
+            known_addresses::retire(&self.dir, BTreeSet::new(), &(&new - &old))?;
+        }
+        (self.backup, self.rows) = (state.catalog_backup.body.clone(), rows);
+        Ok(())
+    }
+
+    fn record(&mut self) -> Result<(), Error> {
+        let host = self.rows.hosts.get(&self.host).filter(|_| self.stays_out.is_none());
+        let mut ips = host.map(resolve).unwrap_or_default();
+        // Every machine has the loopback address to which Debian maps its own name.
+        if ips.iter().any(|ip| !ip.is_loopback()) {
+            ips.retain(|ip| !ip.is_loopback());
+        }
+        ips.retain(|ip| self.recorded.contains(ip) || self.has(*ip));
+        if !ips.is_empty() && ips != self.recorded {
+            save(&self.dir.join(FILE_NAME), &ips)?;
+            self.recorded = ips;
+        }
+        Ok(())
+    }
+
+    /// Lets the machine take part, in a cluster that has moved from `old` to `new` addresses.
+    pub(super) fn relocate(
+        &mut self,
+        mut old: BTreeSet<String>,
+        new: &BTreeSet<String>,
+    ) -> Result<(), Error> {
+        old.extend(addresses_in_use(&self.rows));
+        // ORDER: the old addresses are out of reach before any process can start.
+        known_addresses::retire(&self.dir, old, new)?;
+        save(&self.dir.join(FILE_NAME), &BTreeSet::<IpAddr>::new())?;
+        self.recorded.clear();
+        self.set_objection(None);
+        Ok(())
+    }
+
+    /// Assigns the data directories of a copy to another cluster, which has no archive.
+    pub(super) fn rename_data(&self, state: &AgentState, cluster: ClusterId) -> Result<(), Error> {
+        if self.stays_out.is_none() {
+            let text = "this machine has its recorded addresses, so it is not a copy".to_owned();
+            return Err(Error::Denied { text });
+        }
+        for spec in state.specs.values().filter(|it| it.desired_state != DesiredState::Removed) {
+            let dir = Path::new(&spec.data_dir);
+            // An incomplete replica keeps the old id, and so cannot start in the new cluster.
+            if !Replica::read_identity(dir).is_ok_and(|found| found.instance == spec.instance) {
+                continue;
+            }
+            Replica::set_cluster(dir, cluster).map_err(|error| replica_error(dir, error))?;
+            if spec.shard.0 < 0 {
+                save(&crate::coordinator::copied_from_path(dir), &state.cluster.0)?;
+            } else {
+                InstanceArchive::forget_settings(dir)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether this machine has an address.
+    fn has(&self, ip: IpAddr) -> bool {
+        if ip.is_loopback() {
+            // Hosts on loopback addresses share a machine, and each has what its agent listens on.
+            return self.listen.iter().any(|own| *own == ip || own.is_unspecified());
+        }
+        // With `ip_nonlocal_bind`, any address can be bound, but only an own one gets a route.
+        UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
+    }
+}
+
+/// Returns what the addresses of a host mean here. It waits for no look-up.
+fn resolve(host: &Host) -> BTreeSet<IpAddr> {
+    let instances = host.addresses.iter().map(|name| join_address(name, 0));
+    let addresses = instances.chain(host.agent_addresses.iter().cloned());
+    addresses
+        .flat_map(|at| Resolver::system().last_known(&at))
+        .flatten()
+        .map(|at| at.ip())
+        .collect()
+}
+
+/// Returns where the agent of a host would listen if the host had these IP addresses.
+fn agent_addresses_at(host: &Host, ips: &[IpAddr]) -> BTreeSet<String> {
+    let ports = host.agent_addresses.iter().filter_map(|at| Some(split_address(at)?.1));
+    ports
+        .flat_map(|port| ips.iter().map(move |ip| SocketAddr::new(*ip, port).to_string()))
+        .collect()
+}

@@ -1,0 +1,110 @@
+//! Requests to an agent about its machine: whether it is the one that the cluster knows, and what
+//! to do if it has moved or is a copy.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::agent_rpc::AgentTarget;
+use crate::archive::{decode, encode};
+use crate::error::Error;
+use crate::known_cluster::KnownCluster;
+use crate::rpc::RpcError;
+
+/// The first bytes of a [`MachineRequest`].
+pub(crate) const QUESTION: &[u8] = b"?machine";
+/// How long an address may be silent before it counts as vacant.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request about an agent's machine. Each is answered by a [`MachineReport`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MachineRequest {
+    /// Changes nothing.
+    Describe {
+        /// The host for [`MachineReport::resolved`], if any.
+        resolve: Option<String>,
+    },
+    /// Fills in [`MachineReport::neighbours`], which takes up to [`PROBE_TIMEOUT`].
+    Probe,
+    /// The cluster lives on this machine from now on, and has left its old addresses.
+    Move {
+        /// The addresses of all agents and instances before the move.
+        old: BTreeSet<String>,
+        /// Those after the move.
+        new: BTreeSet<String>,
+    },
+    /// Assigns a copy, whose instances are stopped, to a cluster of its own.
+    NewId {
+        /// The random id of that cluster.
+        cluster: u128,
+    },
+}
+
+/// What an agent says about its machine.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct MachineReport {
+    /// Drawn at each start of the agent. It tells one agent with two addresses from two copies.
+    pub incarnation: u128,
+    /// Why the machine stays out of its cluster, if it does.
+    pub stays_out: Option<String>,
+    /// What the addresses of the requested host mean on this machine.
+    pub resolved: Vec<IpAddr>,
+    /// The agents of the cluster that answer at the addresses which this one has recorded.
+    pub neighbours: Vec<Neighbour>,
+}
+
+/// An agent that has answered.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Neighbour {
+    /// Where it answered.
+    pub address: String,
+    /// Its [`MachineReport::incarnation`].
+    pub incarnation: u128,
+}
+
+/// Sends one request to an agent, and waits at most `max_wait` for the answer.
+///
+/// # Errors
+/// The agent does not answer, or refuses.
+pub async fn ask_machine(
+    agent: &AgentTarget,
+    request: &MachineRequest,
+    max_wait: Duration,
+) -> Result<MachineReport, Error> {
+    let exchange = async {
+        let answer =
+            agent.connect_for_order().await?.request(encode(QUESTION, request))?.wait().await?;
+        let unreadable = || Err("its answer cannot be read".to_owned());
+        decode(b"", &answer).unwrap_or_else(unreadable).map_err(RpcError)
+    };
+    let late = |_| Err(RpcError(format!("no answer within {} ms", max_wait.as_millis())));
+    timeout(max_wait, exchange).await.unwrap_or_else(late).map_err(|RpcError(cause)| Error::Peer {
+        address: agent.addresses.join(", "),
+        what: "the request to the agent failed",
+        cause,
+        advice: "check the agent, then repeat the command",
+    })
+}
+
+/// Returns the agents of a cluster that answer at these addresses. It gives them no orders.
+pub async fn find_neighbours(
+    cluster: &KnownCluster,
+    addresses: impl IntoIterator<Item = String>,
+) -> Vec<Neighbour> {
+    let probe = |address: String| {
+        let agent = AgentTarget::at(cluster, std::slice::from_ref(&address));
+        async move {
+            let request = MachineRequest::Describe { resolve: None };
+            let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
+            // An agent that belongs to no cluster has no incarnation.
+            let incarnation = Some(report.incarnation).filter(|it| *it != 0)?;
+            Some(Neighbour { address, incarnation })
+        }
+    };
+    let asked: JoinSet<_> = addresses.into_iter().map(probe).collect();
+    asked.join_all().await.into_iter().flatten().collect()
+}

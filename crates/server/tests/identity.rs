@@ -1,0 +1,226 @@
+//! Real processes are not mistaken for each other: connections name whom they want, and copies of
+//! a cluster's machines leave it alone.
+
+use std::net::{TcpListener, UdpSocket};
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_cluster::admin::Request;
+use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_cluster::catalog::CatalogBackup;
+use outrigger_cluster::catalog::tables::Dbid;
+use outrigger_net::message::Role;
+use outrigger_node::known_cluster::KnownCluster;
+use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_server::launcher::LoopbackNetwork;
+use outrigger_wal::{ClusterId, InstanceId, ShardId};
+
+use crate::backup_book::{ARCHIVED, PATIENT, site, wait_archived};
+use crate::support::hosts::Hosts;
+use crate::support::runbook::situation;
+use crate::support::{Process, wait_until};
+
+const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
+
+fn production() -> Hosts {
+    Hosts::cluster((3, 3), &format!("{PATIENT}\n{STANDBY}"))
+}
+
+fn nameless(cluster: &Hosts, address: &str, shard: i32, role: Role) -> RpcTarget {
+    RpcTarget {
+        addresses: vec![cluster.localize(address)],
+        cluster: ClusterId::default(),
+        shard: ShardId(shard),
+        instance: InstanceId::default(),
+        role,
+    }
+}
+
+async fn ask(connection: &RpcConnection, body: &Bytes) -> Result<Bytes, RpcError> {
+    let answer = connection.request(body.clone())?.wait();
+    tokio::time::timeout(Duration::from_secs(60), answer).await.expect("an answer or a refusal")
+}
+
+#[tokio::test]
+async fn every_listener_serves_only_connections_that_name_it() {
+    let cluster = production();
+    let agent = AgentRequest::LogEvent { text: "hello".to_owned() }.encode().unwrap();
+    let rows = outrigger_kv::protocol::Request::Status { shard: Some(0) };
+    let rows = rows.encode().unwrap();
+    let listeners = [
+        ("sdw3:7070", -1, Role::Operator, agent),
+        ("sdw1:7000", -1, Role::Operator, Request::Rebalance.encode().unwrap()),
+        ("sdw2:7000", -1, Role::Operator, outrigger_node::release::QUESTION.into()),
+        ("sdw1:7000", -1, Role::Client, rows.clone()),
+        ("sdw1:6000", 0, Role::Client, rows),
+    ];
+    let mut served = Vec::new();
+    for (address, shard, role, body) in listeners {
+        let target = nameless(&cluster, address, shard, role);
+        let named = KnownCluster::default().connect(&target).await.unwrap();
+        ask(&named, &body).await.unwrap();
+        let (own, other) = (named.cluster(), ClusterId(7));
+        let (this, another) = (named.instance(), InstanceId(7));
+        let (no_cluster, nobody) = (target.cluster, target.instance);
+        let mistakes = [(other, this), (own, another), (no_cluster, this), (own, nobody)];
+        for (cluster, instance) in mistakes {
+            let target = RpcTarget { cluster, instance, ..target.clone() };
+            if let Ok(connection) = RpcConnection::connect(&target).await
+                && ask(&connection, &body).await.is_ok()
+            {
+                served.push(target);
+            }
+        }
+        if KnownCluster::from(other).connect(&target).await.is_ok() {
+            served.push(target);
+        }
+        // The refusals have not disturbed the process.
+        ask(&named, &body).await.unwrap();
+    }
+    assert_eq!(served, []);
+    cluster.wait_in_sync();
+}
+
+/// Boots copies of the agents' directories at other addresses, which `copy.toml` lists.
+fn boot_copies(cluster: &Hosts) -> (LoopbackNetwork, Vec<Process>) {
+    let network = LoopbackNetwork::reserve(3, &[7070, 7000, 6000, 8000]).unwrap();
+    let mut file = std::fs::read_to_string(cluster.path("cluster.toml")).unwrap();
+    let mut agents = Vec::new();
+    for host in 1..=3 {
+        let old = cluster.localize(&format!("sdw{host}:")).replace(':', "");
+        let new = network.address(host - 1);
+        file = file.replace(&old, &new.to_string());
+        // The copy is repeated if the agent has replaced a file meanwhile.
+        let copy = format!("rm -rf copy{host} && cp -a data/sdw{host}/agent copy{host}");
+        wait_until(|| cluster.shell(&copy).code == Some(0));
+        cluster.shell(&format!("rm copy{host}/instances/*")).ok();
+        let (dir, config) = (cluster.path(&format!("copy{host}")), cluster.path("agent.toml"));
+        let text = format!("data_dir = '{}'\nlisten = '{new}:7070'\n", dir.display());
+        std::fs::write(&config, text).unwrap();
+        agents.push(Process::start("agent", &config, false));
+    }
+    std::fs::write(cluster.path("copy.toml"), file).unwrap();
+    (network, agents)
+}
+
+#[test]
+fn copies_start_no_process_and_say_why() {
+    let cluster = production();
+    let (network, _copies) = boot_copies(&cluster);
+    let copy = format!("--cluster copy.toml --coordinator {}:7000", network.address(0));
+    let state = cluster.ask(&format!("state {copy}")).out;
+    assert!(state.contains("this machine stays out of the cluster"), "{state}");
+    cluster.expect_refusal(&format!("start {copy} --timeout 1"), "stays out");
+    cluster.expect_refusal(&format!("rebuild-catalog {copy} --force -a"), "stays out");
+    assert_eq!(cluster.shell("ls copy?/instances/*.log").out, "");
+}
+
+#[test]
+fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
+    let mut cluster = production();
+    let before = cluster.state().unwrap();
+    let (_network, _copies) = boot_copies(&cluster);
+    let readdress = "start --cluster copy.toml --readdress --timeout 10";
+    cluster.expect_refusal(readdress, "still answers at its old address");
+    cluster.expect_refusal("start --cluster cluster.toml --new-id", "is not a copy");
+    cluster.write(20);
+    cluster.wait_in_sync();
+    assert_eq!(cluster.state().unwrap()["cluster"], before["cluster"]);
+}
+
+/// Sockets at the addresses that a cluster has left.
+struct OldAddresses(Vec<(TcpListener, UdpSocket)>);
+
+impl OldAddresses {
+    fn watch(old: &LoopbackNetwork) -> Self {
+        let at = |host| [7070, 7000, 6000, 8000].map(|port| (old.address(host), port));
+        let bind = |at: (String, u16)| {
+            // The kernel closes the sockets of a killed process in the background.
+            let mut sockets = None;
+            wait_until(|| {
+                sockets = TcpListener::bind(&at).ok().zip(UdpSocket::bind(&at).ok());
+                sockets.is_some()
+            });
+            sockets.unwrap()
+        };
+        Self((0..3).flat_map(at).map(bind).collect())
+    }
+
+    fn assert_untouched(&self) {
+        for (listener, socket) in &self.0 {
+            listener.set_nonblocking(true).unwrap();
+            socket.set_nonblocking(true).unwrap();
+            assert!(listener.accept().is_err(), "{listener:?} was dialled");
+            assert!(socket.recv(&mut [0; 512]).is_err(), "{socket:?} got a datagram");
+        }
+    }
+}
+
+#[test]
+fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
+    let (shared, keys) = (tempfile::tempdir().unwrap(), format!("{ARCHIVED}\n{STANDBY}"));
+    let mut cluster = site(&shared, (3, 3), &keys);
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.write(200);
+    wait_archived(&cluster);
+    let original = cluster.state().unwrap()["cluster"].clone();
+    // The directories of hosts that crashed are what images of them would hold.
+    (1..=3).for_each(|host| cluster.kill_host(host));
+    let old = cluster.renumber(3, &format!("{PATIENT}\n{keys}"));
+    cluster.shell("cp cluster.toml copy.toml").ok();
+    let list = "find /backups/ -type f -printf '%p %s %T@\\n' | sort";
+    let (archive, old_addresses) = (cluster.shell(list).ok(), OldAddresses::watch(&old));
+    (1..=3).for_each(|host| cluster.start_agent(host));
+
+    let mut copy = situation("Copy a cluster");
+    copy.run(&mut cluster, "--new-id");
+    copy.run(&mut cluster, "recover -a");
+    wait_until(|| cluster.ask("recover -r -a").code == Some(0));
+    cluster.wait_in_sync();
+    copy.run(&mut cluster, "state");
+    cluster.write(20);
+    let state = cluster.state().unwrap();
+    assert_ne!(state["cluster"], original);
+    assert!(state["archive"].is_null(), "{state}");
+    // The standby and the voters belong to the new cluster, too.
+    cluster.kill_host(1);
+    cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
+    cluster.wait_for_state("-e", "Roles Switched");
+    cluster.assert_all_rows();
+    old_addresses.assert_untouched();
+    assert_eq!(cluster.shell(list).ok(), archive);
+}
+
+/// A coordinator that ran on a copy leaves such backups with the agents of the original.
+#[tokio::test]
+async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the_voters() {
+    let mut cluster = Hosts::cluster((3, 3), PATIENT);
+    let target = nameless(&cluster, "sdw1:7070", -1, Role::Operator);
+    let agent = KnownCluster::default().connect(&target).await.unwrap();
+    let stop = AgentRequest::SetRunning { dbid: Dbid(1), up: false };
+    ask(&agent, &stop.encode().unwrap()).await.unwrap();
+    cluster.wait_for_state("--agent sdw1:7070", "was stopped");
+    std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
+    // Nothing kept the first connection alive while this thread waited.
+    let agent = KnownCluster::default().connect(&target).await.unwrap();
+    let inventory = ask(&agent, &AgentRequest::Inspect.encode().unwrap()).await.unwrap();
+    let Ok(AgentResponse::Inventory { cluster: id, coordinator_epoch, catalog_backup, .. }) =
+        AgentResponse::decode(&inventory)
+    else {
+        panic!("no inventory")
+    };
+    let mut backup = CatalogBackup::decode(&catalog_backup.body).unwrap();
+    backup.voters = (1..=3).map(|host| vec![cluster.localize(&format!("sdw{host}:1"))]).collect();
+    let order = AgentRequest::SetDesiredStates {
+        number: u64::MAX,
+        cluster: id,
+        coordinator_epoch,
+        specs: Vec::new(),
+        catalog_backup: backup.encode().unwrap(),
+    };
+    ask(&agent, &order.encode().unwrap()).await.unwrap();
+
+    cluster.ask("rebuild-catalog --cluster cluster.toml --force -a").ok();
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
