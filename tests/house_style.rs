@@ -445,6 +445,54 @@ fn pages_name_only_what_is_there() -> io::Result<()> {
     Ok(())
 }
 
+/// The pages in which every claim names its tests.
+const CLAIMS: [&str; 2] = ["SECURITY.md", "docs/guarantees.md"];
+
+/// The names of all tests that run by default, and of the parts of `.ci/run`.
+fn tests_and_parts() -> io::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    for file in files(".rs")? {
+        let mut is_test = false;
+        for (_, line) in code(&file) {
+            is_test |= line == "#[test]" || line.starts_with("#[tokio::test");
+            is_test &= !line.starts_with("#[ignore");
+            if let Some((_, name)) = named(line).first().filter(|_| is_test) {
+                names.insert((*name).to_owned());
+                is_test = false;
+            }
+        }
+    }
+    let script = fs::read_to_string(root().join(".ci/run"))?;
+    let parts = script.lines().filter_map(|line| line.strip_prefix("part ")?.split(' ').next());
+    names.extend(parts.map(str::to_owned));
+    Ok(names)
+}
+
+#[test]
+fn every_claim_names_a_test_that_exists() -> io::Result<()> {
+    let quoted = |text: &str| Vec::from_iter(text.split('`').skip(1).step_by(2).map(str::to_owned));
+    let (known, mut found) = (tests_and_parts()?, Vec::new());
+    for page in CLAIMS {
+        let mut needs_tests = false;
+        for line in fs::read_to_string(root().join(page))?.lines() {
+            // No setting and no function on these pages has a name of five words.
+            let mut names = quoted(line);
+            names.retain(|name| name.matches('_').count() >= 4);
+            needs_tests &= line.starts_with('|');
+            if needs_tests && !line.starts_with("|-") {
+                let cell = quoted(line.rsplit('|').nth(1).unwrap_or_default());
+                found.extend(cell.is_empty().then(|| format!("{page}: no test: {line}")));
+                names.extend(cell);
+            }
+            needs_tests |= line.ends_with("| tests |");
+            let missing = BTreeSet::from_iter(names).into_iter().filter(|it| !known.contains(it));
+            found.extend(missing.map(|name| format!("{page}: there is no test {name}")));
+        }
+    }
+    none(&found);
+    Ok(())
+}
+
 /// Words of an earlier private dialect, in lower case. ARCHITECTURE.md has the words to use.
 const RETIRED: &[&str] = &[
     "anew",

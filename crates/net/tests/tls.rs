@@ -144,6 +144,14 @@ async fn invalid_certificates_are_refused_before_any_event() {
         long.chain.push(h3.der().clone());
         long
     };
+    let of_a_forged_host = {
+        let forged = CertificateAuthority::below(&h1, "h9", 90);
+        let mut long = authority.sign(good.clone(), Some(&forged));
+        long.chain.push(h1.der().clone());
+        long
+    };
+    let mut two_names = good.clone();
+    two_names.subject_alt_names.extend(params_for(&instance(B), 11).subject_alt_names);
     let stranger = CertificateAuthority::new();
     let cases = [
         ("expired", authority.sign(valid_between(good.clone(), -2, -1), Some(&h1))),
@@ -156,6 +164,8 @@ async fn invalid_certificates_are_refused_before_any_event() {
         ("an instance by nobody", authority.sign(good.clone(), None)),
         ("no name", authority.sign(params_for("https://example.org", 9), None)),
         ("two hosts", of_two_hosts),
+        ("of an authority below a host", of_a_forged_host),
+        ("two names", authority.sign(two_names, Some(&h1))),
     ];
     let count = cases.len() as u64;
     for (what, credentials) in cases {
@@ -171,8 +181,8 @@ async fn invalid_certificates_are_refused_before_any_event() {
     assert_eq!((seen.protocol_violations, seen.closed, seen.opened), (count + 1, count + 1, 0));
 }
 
-/// Connects with these certificates while accepting any server, and returns the final error.
-async fn refusal_for(listener: &Listener, shown: Option<Credentials>) -> String {
+/// Returns a client that shows any credentials, and resumes sessions if a server lets it.
+fn bare_client(shown: Option<Credentials>) -> tokio_rustls::TlsConnector {
     use rustls::ClientConfig;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -184,9 +194,13 @@ async fn refusal_for(listener: &Listener, shown: Option<Credentials>) -> String 
         Some(Credentials { chain, key, .. }) => client.with_client_auth_cert(chain, key).unwrap(),
         None => client.with_no_client_auth(),
     };
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
+    tokio_rustls::TlsConnector::from(Arc::new(client))
+}
+
+/// Returns the error that a peer with these credentials gets.
+async fn refusal_for(listener: &Listener, shown: Option<Credentials>) -> String {
     let stream = TcpStream::connect(listener.local_addr()).await.unwrap();
-    let mut stream = connector.connect("any".try_into().unwrap(), stream).await.unwrap();
+    let mut stream = bare_client(shown).connect("any".try_into().unwrap(), stream).await.unwrap();
     // Data behind the handshake has no effect either.
     drop(stream.write_all(&head(&hello(Role::Client, InstanceId::default()))).await);
     let error = stream.read_to_end(&mut Vec::new()).await.unwrap_err();
@@ -401,4 +415,36 @@ async fn run_tcp_reports_a_failed_tls_handshake() {
     let stream = TcpStream::connect(listener.local_addr()).await.unwrap();
     assert!(!run_tcp(stream, "b".into(), Side::Dialled, &a, &on_event).await);
     assert!(events.try_next().is_none());
+}
+
+#[tokio::test]
+async fn no_session_is_resumed() {
+    let Pair { authority, b, .. } = pair();
+    let (listener, mut acceptor) = listen(&b).await;
+    let client = bare_client(Some(authority.sign(params_for("outrigger:client:app", 9), None)));
+    for _ in 0..2 {
+        let stream = TcpStream::connect(listener.local_addr()).await.unwrap();
+        let mut stream = client.connect("any".try_into().unwrap(), stream).await.unwrap();
+        assert_eq!(stream.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full));
+        // A ticket would arrive before the connection closes.
+        acceptor.connected().await.close();
+        drop(stream.read_to_end(&mut Vec::new()).await);
+        acceptor.closed().await;
+    }
+}
+
+#[tokio::test]
+async fn older_versions_of_tls_are_refused() {
+    const ALERT: u8 = 21;
+    const PROTOCOL_VERSION: u8 = 70;
+    let (listener, _acceptor) = listen(&pair().b).await;
+    // A ClientHello of TLS 1.2 that offers ECDHE, ECDSA and AES-128-GCM (RFC 5246, 7.4.1.2).
+    let extensions = [0, 13, 0, 4, 0, 2, 4, 3, 0, 10, 0, 4, 0, 2, 0, 23, 0, 11, 0, 2, 1, 0];
+    let head = [22, 3, 1, 0, 69, 1, 0, 0, 65, 3, 3];
+    let hello = [&head[..], &[7; 32], &[0, 0, 2, 0xC0, 0x2B, 1, 0, 0, 22], &extensions].concat();
+    let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
+    stream.write_all(&hello).await.unwrap();
+    let mut answer = [0; 7];
+    stream.read_exact(&mut answer).await.unwrap();
+    assert_eq!((answer[0], answer[6]), (ALERT, PROTOCOL_VERSION));
 }

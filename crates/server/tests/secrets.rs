@@ -111,6 +111,7 @@ fn pages_are_served_only_under_the_names_of_their_host() {
     start_with_pages(&mut hosts, "metrics_hosts = ['status.example']");
     hosts.start_agent(2);
     hosts.ask("init cluster.toml -a").ok();
+    hosts.ask("kv put HUSH HUSH").ok();
     let own = hosts.shell("uname -n").ok();
     // The agent, the coordinator and an instance.
     for port in [17070, 17000, 16000] {
@@ -122,6 +123,7 @@ fn pages_are_served_only_under_the_names_of_their_host() {
         }
         for path in ["/metrics", "/status.json", "/targets", "/"] {
             assert_eq!(status(path, "rebound.example"), "421", "{port} {path}");
+            assert!(!fetch(&hosts, port, path, "localhost").contains("HUSH"));
         }
         wait_until(|| status("/health", "load-balancer.example") == "200");
     }

@@ -110,4 +110,6 @@ fn a_public_port_in_plaintext_needs_the_plaintext_key() {
     let said = file("said", "plaintext = true\n");
     let coordinator = Process::start("coordinator", Path::new(&said), true);
     assert!(coordinator.address.starts_with("0.0.0.0:"));
+    let log = home.path().join("said.log");
+    wait_until(|| std::fs::read_to_string(&log).unwrap().contains("PLAINTEXT"));
 }

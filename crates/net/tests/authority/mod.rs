@@ -64,6 +64,12 @@ impl CertificateAuthority {
         CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &self.issuer).unwrap()
     }
 
+    /// Creates an issuing certificate that a host has signed.
+    pub(crate) fn below(host: &Issuer, name: &str, number: u8) -> Issuer {
+        let params = issuing(params_for(&format!("outrigger:host:{name}"), number), 0);
+        CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), host).unwrap()
+    }
+
     /// Creates a certificate, signed by `host` or by the certificate authority itself.
     pub(crate) fn sign(&self, params: CertificateParams, host: Option<&Issuer>) -> Credentials {
         let key = KeyPair::generate().unwrap();

@@ -228,6 +228,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_certificate_is_renewed_after_half_of_its_life() -> Result<(), Error> {
+        let dir = tempfile::tempdir().unwrap();
+        let host = Subject { kind: "host", name: "h1".to_owned() };
+        let folder =
+            IdentityFolder::new(&CertificateAuthority::open(dir.path())?.sign(&host, 365)?);
+        let (kind, stamp) = (ProcessKind::Agent, folder.stamp());
+        let tls = Tls::new(folder.read()?.credentials(kind, CERTIFICATE_LIFETIME)?).unwrap();
+        let mut renewer = CertificateRenewer::new(tls, folder, kind, stamp);
+        renewer.created -= CERTIFICATE_LIFETIME / 2;
+        assert!(matches!(renewer.renew_if_due(), Some(Ok(()))));
+        assert!(renewer.renew_if_due().is_none());
+        Ok(())
+    }
+
+    #[test]
     fn unusable_files_are_reported_once_and_used_once_fixed() -> Result<(), Error> {
         let dir = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::open(dir.path())?;
