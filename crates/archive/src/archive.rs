@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use ring::digest::{SHA256, digest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_128;
 
 use crate::document::{Checked, MAX_MANIFEST_BYTES, decode_index, decode_manifest, encode};
 use crate::envelope::{ENVELOPE_BYTES, Keys};
@@ -42,14 +42,20 @@ pub enum Rule {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ObjectRef {
     pub(crate) name: String,
-    /// Length and XXH3-128 of the payload.
+    /// Length and SHA-256 of the payload.
     pub(crate) bytes: u64,
-    pub(crate) hash: u128,
+    pub(crate) hash: [u8; 32],
+}
+
+/// Returns the hash that identifies a payload. It is cryptographic because clients choose what a
+/// snapshot contains, and a chunk with a known hash is not uploaded again.
+pub(crate) fn content_hash(payload: &[u8]) -> [u8; 32] {
+    digest(&SHA256, payload).as_ref().try_into().unwrap_or_default()
 }
 
 impl ObjectRef {
     pub(crate) fn new(name: String, payload: &[u8]) -> Self {
-        Self { name, bytes: payload.len() as u64, hash: xxh3_128(payload) }
+        Self { name, bytes: payload.len() as u64, hash: content_hash(payload) }
     }
 }
 
@@ -119,7 +125,7 @@ impl Archive {
     }
 
     /// Reads the key file for each object, so that a new key needs no restart.
-    fn keys(&self) -> Result<Keys> {
+    pub(crate) fn keys(&self) -> Result<Keys> {
         Keys::read(self.key_file.as_deref())
     }
 
@@ -280,7 +286,7 @@ fn copy_of(name: &str) -> String {
 }
 
 fn checked(object: &ObjectRef, payload: Bytes) -> Result<Bytes> {
-    if payload.len() as u64 == object.bytes && xxh3_128(&payload) == object.hash {
+    if payload.len() as u64 == object.bytes && content_hash(&payload) == object.hash {
         return Ok(payload);
     }
     Err(ArchiveError::corrupt(&object.name, "is not the object that the manifest names"))

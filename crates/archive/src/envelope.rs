@@ -4,7 +4,7 @@
 //! |---|---|
 //! | any | payload |
 //! | 16, 32, 8 | only if encrypted: tag of AES-256-GCM, salt, id of the key |
-//! | 1, 1 | whether it is encrypted; format version, 2 |
+//! | 1, 1 | whether it is encrypted; format version, 3 |
 //! | 4 | CRC-32 of the object's name and all bytes before, little-endian |
 //!
 //! The checksum needs no key, so a wrong key is told apart from corruption. Checksum and tag cover
@@ -17,11 +17,11 @@ use outrigger_wal::disk::private;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
-use ring::{digest, error::Unspecified};
+use ring::{digest, error::Unspecified, hmac};
 
 use crate::error::{ArchiveError, Result};
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// An envelope adds at most this to its payload.
 pub(crate) const ENVELOPE_BYTES: u64 = 64;
 
@@ -64,6 +64,19 @@ impl Keys {
             String::from_utf8_lossy(&text).split_whitespace().map(key).collect();
         let keys = keys.filter(|keys| !keys.is_empty()).map(Self);
         keys.ok_or_else(|| invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`"))
+    }
+
+    /// Returns the name for a payload with this hash, in hexadecimal digits.
+    ///
+    /// Names are not encrypted. With a key the name is therefore an HMAC of the hash, so that
+    /// someone who lists the archive cannot confirm a guess of its contents.
+    pub(crate) fn name(&self, hash: &[u8; 32]) -> Result<String> {
+        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let Some(key) = self.0.first() else { return Ok(hex(hash)) };
+        let secret = Salt::new(HKDF_SHA256, &[]).extract(&key.0);
+        let key = secret.expand(&[b"outrigger archive name"], hmac::HMAC_SHA256);
+        let key = key.map_err(|Unspecified| ArchiveError::local("no key can be derived"))?;
+        Ok(hex(hmac::sign(&key.into(), hash).as_ref()))
     }
 
     pub(crate) fn seal(&self, name: &str, mut bytes: Vec<u8>) -> Result<Bytes> {

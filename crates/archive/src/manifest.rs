@@ -77,14 +77,6 @@ impl Manifest {
         format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::folder(self.shard), self.generation)
     }
 
-    /// Names an object by its contents.
-    pub(crate) fn hashed(&self, kind: &str, payload: &[u8]) -> ObjectRef {
-        let object = ObjectRef::new(String::new(), payload);
-        let name =
-            format!("{}/{kind}/{:032x}.{}", Self::folder(self.shard), object.hash, self.generation);
-        ObjectRef { name, ..object }
-    }
-
     /// Returns the generation in which an object was uploaded.
     pub(crate) fn generation_of(name: &str) -> Option<u64> {
         name.rsplit_once('.')?.1.parse().ok()
@@ -149,6 +141,22 @@ impl Archive {
         })
     }
 
+    /// Names an object by its contents.
+    pub(crate) fn hashed(
+        &self,
+        manifest: &Manifest,
+        kind: &str,
+        payload: &[u8],
+    ) -> Result<ObjectRef> {
+        let object = ObjectRef::new(String::new(), payload);
+        let (directory, hash) =
+            (Manifest::folder(manifest.shard), self.keys()?.name(&object.hash)?);
+        Ok(ObjectRef {
+            name: format!("{directory}/{kind}/{hash}.{}", manifest.generation),
+            ..object
+        })
+    }
+
     /// Uploads a list of extents or chunks.
     pub(crate) fn create_index(
         &self,
@@ -156,7 +164,7 @@ impl Archive {
         list: &impl Serialize,
     ) -> Result<ObjectRef> {
         let payload = encode(list, MAX_INDEX_BYTES)?;
-        let object = manifest.hashed("index", &payload);
+        let object = self.hashed(manifest, "index", &payload)?;
         self.create_hashed(&object, payload)?;
         Ok(object)
     }

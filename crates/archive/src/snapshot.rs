@@ -50,7 +50,7 @@ pub(crate) fn upload(
     let mut chunks = Vec::new();
     let mut add = |place, payload: Vec<u8>| {
         archive.check_running()?;
-        let new = manifest.hashed("state", &payload);
+        let new = archive.hashed(manifest, "state", &payload)?;
         let object = known.get(&new.hash).cloned().unwrap_or(new);
         if present.insert(object.name.clone()) {
             archive.create_hashed(&object, payload)?;

@@ -12,9 +12,8 @@ use std::path::Path;
 use outrigger_wal::disk::plain::{free_bytes, make_dir};
 use outrigger_wal::disk::private;
 use rustix::fs::{Advice, fadvise};
-use xxhash_rust::xxh3::xxh3_128;
 
-use crate::archive::{Archive, ObjectRef};
+use crate::archive::{Archive, ObjectRef, content_hash};
 use crate::error::{ArchiveError, Result};
 use crate::objects::MAX_OBJECT_BYTES;
 use crate::snapshot::Chunk;
@@ -67,10 +66,10 @@ pub(super) fn download(
     })
 }
 
-fn existing_hash(path: &Path, offset: u64, object: &ObjectRef) -> Option<u128> {
+fn existing_hash(path: &Path, offset: u64, object: &ObjectRef) -> Option<[u8; 32]> {
     let file = File::open(path).ok()?;
     file.metadata().ok()?.len().checked_sub(offset.checked_add(object.bytes)?)?;
     let mut bytes = vec![0; usize::try_from(object.bytes.min(MAX_OBJECT_BYTES)).ok()?];
     file.read_exact_at(&mut bytes, offset).ok()?;
-    Some(xxh3_128(&bytes))
+    Some(content_hash(&bytes))
 }

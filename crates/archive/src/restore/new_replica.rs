@@ -8,6 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use outrigger_replica::control::{ControlFile, Identity};
+use outrigger_replica::slot::SlotFormat;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions, make_dir, move_to, remove_all};
 use outrigger_wal::disk::{DiskError, DiskExt, DiskOp, FileId};
@@ -27,6 +28,7 @@ use crate::timeline::Position;
 pub const STAGING_DIR: &str = "restore";
 /// The file in it that has the end of the restored log, once the store is durable.
 pub(super) const COMPLETE: &str = "complete";
+const COMPLETE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORE\r\n\x1a\n", version: 1 };
 
 /// Returns the start of the new log. It is a boundary for segments of any size.
 const fn log_start(end: Position) -> Lsn {
@@ -86,10 +88,18 @@ pub fn stage(
     store.advance(log_start(plan.end));
     store.checkpoint()?;
     drop(store);
-    write_durably(
-        &dir.join(COMPLETE),
-        &postcard::to_stdvec(&plan.end).map_err(ArchiveError::local)?,
-    )
+    let end = postcard::to_stdvec(&plan.end).map_err(ArchiveError::local)?;
+    write_durably(&dir.join(COMPLETE), &COMPLETE_FORMAT.encode(0, &end))
+}
+
+/// Reads the end of the restored log, from which the start and the hash of the new log follow.
+fn read_end(path: &Path) -> Result<Position> {
+    let file = Bytes::from(std::fs::read(path).map_err(ArchiveError::file(path))?);
+    let end = COMPLETE_FORMAT.decode(&file).ok();
+    end.and_then(|(_, end)| postcard::from_bytes(&end).ok()).ok_or_else(|| {
+        let path = path.display();
+        ArchiveError::Local(format!("{path} is corrupt; restore again into an empty directory"))
+    })
 }
 
 /// Turns a staged data directory into a replica with these ids, in the place of `Replica::init`.
@@ -101,9 +111,7 @@ pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
     let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
     let dir = data_dir.join(STAGING_DIR);
     if !data_dir.join(FileId::Control(0).name()).exists() {
-        let path = dir.join(COMPLETE);
-        let end = std::fs::read(&path).map_err(ArchiveError::file(&path))?;
-        let end = postcard::from_bytes(&end).map_err(ArchiveError::local)?;
+        let end = read_end(&dir.join(COMPLETE))?;
         if !data_dir.join("store").exists() {
             move_to(&dir.join("store"), &data_dir.join("store")).map_err(ArchiveError::local)?;
         }

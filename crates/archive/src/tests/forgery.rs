@@ -1,5 +1,6 @@
 //! Objects with a valid checksum and arbitrary contents, and objects of any size.
 
+use outrigger_replica::control::Identity;
 use outrigger_replica::store::memory::MemoryStore;
 use outrigger_wal::ClusterId;
 
@@ -172,4 +173,23 @@ fn the_length_of_an_index_is_checked_before_its_entries_are_decoded() {
     let manifest = site.archive.manifest(0).unwrap();
     let index = site.archive.create_index(&manifest, &(1_u64 << 24)).unwrap();
     assert!(site.archive.read_index::<Vec<()>>(&index).is_err());
+}
+
+#[test]
+fn a_staged_restore_with_any_flipped_bit_in_its_position_creates_no_replica() {
+    let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
+    let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
+    let open = |_: &std::path::Path| Ok(std::sync::Arc::new(MemoryStore::default()) as _);
+    restore::stage(&site.archive, &plan, dir.path(), &open, &[], &mut |_| {}).unwrap();
+    let identity = Identity { segment_bytes: 1 << 20, ..Identity::default() };
+    let path = dir.path().join(restore::STAGING_DIR).join("complete");
+    let sound = std::fs::read(&path).unwrap();
+    for at in 0..sound.len() {
+        let mut flipped = sound.clone();
+        flipped[at] ^= 1;
+        std::fs::write(&path, flipped).unwrap();
+        assert!(restore::create_replica(dir.path(), identity).is_err(), "byte {at}");
+    }
+    std::fs::write(&path, sound).unwrap();
+    restore::create_replica(dir.path(), identity).unwrap();
 }

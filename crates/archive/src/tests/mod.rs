@@ -3,6 +3,7 @@
 //! Several of these faults once lost data: a copy of the disks took the archive over, a clock that
 //! jumped ahead expired the history, and a deletion took the pins of a listed restore point.
 
+mod chunk_names;
 mod forgery;
 mod site;
 
