@@ -51,7 +51,7 @@ pub(crate) struct GroupOptions {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Accounts {
     balances: BTreeMap<u64, u64>,
-    values: BTreeMap<u64, Vec<u8>>,
+    values: BTreeMap<u64, String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -74,7 +74,7 @@ impl StateMachine for Accounts {
                 *balance
             }
             Command::Store { first, values } => {
-                let value = |key| (key, vec![b'v'; VALUE_BYTES]);
+                let value = |key| (key, "v".repeat(VALUE_BYTES));
                 self.values.extend((first..first + values).map(value));
                 values
             }

@@ -153,6 +153,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
             .await
         {
             Attempt::Replied(reply) => Ok(reply),
+            Attempt::SessionEnded => Err(WriteError::SessionEnded),
             Attempt::NotWritten(reason) => Err(WriteError::NotWritten { reason }),
             Attempt::InDoubt(reason) | Attempt::ReplyLost(reason) => {
                 Err(WriteError::InDoubt { reason })

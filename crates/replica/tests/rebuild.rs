@@ -11,7 +11,7 @@ use outrigger_replica::rebuild::protocol::{BackupRequest, BackupResponse, OpenPa
 use outrigger_replica::rebuild::{
     BackupServer, BackupServerOptions, Mode, NextAction, Plan, RebuildError, Staging, Target,
 };
-use outrigger_replica::store::StateStore;
+use outrigger_replica::store::{Rows, StateStore};
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros};
@@ -41,6 +41,27 @@ fn a_full_rebuild_reproduces_its_source() {
     assert!(log_start > 0, "this test needs a log with several segments");
     assert_eq!(primary.held.len(), 1, "the log is retained until the replica streams");
     assert!(primary.held.values().all(|from| from.0 == log_start));
+}
+
+/// Two words of the value cancel XXH3's public constants, so their upper halves can be exchanged
+/// without changing that hash of the range.
+#[test]
+fn a_client_cannot_make_a_stale_range_pass_for_the_current_one() {
+    let value = |first: &[u8], second: &[u8]| {
+        // The row fills a range of 4,096 bytes: key and value, each after its length.
+        let mut range = [&[2, 0, 0, 0][..], b"rk", &4086_u32.to_le_bytes(), &[b'.'; 4086]].concat();
+        range[64..72].copy_from_slice(&[b"\x7c\x01\x81\x2c", first].concat());
+        range[128..136].copy_from_slice(&[b"\xde\xd4\x6d\xe9", second].concat());
+        range
+    };
+    let (old, new) = (value(b"0001", b"9999"), value(b"9999", b"0001"));
+    assert_eq!(xxhash_rust::xxh3::xxh3_128(&old), xxhash_rust::xxh3::xxh3_128(&new));
+    let (mut primary, mut wire) = (Primary::new(1), Wire::new(1));
+    primary.put("k", &old[10..]);
+    let mut folder = Folder::replica_of(&mut primary);
+    primary.put("k", &new[10..]);
+    wire.run(&mut primary, &mut folder, plan(), unchanged).unwrap();
+    assert_eq!(folder.store.unwrap().get(b"k").unwrap().unwrap(), new[10..]);
 }
 
 #[test]

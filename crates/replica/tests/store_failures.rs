@@ -35,6 +35,7 @@ enum Gate {
     Broken,
     PanicInApply,
     PanicInCheckpoint,
+    UnreadableCheckpoint,
 }
 
 /// A store that blocks while the gate is shut, reports a full disk, or fails.
@@ -87,6 +88,9 @@ impl StateStore for GatedStore {
         assert!(*self.gate.lock() != Gate::PanicInCheckpoint, "a defect");
         if *self.gate.lock() == Gate::Full {
             return Err(disk_full());
+        }
+        if *self.gate.lock() == Gate::UnreadableCheckpoint {
+            return Err(StoreError::UnreadableSnapshot { reason: "a defect".to_owned() });
         }
         self.inner.checkpoint()
     }
@@ -312,6 +316,29 @@ fn a_closed_replica_reports_records_in_doubt() {
     let pending = a.append(put(1)).expect("serves");
     assert!(matches!(a.close(), Err(ReplicaError::InDoubt { .. })));
     assert!(matches!(pending.wait(), CommitOutcome::InDoubt { .. }));
+}
+
+#[test]
+fn a_replica_serves_and_tells_why_while_its_checkpoints_cannot_be_read_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let register = Arc::new(Register::default());
+    let (a, store) = open_with(&dir.path().join("a"), 1, &register, 1);
+    store.set(Gate::UnreadableCheckpoint);
+    register.serve_alone(&a);
+    assert!(a.wait_serving(TIMEOUT));
+    let mut sequences = 1..10_000;
+    let mut write_until_refused_is = |expected: bool| {
+        while a.status().checkpoint_refused.is_some() != expected {
+            let pending = a.append(put(sequences.next().expect("the status changes")));
+            assert!(pending.expect("serves").wait().is_committed());
+        }
+    };
+    write_until_refused_is(true);
+    assert_eq!(store.checkpointed(), Lsn::ZERO);
+    store.set(Gate::Open);
+    write_until_refused_is(false);
+    assert!(store.checkpointed() > Lsn::ZERO);
+    a.close().expect("closes");
 }
 
 /// A panic used to end its thread only. The primary went on to commit, and applied nothing.

@@ -33,7 +33,7 @@ use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ciborium::Value;
-use outrigger_node::state_machine::StateMachine;
+use outrigger_node::state_machine::{StateMachine, copy_through_snapshot};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
@@ -191,7 +191,7 @@ struct Replica<S: StateMachine> {
 impl<S: StateMachine> UserState for Replica<S> {
     fn apply(&mut self, lsn: Lsn, (client, sequence): WriteId) -> Result<(), String> {
         if let Some(cause) = &self.broken {
-            return Err(format!("a snapshot of the state cannot be read again: {cause}"));
+            return Err(cause.clone());
         }
         let machine = &self.run.machine;
         let Some(draw) = &machine.commands else { return Ok(()) };
@@ -214,8 +214,7 @@ impl<S: StateMachine> UserState for Replica<S> {
 
     fn duplicate(&self) -> Box<dyn UserState> {
         // As a snapshot does it. So each replica has its own order of a `HashMap`, too.
-        let encoded = postcard::to_stdvec(&self.state);
-        let (state, broken) = match encoded.and_then(|encoded| postcard::from_bytes(&encoded)) {
+        let (state, broken) = match copy_through_snapshot(&self.state) {
             Ok(state) => (state, self.broken.clone()),
             Err(error) => (self.state.clone(), Some(error.to_string())),
         };

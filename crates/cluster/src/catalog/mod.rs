@@ -177,6 +177,10 @@ impl StateStore for Catalog {
             inner.check()?;
             (image::encode(&inner.state, inner.applied), inner.applied)
         };
+        // ORDER: decoded before it replaces the checkpoint, for which log is recycled.
+        if let Ok(Err(error)) = body.as_ref().map(|body| image::decode(body)) {
+            return Err(StoreError::UnreadableSnapshot { reason: error.to_string() });
+        }
         let result = body.map_err(other).and_then(|body| file.save(&body).map_err(other));
         let mut inner = self.inner.write();
         result.map_err(|error| inner.fail(error))?;

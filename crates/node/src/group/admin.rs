@@ -44,6 +44,8 @@ pub struct NodeReport {
     pub trouble: Option<String>,
     /// What it waits for before it can work.
     pub waiting: Option<String>,
+    /// Why its latest snapshot could not be read back, so that its log grows.
+    pub snapshot_refused: Option<String>,
     /// The version of Outrigger in its program.
     pub version: String,
 }
@@ -68,6 +70,7 @@ impl NodeReport {
             replicas: replicas.collect(),
             trouble: node.failed.or(node.disk_full),
             waiting: node.waiting,
+            snapshot_refused: node.snapshot_refused,
             version: Release::own().version,
         }
     }

@@ -461,6 +461,7 @@ async fn watch_replica(weak: Weak<Member>) {
                 shown.role = role;
                 shown.primary_client_address = member.client_address_of(&shown.primary);
                 shown.disk_full.clone_from(&status.disk_full);
+                shown.snapshot_refused.clone_from(&status.checkpoint_refused);
                 shown.failed = shown.failed.take().or_else(|| status.failed.clone());
             }
             primary.clone_from(&shown.primary);

@@ -72,6 +72,7 @@ use self::protocol::{MemberChange, NodeRequest, NodeResponse};
 use self::running::Running;
 use crate::error::Error;
 use crate::identity::{self, ProcessKind};
+use crate::state_machine::encoding::decode_message;
 pub use crate::state_machine::write::WriteError;
 use crate::state_machine::write::{Attempt, encode_command};
 use crate::state_machine::{ReplicatedState, WriteName};
@@ -119,6 +120,9 @@ pub struct NodeStatus {
     pub in_sync: usize,
     /// Why the log cannot grow, as text for people. Writes wait until the disk has space again.
     pub disk_full: Option<String>,
+    /// Why the node's latest periodic snapshot could not be read back. The node keeps serving, but
+    /// its log grows until a snapshot succeeds.
+    pub snapshot_refused: Option<String>,
     /// Why this node has failed, as text for people.
     pub failed: Option<String>,
 }
@@ -280,13 +284,12 @@ impl<S: ReplicatedState> Node<S> {
     /// As [`Node::write`], but the command takes effect at most once, however often this is
     /// repeated, and on whichever node. A repeated write gets the reply of the first one.
     ///
-    /// `session` should be random; each of its commands needs another `sequence`, in ascending
+    /// `session` must be unique; each of its commands needs another `sequence`, in ascending
     /// order. The group remembers the latest 256 replies of the latest 4,096 sessions, so use one
-    /// for each client, not for each command. Writes of a session that has ended are in doubt, and
-    /// have no effect.
+    /// for each client, not for each command. Writes of a session that has ended have no effect.
     ///
     /// # Errors
-    /// As [`Node::write`].
+    /// As [`Node::write`], or [`WriteError::SessionEnded`].
     pub async fn write_once(
         &self,
         session: u128,
@@ -352,7 +355,7 @@ impl<S: ReplicatedState> Node<S> {
     /// node also takes snapshots by itself, as its log grows.
     ///
     /// # Errors
-    /// The state machine has failed, or the snapshot cannot be written.
+    /// The state machine has failed, or the snapshot cannot be written or read back.
     pub async fn take_snapshot(&self) -> Result<(), ReplicaError> {
         let closed = || ReplicaError::Down("this node has no open replica".to_owned());
         let running = self.shared.running().ok_or_else(closed)?;
@@ -453,6 +456,7 @@ impl<S: ReplicatedState> Shared<S> {
             let reason = match self.attempt(name, &command, deadline).await {
                 Attempt::Replied(reply) => return Ok(reply),
                 Attempt::ReplyLost(reason) => return Err(WriteError::InDoubt { reason }),
+                Attempt::SessionEnded => return Err(WriteError::SessionEnded),
                 Attempt::NotWritten(reason) => reason,
                 Attempt::InDoubt(reason) => {
                     may_be_written = true;
@@ -483,11 +487,12 @@ impl<S: ReplicatedState> Shared<S> {
         }
         let request = NodeRequest::Write { name, command: command.to_vec() };
         match self.forwarder.forward(&self.local, &request, deadline).await {
-            NodeResponse::Written(reply) => match postcard::from_bytes(&reply) {
+            NodeResponse::Written(reply) => match decode_message(&reply) {
                 Ok(reply) => Attempt::Replied(reply),
                 Err(error) => Attempt::InDoubt(format!("the reply cannot be decoded: {error}")),
             },
             NodeResponse::ReplyLost(reason) => Attempt::ReplyLost(reason),
+            NodeResponse::SessionEnded => Attempt::SessionEnded,
             NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
             NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
             _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),

@@ -78,6 +78,8 @@ pub(super) enum NodeResponse {
     InDoubt(String),
     /// The write took effect, but its reply is lost.
     ReplyLost(String),
+    /// The session of a named write has ended.
+    SessionEnded,
     /// The members, or their roles, are as requested.
     Changed,
     /// They cannot change in this way.

@@ -13,6 +13,7 @@ use super::member::Member;
 use super::protocol::NodeResponse;
 use super::requests::{NodeRequests, NodeService};
 use crate::error::Error;
+use crate::state_machine::encoding::encode_message;
 use crate::state_machine::write::{Attempt, MAX_MESSAGE_BYTES, write};
 use crate::state_machine::{ReplicatedState, WriteName};
 
@@ -63,7 +64,7 @@ impl<S: ReplicatedState> NodeService for Running<S> {
         Box::pin(async move {
             let deadline = Instant::now() + self.member.local.config.write_timeout();
             match self.write(name, &command, deadline).await {
-                Attempt::Replied(reply) => match postcard::to_stdvec(&reply) {
+                Attempt::Replied(reply) => match encode_message(&reply) {
                     Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => NodeResponse::Written(reply),
                     Ok(reply) => NodeResponse::ReplyLost(format!(
                         "its reply has {} bytes, so only the primary can return it",
@@ -72,6 +73,7 @@ impl<S: ReplicatedState> NodeService for Running<S> {
                     Err(error) => NodeResponse::ReplyLost(error.to_string()),
                 },
                 Attempt::ReplyLost(reason) => NodeResponse::ReplyLost(reason),
+                Attempt::SessionEnded => NodeResponse::SessionEnded,
                 Attempt::NotWritten(reason) => NodeResponse::NotWritten(reason),
                 Attempt::InDoubt(reason) => NodeResponse::InDoubt(reason),
             }

@@ -160,6 +160,44 @@ async fn a_second_start_is_refused_before_it_touches_the_store() {
     assert_eq!(node.write(add("a")).await, Ok(2));
 }
 
+#[tokio::test]
+async fn an_ended_session_has_its_own_error_on_every_node() {
+    let group = Group::new(3);
+    let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    wait_for_role(&first, NodeRole::Primary).await;
+    assert_eq!(first.write_once(0, 1, add("a")).await, Ok(1));
+    let mut writers = tokio::task::JoinSet::new();
+    for session in 1..=4_096 {
+        let node = first.clone();
+        writers.spawn(async move { node.write_once(session, 1, add("a")).await.unwrap() });
+        if writers.len() == 256 {
+            std::mem::take(&mut writers).join_all().await;
+        }
+    }
+    for node in [&first, &second, &third] {
+        assert_eq!(node.write_once(0, 2, add("a")).await, Err(WriteError::SessionEnded));
+    }
+}
+
+#[tokio::test]
+async fn a_node_refuses_an_existing_database_and_opens_once_that_is_moved_away() {
+    use crate::state_machine::on_disk_tests::{Accounts, Command};
+    use crate::state_machine::{OnDisk, OnDiskStateMachine};
+    let group = Group::new(1);
+    let config = || NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers);
+    let store = group.dir.path().join("store");
+    std::fs::create_dir(&store).unwrap();
+    let existing = Accounts::open(&store).unwrap();
+    let mut transaction = existing.begin().unwrap();
+    Accounts::apply(&mut transaction, Command::Set(1, 5)).unwrap();
+    existing.commit(transaction).and_then(|()| existing.sync()).unwrap();
+    drop(existing);
+    Node::<OnDisk<Accounts>>::open(config()).await.unwrap_err();
+    assert_eq!(Accounts::open(&store).unwrap().balance(1), 5);
+    std::fs::remove_dir_all(&store).unwrap();
+    Node::<OnDisk<Accounts>>::open(config()).await.unwrap();
+}
+
 /// A node that has lost its files gets the state again, with the named writes.
 #[tokio::test]
 async fn a_state_on_disk_survives_the_loss_of_its_primary() {

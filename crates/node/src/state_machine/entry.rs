@@ -6,6 +6,8 @@ use outrigger_wal::format::Record;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::encoding::{decode_message, encode_message};
+
 const VERSION: u8 = 1;
 
 /// Name of a write that takes effect at most once.
@@ -48,12 +50,12 @@ pub(super) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), 
         ));
     }
     let (head, command) = postcard::take_from_bytes(body).map_err(unreadable)?;
-    Ok((head, catch_panic(record, || postcard::from_bytes(command))?.map_err(unreadable)?))
+    Ok((head, catch_panic(record, || decode_message(command))?.map_err(unreadable)?))
 }
 
 /// Encodes the reply of a named write.
 pub(super) fn encode_reply(record: &Record, reply: &impl Serialize) -> Result<Vec<u8>, StoreError> {
-    catch_panic(record, || postcard::to_stdvec(reply))?
+    catch_panic(record, || encode_message(reply))?
         .map_err(|error| failure(record, &error.to_string()))
 }
 

@@ -6,18 +6,25 @@
 //! - [`ReplicatedState`]: what both have in common
 //! - `write`: writes, and why they fail
 //! - `entry`: the records of the log
+//! - `encoding`: the bytes of states, commands and replies; `fingerprint` compares two states
 //! - `replies`: the callers that wait for a reply
 //! - `sessions`: the replies of named writes; `session_pairs`: the same on disk
 //! - `snapshot_file`: the durable copy of a state in memory
 
+pub(crate) mod encoding;
 mod entry;
+mod fingerprint;
 mod on_disk;
 #[cfg(test)]
 pub(crate) mod on_disk_tests;
+#[cfg(test)]
+mod ownership_tests;
 mod replies;
 mod session_pairs;
 mod sessions;
 mod snapshot_file;
+#[cfg(test)]
+mod snapshot_tests;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -29,6 +36,7 @@ use outrigger_replica::store::{StateStore, StoreError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use encoding::copy_through_snapshot;
 pub(crate) use entry::WriteName;
 pub use on_disk::{OnDisk, OnDiskStateMachine, OnDiskStore, Pairs};
 pub use replies::Replies;
@@ -42,7 +50,8 @@ pub use store::MachineStore;
 /// order of a `HashMap`.
 ///
 /// Snapshots are encoded from a clone, in the background. Commands wait while the state is cloned,
-/// so a large state should be cheap to clone.
+/// so a large state should be cheap to clone. A snapshot is CBOR, with fields and variants stored
+/// by name, and it replaces the previous one only after it was read back unchanged.
 ///
 /// ```
 /// use outrigger_node::state_machine::StateMachine;

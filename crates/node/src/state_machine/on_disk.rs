@@ -1,4 +1,13 @@
 //! State machines that store their state themselves, for example in a database on disk.
+//!
+//! The database belongs to the embedder, so only a mark that we wrote proves that its rows are
+//! ours. One pair holds that mark, and a transaction changes it together with the rows:
+//!
+//! | mark | the other rows | at the next start |
+//! |---|---|---|
+//! | the applied LSN | are the state at that LSN | they are used |
+//! | a restore has begun | are a part of a snapshot | they are removed, and the mark last |
+//! | none, or anything else | are somebody else's | the store refuses to open if there are any |
 
 use std::marker::PhantomData;
 use std::path::Path;
@@ -12,13 +21,18 @@ use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::entry::{self, Head};
 use super::replies::{Replies, WriteReply};
 use super::session_pairs::{Changes, StoredSessions};
 
-/// Key of the LSN up to which everything is applied. Only this replica has it.
-const APPLIED: &[u8] = &[0];
+/// Key of the mark. Only this replica has it.
+const MARK: &[u8] = &[0];
+/// The mark during a restore.
+const RESTORING: &[u8] = b"outrigger: restoring";
+/// The mark at any other time, followed by the LSN up to which everything is applied.
+const APPLIED_PREFIX: &[u8] = b"outrigger: applied ";
 /// Pairs that are restored or removed in one transaction.
 const PAIRS_PER_TRANSACTION: usize = 1_000;
 
@@ -50,7 +64,11 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     where
         Self: 'a;
 
-    /// Opens the state in a folder that belongs to it. The folder is empty at the first start.
+    /// Opens the state in a directory that belongs to it. The directory is empty at the first
+    /// start, and a rebuild replaces it as a whole.
+    ///
+    /// It may create tables, but no [`pairs`](Self::pairs): every pair comes from a command. A node
+    /// refuses a database that has others ([`StoreError::ForeignRows`]), and leaves it as it is.
     fn open(dir: &Path) -> Result<Self, StoreError>;
 
     /// Begins a transaction. There is one at a time.
@@ -104,18 +122,17 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     /// Opens the store in a folder, and creates the folder if it does not exist.
     ///
     /// # Errors
-    /// The state cannot be opened or read.
+    /// The state cannot be opened or read, or has rows that no command has written
+    /// ([`StoreError::ForeignRows`]).
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         outrigger_wal::disk::plain::make_dir(dir).map_err(StoreError::other)?;
         let machine = M::open(dir)?;
-        let found = machine.pairs(&KeyRange { from: Bytes::new(), to: Some(after(APPLIED)) })?;
-        let applied = match found.last().transpose()? {
-            Some((_, at)) => u64::from_be_bytes((&*at).try_into().map_err(StoreError::other)?),
-            // A restore was interrupted, or nothing was applied yet.
-            None => {
-                clear(&machine)?;
-                0
-            }
+        let mut mark = machine.pairs(&KeyRange { from: MARK.into(), to: Some(after(MARK)) })?;
+        let mark = mark.next().transpose()?.map(|(_, mark)| mark).unwrap_or_default();
+        let applied = match mark.strip_prefix(APPLIED_PREFIX) {
+            Some(at) => u64::from_be_bytes(at.try_into().map_err(StoreError::other)?),
+            None if mark == RESTORING => undo_restore(&machine).map(|()| 0)?,
+            None => refuse_rows(machine.pairs(&KeyRange::all())?).map(|()| 0)?,
         };
         // ORDER: the log may be recycled up to here as soon as this returns.
         machine.sync()?;
@@ -160,7 +177,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             replies.push((head, reply));
             end = record.end;
         }
-        changes.push((APPLIED.to_vec(), Some(end.0.to_be_bytes().to_vec())));
+        changes.push((MARK.to_vec(), Some(applied_mark(end))));
         for (key, value) in &changes {
             M::put(&mut transaction, key, value.as_deref())?;
         }
@@ -172,18 +189,12 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         Ok(())
     }
 
-    /// Commits the applied LSN.
-    fn commit_position(&self, at: Lsn) -> Result<(), StoreError> {
-        let mut transaction = self.machine.begin()?;
-        M::put(&mut transaction, APPLIED, Some(&at.0.to_be_bytes()))?;
-        self.machine.commit(transaction)
-    }
-
+    /// Stores the pairs of a snapshot durably, and checks that the state machine returns the same.
     fn load(
         &self,
         pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let mut last = Bytes::from_static(APPLIED);
+    ) -> Result<StoredSessions, StoreError> {
+        let (mut last, mut written) = (Bytes::from_static(MARK), PairsHash::default());
         let mut pairs = pairs.peekable();
         while pairs.peek().is_some() {
             let mut transaction = self.machine.begin()?;
@@ -193,30 +204,77 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
                     return Err(StoreError::PairOrder);
                 }
                 M::put(&mut transaction, &key, Some(&value))?;
+                written.add(&key, &value);
                 last = key;
             }
             self.machine.commit(transaction)?;
         }
-        Ok(())
+        self.machine.sync()?;
+        let mut read = PairsHash::default();
+        for pair in self.machine.pairs(&rows())? {
+            let (key, value) = pair?;
+            read.add(&key, &value);
+        }
+        if read != written {
+            return Err(StoreError::other(
+                "the restored state cannot be read back: `pairs` does not return what `put` was \
+                 given; correct the state machine",
+            ));
+        }
+        load_sessions(&self.machine)
     }
 }
 
-/// Returns the first key behind this one.
+/// A hash of pairs and their order.
+#[derive(Default, PartialEq, Eq)]
+struct PairsHash(u64);
+
+impl PairsHash {
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.0 = xxh3_64_with_seed(value, xxh3_64_with_seed(key, self.0));
+    }
+}
+
+/// Returns the first key after this one.
 fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
+/// Returns the range of all pairs that a snapshot has.
+fn rows() -> KeyRange {
+    KeyRange { from: after(MARK), to: None }
+}
+
+fn applied_mark(at: Lsn) -> Vec<u8> {
+    [APPLIED_PREFIX, &at.0.to_be_bytes()].concat()
+}
+
+fn commit_mark<M: OnDiskStateMachine>(machine: &M, mark: Option<&[u8]>) -> Result<(), StoreError> {
+    let mut transaction = machine.begin()?;
+    M::put(&mut transaction, MARK, mark)?;
+    machine.commit(transaction)
+}
+
 fn load_sessions<M: OnDiskStateMachine>(machine: &M) -> Result<StoredSessions, StoreError> {
-    let range = KeyRange { from: after(APPLIED), to: Some(Bytes::from_static(&[1])) };
+    let range = KeyRange { from: after(MARK), to: Some(Bytes::from_static(&[1])) };
     StoredSessions::load(machine.pairs(&range)?)
 }
 
-/// Removes all pairs.
-fn clear<M: OnDiskStateMachine>(machine: &M) -> Result<(), StoreError> {
+fn refuse_rows(mut pairs: Pairs) -> Result<(), StoreError> {
+    match pairs.next().transpose()? {
+        Some((first_key, _)) => Err(StoreError::ForeignRows { first_key }),
+        None => Ok(()),
+    }
+}
+
+/// Removes all pairs of a database whose mark says that a restore has begun.
+fn undo_restore<M: OnDiskStateMachine>(machine: &M) -> Result<(), StoreError> {
     loop {
-        let pairs = machine.pairs(&KeyRange::all())?.take(PAIRS_PER_TRANSACTION);
+        let pairs = machine.pairs(&rows())?.take(PAIRS_PER_TRANSACTION);
         let pairs = pairs.collect::<Result<Vec<_>, _>>()?;
         if pairs.is_empty() {
+            // ORDER: the mark goes last, because rows without it are not ours.
+            commit_mark(machine, None)?;
             return machine.sync();
         }
         let mut transaction = machine.begin()?;
@@ -259,7 +317,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
             let mut live = self.live.lock();
             live.failed.clone().map_or(Ok(()), Err)?;
             if live.committed != live.applied {
-                self.commit_position(live.applied)?;
+                commit_mark(&self.machine, Some(&applied_mark(live.applied)))?;
                 live.committed = live.applied;
             }
             live.applied
@@ -276,7 +334,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
         // Nothing is committed while this is locked, so the pairs belong to this LSN.
         let live = self.live.lock();
-        let from = range.from.clone().max(after(APPLIED));
+        let from = range.from.clone().max(after(MARK));
         let pairs = self.machine.pairs(&KeyRange { from, to: range.to.clone() })?;
         Ok(Snapshot::new(live.applied, pairs))
     }
@@ -291,18 +349,23 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         if applied > Lsn::ZERO {
             return Err(StoreError::NotEmpty { applied });
         }
-        let loaded = self.load(pairs).and_then(|()| load_sessions(&self.machine));
-        let sessions = match loaded {
+        live.failed.clone().map_or(Ok(()), Err)?;
+        refuse_rows(self.machine.pairs(&rows())?)?;
+        // Any error from here on may leave the mark. A command must not replace it then, because
+        // the rows of the unfinished restore would count as state.
+        let mut fail = |error: StoreError| live.failed.insert(error).clone();
+        // ORDER: the mark is committed before the first row, and a crash keeps commits in order.
+        commit_mark(&self.machine, Some(RESTORING)).map_err(&mut fail)?;
+        let sessions = match self.load(pairs) {
             Ok(sessions) => sessions,
             Err(error) => {
-                clear(&self.machine)?;
+                undo_restore(&self.machine).map_err(fail)?;
                 return Err(error);
             }
         };
-        // ORDER: without the LSN, the next start removes what was restored. So it comes last.
-        self.machine.sync()?;
-        self.commit_position(at)?;
-        self.machine.sync()?;
+        commit_mark(&self.machine, Some(&applied_mark(at)))
+            .and_then(|()| self.machine.sync())
+            .map_err(fail)?;
         *live = Live { sessions, applied: at, committed: at, failed: None };
         self.applied.store(at.0, Ordering::Release);
         self.checkpointed.store(at.0, Ordering::Release);

@@ -199,7 +199,8 @@ fn the_store_keeps_the_contract_of_a_state_store() {
 fn named_writes_are_remembered_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = OnDiskStore::<Accounts>::open(dir.path()).unwrap();
-    let name = |session, sequence| Some(WriteName { session, sequence });
+    // The sessions differ only in their upper half.
+    let name = |number: u128, sequence| Some(WriteName { session: number << 64, sequence });
     let add = Command::Add(1, 1);
     // The first session ends, and the last one forgets its first replies.
     let mut at = 0;
@@ -215,7 +216,7 @@ fn named_writes_are_remembered_after_a_restart() {
     drop(store);
     let store = OnDiskStore::<Accounts>::open(dir.path()).unwrap();
     let repeated = [
-        (name(1, 1), WriteReply::Forgotten),
+        (name(1, 1), WriteReply::SessionEnded),
         (name(2, 1), WriteReply::Reply(2)),
         (name(4_097, 3), WriteReply::Forgotten),
         (name(4_097, 300), WriteReply::Reply(4_396)),

@@ -6,6 +6,7 @@ use outrigger_replica::store::StoreError;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
+use super::encoding::decode_message;
 use super::entry::{self, Head, WriteName};
 
 /// Replies that callers wait for. A reply is `None` until its command is applied.
@@ -26,6 +27,8 @@ pub(crate) enum WriteReply<R> {
     Reply(R),
     /// A named write that is too old: it may have taken effect before.
     Forgotten,
+    /// A named write whose session has ended: it may have taken effect before.
+    SessionEnded,
 }
 
 /// A place for one reply.
@@ -52,7 +55,7 @@ impl<R> Replies<R> {
         name: Option<WriteName>,
         command: &[u8],
     ) -> Result<(ReplyTicket<'_, R>, Vec<u8>), postcard::Error> {
-        postcard::from_bytes::<C>(command)?;
+        decode_message::<C>(command)?;
         let mut waiting = self.waiting.lock();
         waiting.last_number = waiting.last_number.wrapping_add(1);
         let number = waiting.last_number;

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | 0, 1, session | start of the last record, and the oldest known sequence number |
 //! | 0, 2, session, sequence number | encoded reply |
-//! | 0, 3, start of a record | short id of the session that ended there |
+//! | 0, 3, start of a record | id of the session that ended there |
 //!
 //! Numbers are big-endian.
 
@@ -65,8 +65,7 @@ impl StoredSessions {
             }
             ENDED => {
                 self.ended_at.push_back(number(key)?);
-                self.table.end_order.push_back(number(value)?);
-                self.table.ended.insert(number(value)?);
+                self.table.ended.push(u128::from_be_bytes(value[..].try_into().ok()?));
             }
             _ => return None,
         }
@@ -83,11 +82,11 @@ impl StoredSessions {
     ) {
         let WriteName { session, sequence } = name;
         changes.push((reply_key(session, sequence), Some(reply.clone())));
-        let Forgotten { replies, session: closed, ended, oldest_ended } =
+        let Forgotten { replies, session: ended, oldest_ended } =
             self.table.insert(name, at, reply);
         changes.extend(replies.into_iter().map(|(of, number)| (reply_key(of, number), None)));
-        changes.extend(closed.map(|closed| (session_key(closed), None)));
         if let Some(ended) = ended {
+            changes.push((session_key(ended), None));
             self.ended_at.push_back(at.0);
             changes.push((ended_key(at.0), Some(ended.to_be_bytes().to_vec())));
         }

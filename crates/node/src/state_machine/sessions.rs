@@ -10,6 +10,7 @@ use outrigger_wal::Lsn;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::encoding::decode_message;
 use super::entry::WriteName;
 use super::replies::WriteReply;
 
@@ -23,10 +24,34 @@ const MAX_REPLIES: usize = 256;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Sessions {
     pub(super) open: BTreeMap<u128, Session>,
-    /// Parts of the ids of ended sessions, which are random.
-    pub(super) ended: BTreeSet<u64>,
-    /// The same, the oldest first.
-    pub(super) end_order: VecDeque<u64>,
+    pub(super) ended: EndedSessions,
+}
+
+/// The ids of ended sessions. A snapshot has only their order.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "VecDeque<u128>", into = "VecDeque<u128>")]
+pub(super) struct EndedSessions {
+    ids: BTreeSet<u128>,
+    oldest_first: VecDeque<u128>,
+}
+
+impl EndedSessions {
+    pub(super) fn push(&mut self, session: u128) {
+        self.ids.insert(session);
+        self.oldest_first.push_back(session);
+    }
+}
+
+impl From<VecDeque<u128>> for EndedSessions {
+    fn from(oldest_first: VecDeque<u128>) -> Self {
+        Self { ids: oldest_first.iter().copied().collect(), oldest_first }
+    }
+}
+
+impl From<EndedSessions> for VecDeque<u128> {
+    fn from(ended: EndedSessions) -> Self {
+        ended.oldest_first
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -48,6 +73,8 @@ pub(super) enum Known {
     Reply(Vec<u8>),
     /// The write is too old: it may have taken effect.
     Forgotten,
+    /// The session has ended: the write may have taken effect.
+    SessionEnded,
 }
 
 impl Known {
@@ -56,9 +83,10 @@ impl Known {
         match self {
             Self::New => None,
             Self::Forgotten => Some(WriteReply::Forgotten),
+            Self::SessionEnded => Some(WriteReply::SessionEnded),
             // An earlier release may have written a reply that this one cannot read.
             Self::Reply(reply) => {
-                Some(postcard::from_bytes(&reply).map_or(WriteReply::Forgotten, WriteReply::Reply))
+                Some(decode_message(&reply).map_or(WriteReply::Forgotten, WriteReply::Reply))
             }
         }
     }
@@ -71,8 +99,6 @@ pub(super) struct Forgotten {
     pub(super) replies: Vec<(u128, u64)>,
     /// Session that has ended.
     pub(super) session: Option<u128>,
-    /// Its short id, unless an ended session has the same.
-    pub(super) ended: Option<u64>,
     /// Whether the oldest ended session was forgotten, too.
     pub(super) oldest_ended: bool,
 }
@@ -80,8 +106,8 @@ pub(super) struct Forgotten {
 impl Sessions {
     pub(super) fn find(&self, name: WriteName) -> Known {
         let Some(session) = self.open.get(&name.session) else {
-            let has_ended = self.ended.contains(&short_id(name.session));
-            return if has_ended { Known::Forgotten } else { Known::New };
+            let has_ended = self.ended.ids.contains(&name.session);
+            return if has_ended { Known::SessionEnded } else { Known::New };
         };
         match session.replies.get(&name.sequence) {
             Some(reply) => Known::Reply(reply.clone()),
@@ -115,19 +141,12 @@ impl Sessions {
         let replies = self.open.remove(&session).unwrap_or_default().replies;
         forgotten.replies.extend(replies.into_keys().map(|sequence| (session, sequence)));
         forgotten.session = Some(session);
-        if self.ended.insert(short_id(session)) {
-            self.end_order.push_back(short_id(session));
-            forgotten.ended = Some(short_id(session));
-        }
-        if self.end_order.len() > MAX_ENDED
-            && let Some(oldest) = self.end_order.pop_front()
+        self.ended.push(session);
+        if self.ended.oldest_first.len() > MAX_ENDED
+            && let Some(oldest) = self.ended.oldest_first.pop_front()
         {
-            self.ended.remove(&oldest);
+            self.ended.ids.remove(&oldest);
             forgotten.oldest_ended = true;
         }
     }
-}
-
-fn short_id(session: u128) -> u64 {
-    u64::try_from(session & u128::from(u64::MAX)).unwrap_or_default()
 }

@@ -1,22 +1,28 @@
 //! Durable snapshot of a state machine: one file that is replaced atomically.
 //!
-//! The head has the format's version, the LSN, and the length and checksum of the body.
+//! | bytes | field |
+//! |---|---|
+//! | 7, 1 | magic, format version |
+//! | 8 | the applied LSN, little-endian |
+//! | any | the encoded state |
+//! | 16 | XXH3-128 of all bytes before, little-endian |
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::private;
 use outrigger_wal::disk::{DiskError, plain};
-use xxhash_rust::xxh3::xxh3_128;
+use rustix::fs::{Advice, fadvise};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 const FILE: &str = "snapshot";
 const NEW_FILE: &str = "snapshot-new";
 const MAGIC: [u8; 7] = *b"OUTRSNP";
-const VERSION: u8 = 1;
-const HEAD_BYTES: usize = 8 + 8 + 8 + 16;
+const VERSION: u8 = 2;
 /// Bytes between two syncs of a new file.
 const SYNC_BYTES: usize = 4 << 20;
 
@@ -33,62 +39,54 @@ impl SnapshotFile {
     }
 
     /// Returns the LSN and the encoded state; `None` if no snapshot was written yet.
-    pub(super) fn load(&self) -> Result<Option<(Lsn, Vec<u8>)>, StoreError> {
+    pub(super) fn load(&self) -> Result<Option<(Lsn, Bytes)>, StoreError> {
         let path = self.dir.join(FILE);
-        let mut bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(cause) => return Err(self.error("reading the snapshot", &cause)),
-        };
+        match fs::read(&path) {
+            Ok(file) => self.parse(&path, &file.into()).map(Some),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(cause) => Err(self.error("reading the snapshot", &cause)),
+        }
+    }
+
+    fn parse(&self, path: &Path, file: &Bytes) -> Result<(Lsn, Bytes), StoreError> {
         let corrupt = |what: &str| StoreError::Corrupt {
             place: path.display().to_string(),
             what: what.to_owned(),
         };
-        let (Some(head), true) = (bytes.get(..HEAD_BYTES), bytes.starts_with(&MAGIC)) else {
-            return Err(corrupt("it is no snapshot"));
-        };
-        let number = |at: usize| {
-            let bytes = head.get(at..at + 8).and_then(|bytes| bytes.try_into().ok());
-            u64::from_le_bytes(bytes.unwrap_or_default())
-        };
-        if head.get(7) != Some(&VERSION) {
-            let found = head.get(7).copied().map_or(0, u16::from);
-            return Err(StoreError::NewerFormat { path: self.dir.clone(), found });
+        let checked = file
+            .split_last_chunk()
+            .filter(|(checked, checksum)| xxh3_128(checked) == u128::from_le_bytes(**checksum));
+        let (checked, _) = checked.ok_or_else(|| corrupt("its checksum does not match"))?;
+        let head = checked.strip_prefix(&MAGIC).and_then(<[u8]>::split_first_chunk::<9>);
+        let (&[version, at @ ..], body) = head.ok_or_else(|| corrupt("it is no snapshot"))?;
+        if version != VERSION {
+            return Err(StoreError::NewerFormat { path: self.dir.clone(), found: version.into() });
         }
-        let (at, len) = (Lsn(number(8)), number(16));
-        let checksum = u128::from(number(24)) | (u128::from(number(32)) << 64);
-        let body = bytes.split_off(HEAD_BYTES);
-        if body.len() as u64 != len || xxh3_128(&body) != checksum {
-            return Err(corrupt("its checksum does not match"));
-        }
-        Ok(Some((at, body)))
+        Ok((Lsn(u64::from_le_bytes(at)), file.slice_ref(body)))
     }
 
-    /// Replaces the snapshot. It is durable when this returns.
-    pub(super) fn save(&self, at: Lsn, body: &[u8]) -> Result<(), StoreError> {
-        self.write(at, body).map_err(|cause| self.error("writing the snapshot", &cause))
-    }
-
-    fn write(&self, at: Lsn, body: &[u8]) -> io::Result<()> {
+    /// Writes a new snapshot, reads it back, and gives its body to `decode`. Only if that succeeds
+    /// does it replace the previous one. It is durable when this returns.
+    pub(super) fn save<T>(
+        &self,
+        at: Lsn,
+        body: Vec<u8>,
+        decode: impl FnOnce(&[u8]) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         let new = self.dir.join(NEW_FILE);
-        let mut file = private::create(&new)?;
-        let mut head = Vec::with_capacity(HEAD_BYTES);
-        head.extend_from_slice(&MAGIC);
-        head.push(VERSION);
-        head.extend_from_slice(&at.0.to_le_bytes());
-        head.extend_from_slice(&(body.len() as u64).to_le_bytes());
-        head.extend_from_slice(&xxh3_128(body).to_le_bytes());
-        file.write_all(&head)?;
-        // ORDER: synced in parts. Otherwise the log's own writes would wait behind all of it.
-        for part in body.chunks(SYNC_BYTES) {
-            file.write_all(part)?;
-            file.sync_data()?;
-        }
-        // This syncs the rest first.
+        let failed = |cause: io::Error| self.error("writing the snapshot", &cause);
+        write(&new, at, &body).map_err(failed)?;
+        drop(body);
+        let decoded = fs::read(&new)
+            .map_err(|cause| self.error("reading the new snapshot", &cause))
+            .and_then(|file| self.parse(&new, &file.into()))
+            .and_then(|(_, body)| decode(&body))
+            .inspect_err(|_| drop(fs::remove_file(&new)))?;
         plain::replace(&new, &self.dir.join(FILE)).map_err(|error| match error {
-            DiskError::NoSpace { .. } => ErrorKind::StorageFull.into(),
-            other => io::Error::other(other.to_string()),
-        })
+            DiskError::NoSpace { .. } => failed(ErrorKind::StorageFull.into()),
+            other => failed(io::Error::other(other.to_string())),
+        })?;
+        Ok(decoded)
     }
 
     fn error(&self, operation: &'static str, cause: &io::Error) -> StoreError {
@@ -99,4 +97,24 @@ impl SnapshotFile {
             StoreError::Io { path, operation, cause: text }
         }
     }
+}
+
+fn write(path: &Path, at: Lsn, body: &[u8]) -> io::Result<()> {
+    let (mut file, mut checksum) = (private::create(path)?, Xxh3::new());
+    let head = [&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat();
+    checksum.update(&head);
+    checksum.update(body);
+    file.write_all(&head)?;
+    // ORDER: synced in parts. Otherwise the log's own writes would wait behind all of it.
+    let mut parts = body.chunks_exact(SYNC_BYTES);
+    for part in &mut parts {
+        file.write_all(part)?;
+        file.sync_data()?;
+    }
+    file.write_all(parts.remainder())?;
+    file.write_all(&checksum.digest128().to_le_bytes())?;
+    file.sync_data()?;
+    // The page cache proves nothing about the device. If this hint is ignored, the cache is read.
+    fadvise(&file, 0, None, Advice::DontNeed).ok();
+    Ok(())
 }

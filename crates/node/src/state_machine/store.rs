@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::StateMachine;
+use super::encoding::{decode_state, encode_state};
 use super::entry;
 use super::replies::{Replies, WriteReply};
 use super::sessions::{Known, Sessions};
@@ -44,7 +45,8 @@ impl<S> Live<S> {
 /// A [`StateStore`] that holds a [`StateMachine`] in memory.
 ///
 /// Checkpoints are snapshots in a file, so the log can be recycled, and a restart replays only what
-/// is behind the last one.
+/// is after the last one. A snapshot that does not decode to the same state is refused with
+/// [`StoreError::UnreadableSnapshot`], and the previous one stays.
 pub struct MachineStore<S: StateMachine> {
     live: RwLock<Live<S>>,
     file: SnapshotFile,
@@ -66,7 +68,7 @@ impl<S: StateMachine> MachineStore<S> {
         let file = SnapshotFile::open(dir)?;
         let (applied, state) = match file.load()? {
             None => (Lsn::ZERO, State::default()),
-            Some((at, body)) => (at, decode(&dir.display().to_string(), &body)?),
+            Some((at, body)) => (at, decode(&format!("the snapshot in {}", dir.display()), &body)?),
         };
         Ok(Self {
             live: RwLock::new(Live { state, applied, failed: None }),
@@ -98,7 +100,11 @@ impl<S: StateMachine> MachineStore<S> {
             }
             (live.state.clone(), live.applied)
         };
-        let encoded = Bytes::from(encode(&state)?);
+        let (encoded, original) = encode_state(&state)?;
+        drop(state);
+        // An archive gives up older snapshots and their log for this one.
+        original.read_back::<State<S>>(&encoded)?;
+        let encoded = Bytes::from(encoded);
         *exported = Some((applied, encoded.clone()));
         Ok((applied, encoded))
     }
@@ -127,16 +133,14 @@ fn pair_key(number: u32) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
-fn decode<T: DeserializeOwned>(place: &str, body: &[u8]) -> Result<T, StoreError> {
-    postcard::from_bytes(body).map_err(|error| StoreError::Corrupt {
-        place: place.to_owned(),
-        what: format!("the state cannot be decoded ({error}); another program may have written it"),
+/// Decodes a snapshot whose checksum is right, so that a failure is not corruption.
+fn decode<T: DeserializeOwned>(snapshot: &str, body: &[u8]) -> Result<T, StoreError> {
+    decode_state(body).map_err(|reason| {
+        StoreError::other(format_args!(
+            "this program cannot decode {snapshot}: {reason}; run the release that wrote it, or \
+             one whose state can read it"
+        ))
     })
-}
-
-fn encode(state: &impl Serialize) -> Result<Vec<u8>, StoreError> {
-    postcard::to_stdvec(state)
-        .map_err(|error| StoreError::Other { cause: format!("cannot encode the state: {error}") })
 }
 
 impl<S: StateMachine> StateStore for MachineStore<S> {
@@ -175,11 +179,11 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
             }
             (live.state.clone(), live.applied)
         };
-        let encoded = encode(&state)?;
+        let (encoded, original) = encode_state(&state)?;
         drop(state);
         // Nobody has asked for it since the state changed.
         self.exported.lock().take_if(|(at, _)| *at != applied);
-        self.file.save(applied, &encoded)?;
+        self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body).map(drop))?;
         self.checkpointed.store(applied.0, Ordering::Release);
         Ok(applied)
     }
@@ -232,8 +236,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         if *length != (encoded.len() as u64).to_le_bytes() {
             return Err(StoreError::PairOrder);
         }
-        let state = decode("the state to restore", &encoded)?;
-        self.file.save(at, &encoded)?;
+        let state = self.file.save(at, encoded, |body| decode("the snapshot to restore", body))?;
         *self.live.write() = Live { state, applied: at, failed: None };
         self.checkpointed.store(at.0, Ordering::Release);
         Ok(())

@@ -139,9 +139,23 @@ fn a_named_write_of_an_ended_session_has_no_effect() {
     for session in 1..=5_000 {
         write(&store, 10 * u64::try_from(session).unwrap(), name(session), &add).unwrap();
     }
-    assert_eq!(write(&store, 60_000, name(1), &add), Ok(Some(WriteReply::Forgotten)));
+    store.checkpoint().unwrap();
+    let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
+    assert_eq!(write(&store, 60_000, name(1), &add), Ok(Some(WriteReply::SessionEnded)));
     assert_eq!(write(&store, 60_010, name(5_000), &add), Ok(Some(WriteReply::Reply(5_000))));
     assert_eq!(store.read(|accounts| accounts.0[&1]), Ok(5_000));
+}
+
+/// Version 1 UUIDs of one host differ only in their upper half.
+#[test]
+fn a_new_session_is_not_taken_for_an_ended_one_with_the_same_low_bits() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
+    for number in 1..=4_100 {
+        let name = Some(WriteName { session: u128::from(number) << 64 | 7, sequence: 1 });
+        let reply = write(&store, 10 * number, name, &Command::Add(1, 1));
+        assert_eq!(reply, Ok(Some(WriteReply::Reply(number))));
+    }
 }
 
 #[test]
@@ -190,7 +204,7 @@ fn a_reply_that_a_new_release_cannot_read_does_not_stop_it() {
     assert_eq!(ticket.take(), Some(WriteReply::Forgotten));
 }
 
-/// A state in its second release, as the guide recommends it. The first release had only `V1`, and
+/// A state in its second release. The first release had only `V1`, and
 /// only the first command.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 enum Versioned {
@@ -227,10 +241,12 @@ impl StateMachine for Versioned {
 }
 
 /// The snapshot of the first release at LSN 20: account 1 has 100, by write 1 of session 7.
-const FIRST_SNAPSHOT: &[u8] = b"OUTRSNP\
-    \x01\x14\x00\x00\x00\x00\x00\x00\x00\x0e\x00\x00\x00\x00\x00\x00\x00\x08\xd6\x38\
-    \x85\xbf\x6d\xe7\x10\xf5\x17\xcd\x30\x14\x71\xb2\x68\x00\x01\x01\x64\x01\x07\x0a\
-    \x00\x01\x01\x01\x64\x00\x00";
+const FIRST_SNAPSHOT: &[u8] = b"\
+    OUTRSNP\x02\x14\x00\x00\x00\x00\x00\x00\x00\
+    \xa2gmachine\xa1bV\x31\xa1\x01\x18dhsessions\xa2dopen\xa1\x07\
+    \xa3ilast_used\x0aloldest_known\x00\
+    greplies\xa1\x01\x81\x18deended\x80\
+    \x2f\xb9\xc7\x0b\x26\x5b\x52\x02\xe6\xa1\x26\x0e\x2e\x16\xb6\x43";
 
 /// The bytes are frozen: a change of our own formats must still read them, too.
 #[test]

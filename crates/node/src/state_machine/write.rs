@@ -4,6 +4,7 @@ use outrigger_replica::runtime::{Replica, SyncLevel};
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
+use super::encoding::encode_message;
 use super::{ReplicatedState, WriteName, WriteReply};
 
 /// Why a write was not answered.
@@ -23,6 +24,14 @@ pub enum WriteError {
         /// The reason, as text for people.
         reason: String,
     },
+    /// The session of a `write_once` has ended, because 4,096 others have written since its last
+    /// write. Repeating the write does not help, and whether an earlier attempt took effect can no
+    /// longer be told. The client has to begin a new session.
+    #[error(
+        "the session has ended, and an earlier attempt of this write may have taken effect; begin \
+         a new session"
+    )]
+    SessionEnded,
     /// The command is too large, so it can never be written.
     #[error("the command has {bytes} bytes, more than {MAX_MESSAGE_BYTES}")]
     TooLarge {
@@ -36,7 +45,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 1_000_000;
 
 /// Encodes a command.
 pub(crate) fn encode_command(command: &impl Serialize) -> Result<Vec<u8>, WriteError> {
-    let encoded = postcard::to_stdvec(command)
+    let encoded = encode_message(command)
         .map_err(|error| WriteError::NotWritten { reason: error.to_string() })?;
     let bytes = encoded.len();
     if bytes > MAX_MESSAGE_BYTES { Err(WriteError::TooLarge { bytes }) } else { Ok(encoded) }
@@ -47,6 +56,7 @@ pub(crate) enum Attempt<R> {
     Replied(R),
     /// The command took effect, but its reply is lost. Repeating it does not help.
     ReplyLost(String),
+    SessionEnded,
     NotWritten(String),
     InDoubt(String),
 }
@@ -86,6 +96,7 @@ pub(crate) async fn write<S: ReplicatedState>(
         Some(WriteReply::Forgotten) => {
             Attempt::ReplyLost("its name is too old to be checked".to_owned())
         }
+        Some(WriteReply::SessionEnded) => Attempt::SessionEnded,
         None => Attempt::InDoubt("the state machine gave no reply".to_owned()),
     }
 }

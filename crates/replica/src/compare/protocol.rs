@@ -500,7 +500,7 @@ mod tests {
             stored_hash: 6,
         };
         let range = KeyRange { from: "a".into(), to: Some("b".into()) };
-        let listed = RangeDigest { range, bytes: 1, hash: 2 };
+        let listed = RangeDigest { range, bytes: 1, hash: crate::transfer::RangeHash([2; 32]) };
         vec![
             CompareResponse::Summary(ReplicaSummary {
                 log: LogId(1),

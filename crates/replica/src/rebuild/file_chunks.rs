@@ -7,9 +7,9 @@
 //! order. So neither side reads the data twice for it. [`StoreFiles`] reads the files.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use xxhash_rust::xxh3::Xxh3;
 
-use super::protocol::RangeDigest;
+use super::protocol::{RangeDigest, RangeHash};
 use crate::store::files::{FileChunk, FilePosition, StoreFiles, is_safe_name};
 use crate::store::{KeyRange, StoreError};
 use crate::transfer::chunk::{Chunk, ChunkSource};
@@ -39,7 +39,7 @@ impl FileListHash {
     pub(super) fn add(&mut self, listed: &RangeDigest) {
         self.0.update(&listed.range.from);
         self.0.update(&listed.bytes.to_le_bytes());
-        self.0.update(&listed.hash.to_le_bytes());
+        self.0.update(&listed.hash.0);
     }
 
     pub(super) fn digest(&self) -> u128 {
@@ -81,7 +81,7 @@ impl ChunkSource for FileChunker {
         self.ended = self.next.is_none();
         let to = self.next.as_ref().map(|next| encode_key(&next.position));
         let range = KeyRange { from: encode_key(&piece.position), to };
-        let (bytes, hash) = (piece.bytes.len() as u64, xxh3_128(&piece.bytes));
+        let (bytes, hash) = (piece.bytes.len() as u64, RangeHash::of(&piece.bytes));
         let listed = RangeDigest { range, bytes, hash };
         self.hasher.add(&listed);
         Ok(Some(Chunk { digest: listed, encoded: piece.bytes }))

@@ -6,19 +6,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::file_chunks::{FileListHash, decode_key};
-use super::protocol::RangeDigest;
+use super::protocol::{RangeDigest, RangeHash};
 use super::streaming_restore::RestoredStore;
 use crate::store::files::FilePosition;
 use crate::store::{StateStore, StoreError};
 
 /// Folder of a new store, which may have data from an earlier attempt.
 pub trait StoreFileSink: Send {
-    /// Returns the XXH3-128 of the `bytes` bytes at this position, or `None` if the file is
+    /// Returns the SHA-256 of the `bytes` bytes at this position, or `None` if the file is
     /// shorter. These bytes then belong to the store, as if they had been written.
-    fn hash_existing(&mut self, position: &FilePosition, bytes: u64) -> Option<u128>;
+    fn hash_existing(&mut self, position: &FilePosition, bytes: u64) -> Option<RangeHash>;
 
     /// Writes bytes at this position, and creates the file if it is missing.
     ///
@@ -66,7 +65,8 @@ impl FileReceiver {
         digest: &RangeDigest,
         bytes: &Bytes,
     ) -> Result<bool, StoreError> {
-        let Some(at) = decode_key(&digest.range.from).filter(|_| xxh3_128(bytes) == digest.hash)
+        let Some(at) =
+            decode_key(&digest.range.from).filter(|_| RangeHash::of(bytes) == digest.hash)
         else {
             return Ok(false);
         };

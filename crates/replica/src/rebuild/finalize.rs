@@ -82,7 +82,7 @@ impl Target {
         let mut found = Xxh3::new();
         let mut pairs = (&mut view).inspect(|pair| {
             if let Ok((key, value)) = pair {
-                hash_pair(&mut found, key, value);
+                hash_pair(|bytes| found.update(bytes), key, value);
             }
         });
         let restored = store.restore(at, &mut pairs);

@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes};
 use outrigger_net::codec::{FieldReader, FieldWriter};
 use outrigger_wal::disk::{BlockingDisk, Dir, DiskError, DiskOp, FileId};
 
-use super::protocol::RangeDigest;
+use super::protocol::{RangeDigest, RangeHash};
 use crate::slot::{HEAD_BYTES, SlotFormat};
 use crate::store::{KeyRange, Pair, StateStore, StoreError};
 use crate::transfer::chunk::decode_verified;
@@ -181,13 +181,13 @@ impl<'a, 'b> View<'a, 'b> {
     }
 
     /// Returns the hash of the range.
-    pub(super) fn hash(&mut self) -> Result<u128, StoreError> {
-        let mut hash = xxhash_rust::xxh3::Xxh3::new();
+    pub(super) fn hash(&mut self) -> Result<RangeHash, StoreError> {
+        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
         for pair in self {
             let (key, value) = pair?;
-            crate::store::hash_pair(&mut hash, &key, &value);
+            crate::store::hash_pair(|bytes| hash.update(bytes), &key, &value);
         }
-        Ok(hash.digest128())
+        Ok(RangeHash::from_digest(&hash.finish()))
     }
 
     fn open(
@@ -296,15 +296,13 @@ mod tests {
 
     #[test]
     fn truncated_or_corrupt_chunks_are_ignored() {
-        let mut hash = xxhash_rust::xxh3::Xxh3::new();
-        crate::store::hash_pair(&mut hash, b"k", b"v");
         let mut encoded = bytes::BytesMut::new();
         put_bytes(&mut encoded, b"k");
         put_bytes(&mut encoded, b"v");
         let digest = RangeDigest {
             range: range("a", "z"),
             bytes: encoded.len() as u64,
-            hash: hash.digest128(),
+            hash: RangeHash::of(&encoded),
         };
         let bytes = Bytes::from([encode_header(&digest), encoded.freeze()].concat());
         assert!(decode(&mut bytes.clone()).is_some());

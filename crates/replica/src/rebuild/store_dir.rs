@@ -15,9 +15,9 @@ use bytes::Bytes;
 use outrigger_wal::disk::DiskError;
 use outrigger_wal::disk::plain::{make_dir, remove_all};
 use rustix::fs::{Advice, fadvise};
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::file_receiver::StoreFileSink;
+use super::protocol::RangeHash;
 use super::staging::{OpenStore, store_error};
 use crate::store::files::FilePosition;
 use crate::store::{StateStore, StoreError};
@@ -157,7 +157,7 @@ impl StoreDir {
 }
 
 impl StoreFileSink for StoreDir {
-    fn hash_existing(&mut self, position: &FilePosition, bytes: u64) -> Option<u128> {
+    fn hash_existing(&mut self, position: &FilePosition, bytes: u64) -> Option<RangeHash> {
         let read = self
             .cached_file(&position.name, false)
             .and_then(|open| open.read(position.offset, bytes));
@@ -169,7 +169,7 @@ impl StoreFileSink for StoreDir {
             None
         })?;
         self.track_length(position, bytes);
-        Some(xxh3_128(&there))
+        Some(RangeHash::of(&there))
     }
 
     fn write(&mut self, position: &FilePosition, bytes: &Bytes) -> Result<(), StoreError> {

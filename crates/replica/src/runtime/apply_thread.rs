@@ -15,7 +15,6 @@ use parking_lot::{Condvar, Mutex};
 use super::ReplicaError;
 use super::checkpoint_thread::Checkpointer;
 use super::driver::{Blocks, Shared};
-use crate::core::Input;
 use crate::panic;
 use crate::store::{Replay, StateStore, StoreError};
 
@@ -172,12 +171,12 @@ impl ApplyLoop<'_> {
             shared.on_applied(end);
             let checkpointed = store.checkpointed();
             if end.since(checkpointed) >= self.checkpoint_bytes {
-                checkpointer.request();
+                checkpointer.request(end, self.checkpoint_bytes);
             }
             // Stores may write checkpoints on their own.
             if checkpointed > last_checkpoint {
                 last_checkpoint = checkpointed;
-                shared.push(Input::Checkpointed(last_checkpoint));
+                shared.on_checkpoint(last_checkpoint);
             }
         }
         checkpointer.join()?;

@@ -2,18 +2,20 @@
 //!
 //! One checkpoint is written at a time. The next one is requested once enough log has been applied
 //! since the last. So a restart replays at most about twice that amount. If the disk is full, the
-//! thread waits for free space. Any other error or a panic of the store ends the replica.
+//! thread waits for free space. Any other error or a panic of the store ends the replica, with one
+//! exception: a checkpoint that cannot be read back. Every replica has that same state, so failing
+//! would stop the whole shard although nothing is lost. The replica keeps its log instead.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::lock::DirLock;
 use parking_lot::{Condvar, Mutex};
 
 use super::ReplicaError;
 use super::driver::Shared;
-use crate::core::Input;
 use crate::panic;
 use crate::store::{StateStore, StoreError};
 
@@ -24,6 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 struct State {
     is_due: bool,
     is_closed: bool,
+    /// The applied LSN when a checkpoint last could not be read back.
+    refused_at: Lsn,
 }
 
 #[derive(Default)]
@@ -56,10 +60,11 @@ impl Checkpointer {
         Ok(Self { signal, thread: Some(thread) })
     }
 
-    /// Requests a checkpoint. Does nothing while one is being written.
-    pub(super) fn request(&self) {
+    /// Requests a checkpoint. Does nothing while one is being written, or if one was refused less
+    /// than `interval_bytes` of log ago, because each attempt encodes the whole state.
+    pub(super) fn request(&self, applied: Lsn, interval_bytes: u64) {
         let mut state = self.signal.state.lock();
-        if !state.is_due {
+        if !state.is_due && applied.since(state.refused_at) >= interval_bytes {
             state.is_due = true;
             self.signal.changed.notify_one();
         }
@@ -100,11 +105,19 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
         }
         let result = panic::catch(|| store.checkpoint().map(|_| store.checkpointed()))
             .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))));
+        if let Err(StoreError::UnreadableSnapshot { .. }) = result {
+            let applied = store.applied();
+            signal.state.lock().refused_at = applied;
+        }
         // Cleared only now: a request that came during the checkpoint is covered by its result.
         signal.state.lock().is_due = false;
         let Some(shared) = shared_cell.get().and_then(Weak::upgrade) else { return };
         match result {
-            Ok(at) => shared.push(Input::Checkpointed(at)),
+            Ok(at) => shared.on_checkpoint(at),
+            Err(error @ StoreError::UnreadableSnapshot { .. }) => {
+                tracing::error!("{error}");
+                shared.on_checkpoint_refused(error.to_string());
+            }
             Err(StoreError::DiskFull { .. }) => {
                 drop(shared);
                 let mut state = signal.state.lock();

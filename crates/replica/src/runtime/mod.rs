@@ -188,6 +188,9 @@ pub struct Status {
     pub last_truncation: Option<SavedRange>,
     /// Why a mirror last needed a base backup since it was opened.
     pub needs_base_backup: Option<BaseBackupNeed>,
+    /// Why the latest checkpoint could not be read back. The replica keeps serving, but recycles no
+    /// log until a later checkpoint succeeds.
+    pub checkpoint_refused: Option<String>,
     /// The cause, if the replica has failed.
     pub failed: Option<String>,
 }

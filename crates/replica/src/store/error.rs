@@ -81,6 +81,27 @@ pub enum StoreError {
         /// Description of the corruption.
         what: String,
     },
+    /// The state was encoded, but the result does not decode to the same state. The store is
+    /// unchanged and remains usable, with its previous checkpoint.
+    #[error(
+        "a snapshot of the state cannot be read back: {reason}; the previous snapshot and the log \
+         after it are kept, and the log grows until the state or its encoding is corrected"
+    )]
+    UnreadableSnapshot {
+        /// What went wrong when the state was encoded or decoded.
+        reason: String,
+    },
+    /// The storage of a state machine has rows that came neither from the log nor from a restore.
+    /// Nothing was changed.
+    #[error(
+        "the database has rows that no command has written (the first key is {first_key:?}), and \
+         other replicas would lack them; nothing was changed: start with an empty database, and \
+         write existing or initial rows by commands"
+    )]
+    ForeignRows {
+        /// The key of the first of these rows.
+        first_key: bytes::Bytes,
+    },
     /// A client session cannot be decoded.
     #[error("cannot read a client session: {0}")]
     ClientSession(#[from] SessionError),

@@ -74,17 +74,17 @@ impl Snapshot {
         let mut hasher = Xxh3::new();
         for pair in self {
             let (key, value) = pair?;
-            hash_pair(&mut hasher, &key, &value);
+            hash_pair(|bytes| hasher.update(bytes), &key, &value);
         }
         Ok(StateHash { at, hash: hasher.digest128() })
     }
 }
 
 /// Adds a pair to a hash, in the encoding that [`crate::rebuild`] transfers.
-pub(crate) fn hash_pair(hasher: &mut Xxh3, key: &[u8], value: &[u8]) {
+pub(crate) fn hash_pair(mut update: impl FnMut(&[u8]), key: &[u8], value: &[u8]) {
     for bytes in [key, value] {
-        hasher.update(&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
-        hasher.update(bytes);
+        update(&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
+        update(bytes);
     }
 }
 

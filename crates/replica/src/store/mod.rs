@@ -60,7 +60,8 @@ pub enum Partition {
 ///   that LSN. A store may make checkpoints on its own.
 /// - *Sticky errors.* After an error, every later call that changes the state returns the same
 ///   error. Nothing is retried, and reopening the store falls back to the checkpoint. Invalid runs
-///   ([`StoreError::is_invalid_run`]) and a full disk ([`StoreError::DiskFull`]) are exceptions.
+///   ([`StoreError::is_invalid_run`]), a full disk ([`StoreError::DiskFull`]) and a checkpoint that
+///   cannot be read back ([`StoreError::UnreadableSnapshot`]) are exceptions.
 pub trait StateStore: Send + Sync {
     /// Returns how this record must be ordered if it stands alone. A batch of several records is
     /// always a barrier.

@@ -4,9 +4,9 @@
 //! pairs are in ascending order and inside its range.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use xxhash_rust::xxh3::Xxh3;
 
-use super::RangeDigest;
+use super::{RangeDigest, RangeHash};
 use crate::store::{KeyRange, Pair, Snapshot, StoreError};
 
 /// The pairs of a key range.
@@ -73,7 +73,8 @@ impl ChunkSource for SnapshotChunker {
         let from = std::mem::replace(&mut self.from, to.clone().unwrap_or_default());
         let bytes = u64::try_from(encoded.len()).unwrap_or(u64::MAX);
         self.hasher.update(&encoded);
-        let digest = RangeDigest { range: KeyRange { from, to }, bytes, hash: xxh3_128(&encoded) };
+        let digest =
+            RangeDigest { range: KeyRange { from, to }, bytes, hash: RangeHash::of(&encoded) };
         Ok(Some(Chunk { digest, encoded: encoded.freeze() }))
     }
 }
@@ -90,7 +91,7 @@ pub(crate) fn take_bytes(from: &mut Bytes) -> Option<Bytes> {
 
 /// Returns the pairs of an encoded chunk, or `None` if it does not match its digest.
 pub(crate) fn decode_verified(digest: &RangeDigest, encoded: &Bytes) -> Option<Vec<Pair>> {
-    if xxh3_128(encoded) != digest.hash {
+    if RangeHash::of(encoded) != digest.hash {
         return None;
     }
     let mut rest = encoded.clone();

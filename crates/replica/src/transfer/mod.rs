@@ -8,6 +8,7 @@ pub(crate) mod chunk;
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_wal::Lsn;
+use ring::digest::{Digest, SHA256, digest};
 
 use crate::store::KeyRange;
 
@@ -23,8 +24,27 @@ pub struct RangeDigest {
     pub range: KeyRange,
     /// Length of the encoded pairs, in bytes.
     pub bytes: u64,
-    /// XXH3-128 of the encoded pairs, as in [`crate::store::StateStore::hash`].
-    pub hash: u128,
+    /// SHA-256 of the encoded pairs.
+    pub hash: RangeHash,
+}
+
+/// The SHA-256 of a range.
+///
+/// A replica keeps its own copy of a range if the hashes are equal. Clients choose the contents, so
+/// with a hash that is not cryptographic they could make a stale range pass for the current one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RangeHash(pub [u8; 32]);
+
+impl RangeHash {
+    /// Hashes the encoded pairs of a range, or a chunk of a file.
+    #[must_use]
+    pub fn of(bytes: &[u8]) -> Self {
+        Self::from_digest(&digest(&SHA256, bytes))
+    }
+
+    pub(crate) fn from_digest(digest: &Digest) -> Self {
+        Self(digest.as_ref().try_into().unwrap_or_default())
+    }
 }
 
 /// Stored bytes of a block.
@@ -55,13 +75,13 @@ const BYTES: &str = "the length of a part";
 
 impl RangeDigest {
     /// The size of the smallest digest.
-    pub(crate) const MIN_BYTES: usize = 29;
+    pub(crate) const MIN_BYTES: usize = 45;
 
     pub(crate) fn put(&self, put: &mut FieldWriter) {
         put.bytes(BYTES, usize::MAX, &self.range.from);
         put.option(self.range.to.as_ref(), |put, to| put.bytes(BYTES, usize::MAX, to));
         put.u64(self.bytes);
-        put.u128(self.hash);
+        self.hash.0.into_iter().for_each(|byte| put.u8(byte));
     }
 
     pub(crate) fn take(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
@@ -71,7 +91,7 @@ impl RangeDigest {
                 to: take.option(|take| take.bytes(BYTES, usize::MAX))?,
             },
             bytes: take.u64()?,
-            hash: take.u128()?,
+            hash: RangeHash(take.slice(32)?.try_into().unwrap_or_default()),
         })
     }
 }

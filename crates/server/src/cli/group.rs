@@ -162,7 +162,7 @@ fn problem(
         Ok(_) if state.newest.replicas.get(address) == Some(&false) => {
             Some("is not in sync, so it cannot take over; it catches up by itself".to_owned())
         }
-        Ok(_) => None,
+        Ok(node) => node.snapshot_refused.as_ref().map(|it| format!("recycles no log: {it}")),
     }
 }
 

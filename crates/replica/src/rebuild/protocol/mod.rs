@@ -13,7 +13,7 @@ use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_wal::{Epoch, Lsn};
 
-pub use crate::transfer::{BlockPart, RangeDigest};
+pub use crate::transfer::{BlockPart, RangeDigest, RangeHash};
 use crate::transfer::{MAX_ITEMS, MAX_TEXT_BYTES};
 mod session;
 
@@ -377,8 +377,8 @@ mod tests {
             approximate_bytes: 8,
         };
         let range = KeyRange { from: "a".into(), to: Some("b".into()) };
-        let digest = RangeDigest { range, bytes: 1, hash: 2 };
-        let last = RangeDigest { range: KeyRange::all(), bytes: 0, hash: 0 };
+        let digest = RangeDigest { range, bytes: 1, hash: RangeHash([2; 32]) };
+        let last = RangeDigest { range: KeyRange::all(), bytes: 0, hash: RangeHash::default() };
         vec![
             BackupResponse::SessionOpened(Box::new(opened)),
             BackupResponse::Ranges { window: 1, ranges: vec![digest, last], state_hash: Some(3) },

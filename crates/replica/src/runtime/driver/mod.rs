@@ -355,6 +355,7 @@ impl Shared {
                 last_join: update.last_join.or_else(|| status.last_join.take()),
                 last_truncation: update.last_truncation.or_else(|| status.last_truncation.take()),
                 needs_base_backup: status.needs_base_backup.take(),
+                checkpoint_refused: status.checkpoint_refused.take(),
                 failed: status.failed.take().or(update.failed),
                 ..fresh
             };
@@ -517,6 +518,17 @@ impl Shared {
         }
     }
 
+    /// Takes note that the store is durable up to `at`, so that log can be recycled.
+    pub(super) fn on_checkpoint(self: &Arc<Self>, at: Lsn) {
+        self.status.lock().checkpoint_refused = None;
+        self.push(Input::Checkpointed(at));
+    }
+
+    pub(super) fn on_checkpoint_refused(&self, reason: String) {
+        self.status.lock().checkpoint_refused = Some(reason);
+        self.notify_status();
+    }
+
     /// Wakes the apply thread, because someone is about to wait for it.
     pub(super) fn wake_apply(&self) {
         self.applier.wake(true);
@@ -555,6 +567,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         last_join: None,
         last_truncation: None,
         needs_base_backup: None,
+        checkpoint_refused: None,
         failed: None,
     }
 }

@@ -1,0 +1,175 @@
+//! Snapshots of a state in memory: which types they hold, and which ones are refused.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::Path;
+
+use bytes::Bytes;
+use outrigger_replica::store::{KeyRange, StateStore, StoreError};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::{Record, RecordFlag};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{MachineStore, StateMachine};
+
+trait Held: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {}
+impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Held for T {}
+
+/// A state that holds any values. The tests put them in through [`NEXT`], because a command cannot
+/// carry all of these types.
+#[derive(Clone, Serialize, Deserialize)]
+struct Holder<T>(Vec<T>);
+
+thread_local! {
+    static NEXT: std::cell::Cell<Option<Box<dyn std::any::Any>>> = const { std::cell::Cell::new(None) };
+}
+
+impl<T> Default for Holder<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T: Held> StateMachine for Holder<T> {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {
+        self.0 = vec![*NEXT.take().unwrap().downcast().unwrap()];
+    }
+}
+
+fn set<T: Held>(store: &MachineStore<Holder<T>>, value: T) {
+    NEXT.set(Some(Box::new(value)));
+    let body = Bytes::from(store.replies.prepare::<()>(None, &[]).unwrap().1);
+    let lsn = store.applied();
+    store.apply(&[Record { lsn, end: Lsn(lsn.0 + 10), flag: RecordFlag::Record, body }]).unwrap();
+}
+
+fn load<T: Held>(dir: &Path) -> Result<T, StoreError> {
+    MachineStore::<Holder<T>>::open(dir)?.read(|holder| holder.0[0].clone())
+}
+
+fn save<T: Held>(value: T) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let store = MachineStore::open(dir.path()).unwrap();
+    set(&store, value);
+    store.checkpoint().unwrap();
+    dir
+}
+
+#[test]
+fn every_flipped_bit_and_every_truncation_of_a_snapshot_is_corruption() {
+    let dir = save(5_u64);
+    let path = dir.path().join("snapshot");
+    let sound = std::fs::read(&path).unwrap();
+    for at in 0..sound.len() {
+        let flip = |bit: u8| [&sound[..at], &[sound[at] ^ 1 << bit], &sound[at + 1..]].concat();
+        for changed in (0..8).map(flip).chain([sound[..at].to_vec()]) {
+            std::fs::write(&path, changed).unwrap();
+            let loaded = load::<u64>(dir.path());
+            assert!(matches!(loaded, Err(StoreError::Corrupt { .. })), "byte {at}: {loaded:?}");
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged {
+    Number(u64),
+    Named { name: String },
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Tagged {
+    Job { attempts: Option<u8> },
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+struct Everything {
+    document: Value,
+    untagged: Vec<Untagged>,
+    tagged: Tagged,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    skipped: Option<u8>,
+    wide: (u128, i128, f32, char),
+    by_pair: HashMap<(u8, String), HashSet<u64>>,
+    #[serde(flatten)]
+    rest: BTreeMap<String, Value>,
+}
+
+#[test]
+fn a_snapshot_holds_json_values_untagged_enums_and_the_other_shapes_of_serde() {
+    let state = Everything {
+        document: json!({"a": [1, -1, 1.0, null, {"b": "c".repeat(10_000)}]}),
+        untagged: vec![Untagged::Number(1), Untagged::Named { name: "a".to_owned() }],
+        tagged: Tagged::Job { attempts: Some(3) },
+        skipped: None,
+        wide: (u128::MAX, i128::MIN, 0.1, 'x'),
+        by_pair: (0..20).map(|key| ((key, key.to_string()), (0..20).collect())).collect(),
+        rest: [("more".to_owned(), json!([true]))].into(),
+    };
+    assert_eq!(load(save(state.clone()).path()), Ok(state));
+}
+
+#[test]
+fn a_new_release_may_swap_fields_and_add_fields_with_defaults() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Before {
+        balance: u64,
+        limit: u64,
+    }
+    #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+    struct After {
+        limit: u64,
+        balance: u64,
+        #[serde(default)]
+        is_frozen: bool,
+    }
+    let dir = save(Before { balance: 5, limit: 1_000 });
+    assert_eq!(load(dir.path()), Ok(After { limit: 1_000, balance: 5, is_frozen: false }));
+}
+
+/// Checks that a state with `unreadable` gets no snapshot, and that this loses nothing.
+fn check_refused<T: Held + PartialEq + std::fmt::Debug>(readable: T, unreadable: T) {
+    let dir = save(readable.clone());
+    let store = MachineStore::open(dir.path()).unwrap();
+    set(&store, unreadable);
+    assert!(matches!(store.checkpoint(), Err(StoreError::UnreadableSnapshot { .. })));
+    let exported = store.snapshot(&KeyRange::all());
+    assert!(matches!(exported, Err(StoreError::UnreadableSnapshot { .. })));
+    assert_eq!(store.checkpointed(), Lsn(10), "the log after it is still needed");
+    assert_eq!(load(dir.path()), Ok(readable.clone()));
+    set(&store, readable);
+    assert_eq!(store.checkpoint(), Ok(Lsn(30)));
+}
+
+#[test]
+fn a_snapshot_that_cannot_be_decoded_does_not_replace_the_previous_one() {
+    let nested = |levels| (0..levels).fold(json!(1), |inner, _| Value::Array(vec![inner]));
+    // The parser of `serde_json` accepts 128 levels.
+    check_refused(nested(128), nested(300));
+}
+
+#[test]
+fn a_snapshot_that_decodes_to_another_state_does_not_replace_the_previous_one() {
+    check_refused(Some(Some(1_u8)), Some(None));
+    check_refused(Some(json!(1)), Some(Value::Null));
+    #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+    struct Misnamed {
+        #[serde(default, rename(serialize = "written"))]
+        read: u64,
+    }
+    check_refused(Misnamed { read: 0 }, Misnamed { read: 1 });
+}
+
+#[test]
+fn a_received_snapshot_that_cannot_be_decoded_leaves_the_store_empty() {
+    let (source, dir) = (save("text".to_owned()), tempfile::tempdir().unwrap());
+    let source = MachineStore::<Holder<String>>::open(source.path()).unwrap();
+    let store = MachineStore::<Holder<Tagged>>::open(dir.path()).unwrap();
+    store.restore(Lsn(10), &mut source.snapshot(&KeyRange::all()).unwrap()).unwrap_err();
+    assert_eq!((store.applied(), dir.path().read_dir().unwrap().count()), (Lsn::ZERO, 0));
+}
