@@ -32,3 +32,4 @@ mod restored_voters;
 mod support;
 mod voters_decide;
 mod voters_refuse;
+mod voters_take_over;

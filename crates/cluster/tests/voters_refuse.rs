@@ -8,7 +8,8 @@ use outrigger_cluster::voters::{
 use outrigger_cluster::{CodecError, Error};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::rules::Rules;
-use outrigger_wal::{ClusterId, Epoch};
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{ClusterId, Epoch, Lsn};
 use proptest::prelude::*;
 
 use crate::support;
@@ -212,6 +213,7 @@ fn sample_replies() -> Vec<VoterReply> {
         op: 77,
         primary_silence_millis: 12,
         missed_epoch: Some(7),
+        commit: DurableMark { epoch: 2, lsn: Lsn(4_096) },
         reply,
     };
     replies.into_iter().map(response).collect()
@@ -221,6 +223,7 @@ fn sample_replies() -> Vec<VoterReply> {
 fn messages_round_trip_and_trailing_bytes_are_refused() {
     let questions = [
         PaxosRequest::Read,
+        PaxosRequest::Watch { commit: DurableMark { epoch: 2, lsn: Lsn(4_096) } },
         PaxosRequest::Prepare { epoch: epoch(3) },
         PaxosRequest::Accept { value: value(next(&pair(), |new| new.primary = B)) },
     ];
@@ -233,8 +236,8 @@ fn messages_round_trip_and_trailing_bytes_are_refused() {
     for response in sample_replies() {
         let bytes = response.encode().unwrap();
         assert_eq!(VoterReply::decode(&bytes), Ok(response));
-        let newer = [&[3], &bytes[1..]].concat();
-        let refused = CodecError::UnknownVersion { found: 3, known: 2 };
+        let newer = [&[4], &bytes[1..]].concat();
+        let refused = CodecError::UnknownVersion { found: 4, known: 3 };
         assert_eq!(VoterReply::decode(&newer), Err(refused));
     }
     let bytes = voter().encode().unwrap();

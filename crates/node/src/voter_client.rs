@@ -252,6 +252,9 @@ impl VoterTask {
                 () = tokio::time::sleep(Duration::from_micros(due.min(MAX_IDLE_MICROS))) => Some(Input::Tick),
             };
             let Some(event) = event else { continue };
+            if let Some(status) = self.config_sink.as_ref().and_then(ConfigSink::status) {
+                self.quorum.set_position((&status).into());
+            }
             let mut out = Vec::new();
             self.quorum.step(self.now(), event, &mut out);
             for action in out {
@@ -348,6 +351,7 @@ impl VoterTask {
             Event::TakeoverFailed { text } => {
                 tracing::warn!(%text, "could not take over; trying again");
             }
+            Event::RolledBack { text } => tracing::error!("this replica does not serve: {text}"),
             // This is repeated until the change is decided.
             Event::Undecided => tracing::debug!("the voters have not decided a change yet"),
             Event::Recorded { version, epoch } => {

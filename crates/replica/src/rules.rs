@@ -35,6 +35,8 @@ pub enum Rule {
     S5Drain,
     /// S6: a replica whose log ends below its durable floor is not promoted.
     S6Floor,
+    /// S6: a candidate's log must reach the commit LSN that the voters know.
+    S6Voters,
     /// S7: log beyond the divergence point is truncated before anything is appended.
     S7Truncate,
     /// S8: a value counts only if a majority of the voters has accepted it.
@@ -52,6 +54,9 @@ pub enum Rule {
     /// S8: after a forced activation, a shard fails over only when all of its replicas have
     /// reported.
     S8Proof,
+    /// S8: a replica becomes and stays primary only in an epoch that its own process holds at the
+    /// voters. Without this rule nothing is lost, but a failover may never finish.
+    S8OwnEpoch,
     /// Log rule 5: durable marks decide which part of a log with corrupt blocks is kept. A bad
     /// checksum alone decides nothing.
     L5Judge,
@@ -92,6 +97,9 @@ impl Rule {
         Self::S8OldEpoch,
         Self::S8BothLists,
     ];
+
+    /// Rules of a takeover. The simulators of groups and of clusters leave them out one by one.
+    pub const TAKEOVER: [Self; 2] = [Self::S6Voters, Self::S8OwnEpoch];
 
     /// Rules of the coordinator. The cluster simulator leaves them out one by one.
     pub const COORDINATOR: [Self; 1] = [Self::S8Proof];

@@ -114,3 +114,30 @@ fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {
     cluster.write(20);
     cluster.assert_all_rows();
 }
+
+#[test]
+fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
+    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    cluster.kill_host(2);
+    cluster.shell("cp -a data/sdw2/standby image").ok();
+    cluster.start_agent(2);
+    wait_for_standby(&cluster);
+    // The first save of the voter may still hold a commit LSN that the image reaches.
+    for millis in [1001, 1002] {
+        cluster.shell("cp data/sdw3/agent/voter-0 seen").ok();
+        cluster.ask(&format!("config --set switchover_ms={millis}")).ok();
+        wait_until(|| cluster.shell("cmp seen data/sdw3/agent/voter-0").code == Some(1));
+    }
+    cluster.kill_host(1);
+    cluster.kill_host(2);
+    cluster.shell("rm -r data/sdw2/standby && mv image data/sdw2/standby").ok();
+    cluster.start_agent(2);
+    wait_until(|| {
+        let ran = cluster.ask("activate-standby --standby sdw2:7000 -a");
+        assert_ne!(ran.code, Some(0), "it was activated");
+        ran.err.contains("lacks commits")
+    });
+    cluster.start_agent(1);
+    wait_for_standby(&cluster);
+    assert!(cluster.ask("config").ok().contains("1002"));
+}

@@ -204,7 +204,8 @@ fn report(out: &mut impl Write, arguments: &Arguments, summary: &Summary) -> io:
 
 #[cfg(feature = "seeded-bugs")]
 fn rules_without(name: &str) -> io::Result<Rules> {
-    let rule = Rule::ALL.into_iter().chain(Rule::VOTERS).find(|rule| format!("{rule:?}") == name);
+    let mut rules = Rule::ALL.into_iter().chain(Rule::VOTERS).chain(Rule::TAKEOVER);
+    let rule = rules.find(|rule| format!("{rule:?}") == name);
     rule.map(Rules::without).ok_or_else(|| {
         io::Error::other(format!("unknown rule {name}; the rules are {:?}", Rule::ALL))
     })

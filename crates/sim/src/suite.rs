@@ -28,12 +28,13 @@ pub struct Failure {
 
 /// Returns the events that each suite must exercise, and how often they happened.
 #[must_use]
-pub const fn coverage(stats: &Stats) -> [(&'static str, u64); 18] {
+pub const fn coverage(stats: &Stats) -> [(&'static str, u64); 19] {
     [
         ("commits", stats.commits),
         ("power cuts", stats.power_cuts),
         ("torn tails", stats.torn_tails),
         ("promotions", stats.promotions),
+        ("primaries that stayed dead", stats.primaries_lost),
         ("switchovers", stats.switchovers),
         ("step-downs for a replica that lacks commits", stats.forced_step_downs),
         ("accepted losses", stats.losses),
@@ -53,7 +54,7 @@ pub const fn coverage(stats: &Stats) -> [(&'static str, u64); 18] {
 
 /// As [`coverage`], for groups of nodes.
 #[must_use]
-pub const fn group_coverage(stats: &Stats) -> [(&'static str, u64); 10] {
+pub const fn group_coverage(stats: &Stats) -> [(&'static str, u64); 12] {
     [
         ("commits", stats.commits),
         ("power cuts", stats.power_cuts),
@@ -61,6 +62,8 @@ pub const fn group_coverage(stats: &Stats) -> [(&'static str, u64); 10] {
         ("promotions", stats.promotions),
         ("truncations", stats.truncations),
         ("writes sent again", stats.resent),
+        ("primaries that stayed dead", stats.primaries_lost),
+        ("nodes restored from a disk snapshot", stats.rollbacks),
         ("nodes added", stats.added_nodes),
         ("nodes replaced", stats.replaced_nodes),
         ("nodes moved", stats.moved_nodes),

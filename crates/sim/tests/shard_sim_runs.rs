@@ -55,11 +55,28 @@ fn adding_a_replica_without_waiting_for_it_is_detected() {
     assert_detected(Rule::S4Wait, 30);
 }
 
-/// Seeds 19 and 27 lose the primary for good, while the voters disagree and the mirror restarts.
-/// In 277 the voters change during a read. In 279 and 309 a voter still hears a deposed primary.
 #[test]
 fn a_group_keeps_its_commits_and_serves_again_while_its_members_change() {
     for seed in [19, 27, 40, 41, 277, 279, 309] {
         assert_eq!(ShardSim::new(Plan::group(seed)).run().violation, None, "seed {seed}");
     }
+}
+
+fn assert_detected_in_a_group(rule: Rule, seeds: u64) {
+    let goes_wrong = |seed| {
+        let mut plan = Plan::group(seed);
+        plan.rules = Rules::without(rule);
+        ShardSim::new(plan).run().violation.is_some()
+    };
+    assert!((0..seeds).any(goes_wrong), "{seeds} seeds do not detect that {rule:?} is disabled");
+}
+
+#[test]
+fn a_takeover_that_never_finishes_is_detected() {
+    assert_detected_in_a_group(Rule::S8OwnEpoch, 200);
+}
+
+#[test]
+fn a_rolled_back_node_that_becomes_primary_is_detected() {
+    assert_detected_in_a_group(Rule::S6Voters, 50);
 }

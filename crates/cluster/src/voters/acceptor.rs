@@ -12,13 +12,14 @@
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_replica::rules::{Rule, Rules};
+use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch};
 
 use super::list::VoterId;
 use super::message::{PaxosReply, PaxosRequest, RejectReason, VoterReply, VoterRequest};
 use super::value::RegisterValue;
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// The durable state of one voter.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -27,6 +28,7 @@ pub struct Acceptor {
     id: VoterId,
     promised: Epoch,
     accepted: RegisterValue,
+    commit: DurableMark,
 }
 
 impl Acceptor {
@@ -60,11 +62,12 @@ impl Acceptor {
         id: VoterId,
         accepted: RegisterValue,
     ) -> Result<Self, CodecError> {
-        Self { cluster, id, promised: accepted.config.epoch, accepted }.validated()
+        let (promised, commit) = (accepted.config.epoch, DurableMark::NONE);
+        Self { cluster, id, promised, accepted, commit }.validated()
     }
 
-    /// Handles one request. Returns the changed state, if any, and the reply. The caller adds how
-    /// long it has not heard the primary.
+    /// Handles one request. Returns the changed state, if any, and the reply.
+    /// [`Voter`](super::Voter) adds what depends on time.
     ///
     /// # Durability
     /// ORDER: a reply is a promise. Send it only after the returned state is durable.
@@ -77,7 +80,7 @@ impl Acceptor {
                 (None, PaxosReply::Misdirected { text, newest })
             }
             None => match &request.request {
-                PaxosRequest::Read => {
+                PaxosRequest::Read | PaxosRequest::Watch { .. } => {
                     let newest = self.accepted.clone();
                     (None, PaxosReply::Current { promised: self.promised, newest })
                 }
@@ -85,11 +88,16 @@ impl Acceptor {
                 PaxosRequest::Accept { value } => self.accept(value, rules),
             },
         };
-        let (cluster, voter, op) = (self.cluster, self.id, request.op);
-        (
-            next,
-            VoterReply { cluster, voter, op, primary_silence_millis: 0, missed_epoch: None, reply },
-        )
+        let reply = VoterReply {
+            cluster: self.cluster,
+            voter: self.id,
+            op: request.op,
+            primary_silence_millis: 0,
+            missed_epoch: None,
+            commit: self.commit,
+            reply,
+        };
+        (next, reply)
     }
 
     /// Returns the state with what other voters have accepted and promised. A voter that was put
@@ -103,6 +111,11 @@ impl Acceptor {
         let accepted = others()
             .fold(self.clone(), |own, other| own.accept(&other.accepted, rules).0.unwrap_or(own));
         others().fold(accepted, |own, other| own.prepare(other.promised).0.unwrap_or(own))
+    }
+
+    /// Returns the state with a higher commit LSN, if this one is higher.
+    pub(super) fn with_commit(&self, commit: DurableMark) -> Option<Self> {
+        (commit > self.commit).then(|| Self { commit, ..self.clone() })
     }
 
     /// Returns the addresses of the other voters that this one knows.
@@ -179,9 +192,10 @@ impl Acceptor {
         None
     }
 
-    /// Returns the same promise and value for the cluster that a copy of this voter joins.
+    /// Returns the same promise and value for the cluster that a copy of this voter joins. The
+    /// commit LSN is dropped, because the catalog may have been copied earlier than this voter.
     pub(super) fn in_cluster(&self, cluster: ClusterId) -> Self {
-        Self { cluster, ..self.clone() }
+        Self { cluster, commit: DurableMark::NONE, ..self.clone() }
     }
 
     /// Returns the voter's cluster.
@@ -208,6 +222,12 @@ impl Acceptor {
         &self.accepted
     }
 
+    /// Returns the highest commit LSN that the voter has saved, with its epoch (S6).
+    #[must_use]
+    pub const fn commit(&self) -> DurableMark {
+        self.commit
+    }
+
     /// Encodes the state.
     ///
     /// # Errors
@@ -218,6 +238,7 @@ impl Acceptor {
         put.u64(self.id.0);
         put.epoch(self.promised);
         self.accepted.put(&mut put);
+        put.durable_mark(self.commit);
         put.finish()
     }
 
@@ -232,6 +253,7 @@ impl Acceptor {
             id: VoterId(take.u64()?),
             promised: take.epoch()?,
             accepted: RegisterValue::take(&mut take)?,
+            commit: take.durable_mark()?,
         };
         take.expect_end()?;
         acceptor.validated()

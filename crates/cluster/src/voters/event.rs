@@ -15,9 +15,11 @@ pub struct QuorumOptions {
     /// Time after which a request is resent to voters that have not replied; default 200 ms.
     pub resend_millis: u64,
     /// Time to wait for a majority; default 3 s. An activation fails then; a start reports the
-    /// missing voters and continues.
+    /// missing voters and continues. A start or takeover whose voters were too slow to save it gets
+    /// twice the time for its next round, up to eight times this.
     pub quorum_timeout_millis: u64,
-    /// Interval at which a coordinator asks the voters whether it was deposed; default 1 s.
+    /// Interval at which a coordinator asks the voters whether it was deposed, and tells them its
+    /// commit LSN; default 1 s.
     pub watch_millis: u64,
     /// Delay before a preempted candidate tries again, randomized to one to two times this; default
     /// 50 ms.
@@ -171,6 +173,11 @@ pub enum Event {
     /// This instance has no replica of the catalog.
     NotAReplica {
         /// The next step, as text for people.
+        text: String,
+    },
+    /// The process's own replica does not become the primary, because it lacks commits (S6).
+    RolledBack {
+        /// The reason, and what to do.
         text: String,
     },
     /// A change was refused.

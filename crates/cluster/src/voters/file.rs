@@ -5,6 +5,7 @@
 //! in [`Acceptor`](super::Acceptor).
 
 use outrigger_replica::rules::Rules;
+use outrigger_wal::recover::DurableMark;
 
 use super::acceptor::Acceptor;
 use super::message::{VoterReply, VoterRequest};
@@ -17,6 +18,7 @@ pub struct VoterFile {
     acceptor: Acceptor,
     file: DualSlotFile,
     rules: Rules,
+    saves: u64,
 }
 
 impl VoterFile {
@@ -37,7 +39,7 @@ impl VoterFile {
             return Err(Error::Exists { place: file.location() });
         }
         save(&mut file, &acceptor)?;
-        Ok(Self { acceptor, file, rules })
+        Ok(Self { acceptor, file, rules, saves: 0 })
     }
 
     /// Opens the file of an existing voter.
@@ -52,7 +54,7 @@ impl VoterFile {
         };
         let malformed = |cause| Error::Malformed { place: file.location(), cause };
         let acceptor = Acceptor::decode(&body).map_err(malformed)?;
-        Ok(Self { acceptor, file, rules })
+        Ok(Self { acceptor, file, rules, saves: 0 })
     }
 
     /// Handles one request.
@@ -68,16 +70,31 @@ impl VoterFile {
         // ORDER: save before replying. After a failed save the state on disk is unknown, so reads
         // fail too.
         match next {
-            Some(next) => {
-                save(&mut self.file, &next)?;
-                self.acceptor = next;
-            }
+            Some(next) => self.replace(next)?,
             None => self.file.check_writable()?,
         }
         Ok(reply)
     }
 
-    /// Adopts what other voters have accepted and promised. Returns whether any of it was new.
+    /// Saves a commit LSN, unless the file has that one or a higher one.
+    pub(super) fn raise_commit(&mut self, commit: DurableMark) -> Result<(), Error> {
+        self.acceptor.with_commit(commit).map_or(Ok(()), |next| self.replace(next))
+    }
+
+    fn replace(&mut self, next: Acceptor) -> Result<(), Error> {
+        save(&mut self.file, &next)?;
+        self.acceptor = next;
+        self.saves = self.saves.wrapping_add(1);
+        Ok(())
+    }
+
+    /// Returns how often the state has changed since the file was opened.
+    pub(super) const fn saves(&self) -> u64 {
+        self.saves
+    }
+
+    /// Adopts what other voters have accepted and promised, and their commit LSN. Returns whether a
+    /// value or a promise was new.
     ///
     /// # Errors
     /// An I/O error, as for [`Self::handle`].
@@ -85,9 +102,10 @@ impl VoterFile {
         let next = self.acceptor.caught_up(others, self.rules);
         let is_new = next != self.acceptor;
         if is_new {
-            save(&mut self.file, &next)?;
-            self.acceptor = next;
+            self.replace(next)?;
         }
+        let others = others.iter().filter(|other| other.cluster() == self.acceptor.cluster());
+        self.raise_commit(others.map(Acceptor::commit).max().unwrap_or_default())?;
         Ok(is_new)
     }
 
@@ -96,10 +114,7 @@ impl VoterFile {
     /// # Errors
     /// An I/O error, as for [`Self::handle`].
     pub fn set_cluster(&mut self, cluster: outrigger_wal::ClusterId) -> Result<(), Error> {
-        let next = self.acceptor.in_cluster(cluster);
-        save(&mut self.file, &next)?;
-        self.acceptor = next;
-        Ok(())
+        self.replace(self.acceptor.in_cluster(cluster))
     }
 
     /// Returns whether a write has failed, so that the voter no longer answers.

@@ -112,7 +112,8 @@ impl VoterList {
     }
 
     /// S8: returns whether these voters can decide.
-    pub(super) fn is_quorum(&self, has_agreed: impl Fn(VoterId) -> bool, rules: Rules) -> bool {
+    #[must_use]
+    pub fn is_quorum(&self, has_agreed: impl Fn(VoterId) -> bool, rules: Rules) -> bool {
         let is_majority = |voters: &Voters| {
             let half = voters.len() / 2;
             let majority = if rules.enforces(Rule::S8Majority) { half + 1 } else { half.max(1) };

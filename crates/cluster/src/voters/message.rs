@@ -5,18 +5,19 @@
 //! agent.
 //!
 //! Decoding is total and allocates nothing for a length that it has not checked. Each value has one
-//! encoding: version `u8` (2), kind `u8`, then the fields in little-endian order.
+//! encoding: version `u8` (3), kind `u8`, then the fields in little-endian order.
 
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId};
 
 use super::list::VoterId;
 use super::value::RegisterValue;
 
 /// Version of the message format.
-pub const MESSAGE_VERSION: u8 = 2;
+pub const MESSAGE_VERSION: u8 = 3;
 /// Maximum length of a reply's text, in bytes; longer texts are truncated.
 pub const MAX_TEXT_BYTES: usize = 1024;
 const TEXT: &str = "a text";
@@ -45,6 +46,11 @@ pub struct VoterRequest {
 pub enum PaxosRequest {
     /// Returns the accepted value and changes nothing.
     Read,
+    /// A read by the primary, which shows that it is alive.
+    Watch {
+        /// Its commit LSN and epoch; [`DurableMark::NONE`] while it does not serve.
+        commit: DurableMark,
+    },
     /// Phase 1: promises to reject every epoch below this one.
     Prepare {
         /// Higher than every epoch number that the candidate has seen.
@@ -66,12 +72,14 @@ pub struct VoterReply {
     pub voter: VoterId,
     /// The id of the request.
     pub op: u64,
-    /// How long the voter has not heard the primary of its newest value, in milliseconds. It counts
-    /// a candidate that asks for promises like the primary.
+    /// How long the voter has not heard the primary of its newest value, in milliseconds. A
+    /// candidate that holds its promise counts like the primary, until that candidate gives up.
     pub primary_silence_millis: u32,
     /// The epoch of a coordinator that the voter's host has worked under, if the voter holds only
     /// older values. It was away meanwhile, or was put back from an image.
     pub missed_epoch: Option<u64>,
+    /// The highest commit LSN that a primary has sent to the voter, with its epoch (S6).
+    pub commit: DurableMark,
     /// The result.
     pub reply: PaxosReply,
 }
@@ -80,7 +88,7 @@ pub struct VoterReply {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum PaxosReply {
-    /// Result of [`PaxosRequest::Read`].
+    /// Result of [`PaxosRequest::Read`] and [`PaxosRequest::Watch`].
     Current {
         /// The highest epoch that the voter has promised.
         promised: Epoch,
@@ -163,6 +171,7 @@ impl VoterRequest {
             PaxosRequest::Read => 1,
             PaxosRequest::Prepare { .. } => 2,
             PaxosRequest::Accept { .. } => 3,
+            PaxosRequest::Watch { .. } => 4,
         });
         put.u128(self.cluster.0);
         put.u64(self.voter.0);
@@ -172,6 +181,7 @@ impl VoterRequest {
             PaxosRequest::Read => {}
             PaxosRequest::Prepare { epoch } => put.epoch(*epoch),
             PaxosRequest::Accept { value } => value.put(&mut put),
+            PaxosRequest::Watch { commit } => put.durable_mark(*commit),
         }
         put.finish()
     }
@@ -191,6 +201,7 @@ impl VoterRequest {
             1 => PaxosRequest::Read,
             2 => PaxosRequest::Prepare { epoch: take.epoch()? },
             3 => PaxosRequest::Accept { value: RegisterValue::take(&mut take)? },
+            4 => PaxosRequest::Watch { commit: take.durable_mark()? },
             found => return Err(CodecError::UnknownKind { found }),
         };
         take.expect_end()?;
@@ -223,6 +234,7 @@ impl VoterReply {
         put.u64(self.voter.0);
         put.u64(self.op);
         put.u32(self.primary_silence_millis);
+        put.durable_mark(self.commit);
         match &self.reply {
             PaxosReply::Current { promised: epoch, newest }
             | PaxosReply::Promised { epoch, newest } => {
@@ -258,6 +270,7 @@ impl VoterReply {
         let voter = VoterId(take.u64()?);
         let op = take.u64()?;
         let primary_silence_millis = take.u32()?;
+        let commit = take.durable_mark()?;
         let reply = match kind & !HAS_MISSED_EPOCH {
             1 => PaxosReply::Current {
                 promised: take.epoch()?,
@@ -280,7 +293,7 @@ impl VoterReply {
             found => return Err(CodecError::UnknownKind { found }),
         };
         take.expect_end()?;
-        Ok(Self { cluster, voter, op, primary_silence_millis, missed_epoch, reply })
+        Ok(Self { cluster, voter, op, primary_silence_millis, missed_epoch, commit, reply })
     }
 }
 

@@ -10,6 +10,8 @@
 //! - [`RegisterValue`]: a configuration, and the voters that own it
 //! - [`Acceptor`]: promises and accepted value of one voter, as a pure function; [`VoterFile`]
 //!   makes it durable
+//! - [`Voter`]: adds whom it hears, and when it saves the commit LSN
+//! - [`ReplicaPosition`]: whether a candidate's log reaches that commit LSN
 //! - [`VoterRequest`], [`VoterReply`]: the messages
 //! - [`PaxosProposer`]: one candidate's rounds, without time, so that a model checker can explore
 //!   them
@@ -24,11 +26,13 @@ mod list;
 pub mod membership;
 mod message;
 mod outcome;
+mod position;
 mod proposer;
 mod quorum_client;
 mod round;
 mod text;
 mod value;
+mod voter;
 
 pub use acceptor::Acceptor;
 pub use event::{Action, Event, Input, QuorumOptions};
@@ -40,8 +44,10 @@ pub use message::{
 };
 pub use outcome::{
     CatalogReplacement, ElectionOutcome, Ineligibility, ProposalError, ProposerAction,
-    ProposerIdentity, QuorumRead,
+    ProposerIdentity, QuorumRead, RolledBack,
 };
+pub use position::ReplicaPosition;
 pub use proposer::PaxosProposer;
 pub use quorum_client::QuorumClient;
 pub use value::RegisterValue;
+pub use voter::Voter;

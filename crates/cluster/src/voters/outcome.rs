@@ -1,6 +1,7 @@
 //! Actions, results and errors of a [`PaxosProposer`].
 
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId};
 
 use super::list::{VoterChangeError, VoterId};
@@ -66,6 +67,8 @@ pub struct QuorumRead {
     pub config: ShardConfig,
     /// Whether a majority holds this value. Otherwise nobody may act on it.
     pub is_recorded: bool,
+    /// The newest accepted value. It differs from `config` if only a minority holds it.
+    pub newest: ShardConfig,
 }
 
 /// How a start or activation was decided.
@@ -77,7 +80,8 @@ pub struct ElectionOutcome {
     pub voters: usize,
     /// Whether these voters were a majority.
     pub had_majority: bool,
-    /// Whether the candidate was in sync in the newest value of these voters.
+    /// Whether the candidate was in sync in the newest value of these voters, and its log reached
+    /// the commit LSN that they know.
     pub was_in_sync: bool,
 }
 
@@ -99,8 +103,19 @@ pub enum Ineligibility {
     Deposed(ShardConfig),
     /// The candidate is not in sync in it and may lack committed changes.
     NotInSync(ShardConfig),
+    /// The candidate is in sync in it, but its log does not reach what it once held (S6).
+    RolledBack(RolledBack),
     /// It was recorded after the catalog was declared lost, so a coordinator is alive.
     Superseded(ShardConfig),
+}
+
+/// Evidence that the disk of a replica was rolled back.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct RolledBack {
+    /// The end of its log, with the epoch of its history.
+    pub end: DurableMark,
+    /// What it is known to have held.
+    pub held: DurableMark,
 }
 
 /// Error of [`PaxosProposer::change`] and [`PaxosProposer::change_voters`].

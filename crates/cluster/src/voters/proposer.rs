@@ -30,8 +30,9 @@ use super::list::{VoterChange, VoterId, VoterList};
 use super::message::{PaxosReply, PaxosRequest, VoterReply, VoterRequest};
 use super::outcome::{
     CatalogReplacement, ElectionOutcome, Ineligibility, ProposalError, ProposerAction,
-    ProposerIdentity, QuorumRead,
+    ProposerIdentity, QuorumRead, RolledBack,
 };
+use super::position::{ReplicaPosition, raise_floors};
 use super::round::{Purpose, Stage, newest};
 use super::value::RegisterValue;
 use crate::register::{Conflict, Initiator, Register};
@@ -64,6 +65,9 @@ pub struct PaxosProposer {
     watch_op: Option<u64>,
     /// The only replica of a catalog that replaces a lost one.
     sole_replica: Option<ReplicaInfo>,
+    position: Option<ReplicaPosition>,
+    /// The highest commit LSN that a voter has returned.
+    commit: DurableMark,
 }
 
 impl PaxosProposer {
@@ -86,7 +90,26 @@ impl PaxosProposer {
             forced_quorum: None,
             watch_op: None,
             sole_replica: None,
+            position: None,
+            commit: DurableMark::NONE,
         }
+    }
+
+    /// Sets the position of the candidate's replica. Without one, its log is not checked (S6).
+    pub const fn set_position(&mut self, position: ReplicaPosition) {
+        self.position = Some(position);
+    }
+
+    pub(super) const fn position(&self) -> Option<ReplicaPosition> {
+        self.position
+    }
+
+    /// S6: returns the evidence, if the candidate's log lacks what it must hold as an in-sync
+    /// replica of this configuration.
+    pub(super) fn rolled_back(&self, config: &ShardConfig) -> Option<RolledBack> {
+        let position = self.position.filter(|_| self.rules.enforces(Rule::S6Voters))?;
+        let held = position.missing(self.identity.instance, config, self.commit)?;
+        Some(RolledBack { end: DurableMark { epoch: position.epoch, lsn: position.end }, held })
     }
 
     /// Reads the recorded value.
@@ -215,15 +238,22 @@ impl PaxosProposer {
         }
     }
 
-    /// Asks all voters whether one has promised a higher epoch than the recorded one.
+    /// Asks all voters whether one has promised a higher epoch than the recorded one, and tells
+    /// them the commit LSN.
     pub fn watch(&mut self, out: &mut Vec<ProposerAction>) {
-        if self.recorded().is_some() {
-            // A pending change continues under its own request id.
-            let op = self.next_op();
-            self.watch_op = Some(op);
-            out.extend(self.voter_ids().into_iter().map(|voter| {
-                ProposerAction::Send(self.request_for(voter, op, PaxosRequest::Read))
-            }));
+        let Some(recorded) = self.recorded() else { return };
+        // The voters must not hear a primary that cannot serve, so that another replica takes over.
+        let request = match self.rolled_back(recorded) {
+            Some(_) => PaxosRequest::Read,
+            None => PaxosRequest::Watch {
+                commit: self.position.map_or(DurableMark::NONE, |position| position.commit),
+            },
+        };
+        // A pending change continues under its own request id.
+        let op = self.next_op();
+        self.watch_op = Some(op);
+        for voter in self.voter_ids() {
+            out.push(ProposerAction::Send(self.request_for(voter, op, request.clone())));
         }
     }
 
@@ -235,7 +265,7 @@ impl PaxosProposer {
 
     /// Handles a voter's reply.
     pub fn receive(&mut self, voter_reply: VoterReply, out: &mut Vec<ProposerAction>) {
-        let VoterReply { cluster, voter, op, missed_epoch, reply, .. } = voter_reply;
+        let VoterReply { cluster, voter, op, missed_epoch, commit, reply, .. } = voter_reply;
         let known = self.voter_ids();
         match reply {
             PaxosReply::Misdirected { newest: Some(newest), .. } => {
@@ -251,12 +281,12 @@ impl PaxosProposer {
         }
         self.missed_epoch = self.missed_epoch.max(missed_epoch.unwrap_or(0));
         self.highest_epoch = self.highest_epoch.max(self.missed_epoch);
-        if Some(op) == self.watch_op {
-            self.check_watch_reply(&reply, out);
-            return;
+        if self.rules.enforces(Rule::S6Voters) {
+            self.commit = self.commit.max(commit);
         }
         if op != self.op {
-            return;
+            // On a slow link the reply to every watch arrives after the next one was sent.
+            return self.check_watch_reply(&reply, out);
         }
         self.record_reply(voter, reply, out);
         self.ask_new_voters(&known, out);
@@ -349,9 +379,11 @@ impl PaxosProposer {
         };
         if is_recorded(&newest) || all_replied {
             // A majority may hold an older value. That one is recorded if nothing newer is.
-            let found = match replies.values().find(is_recorded) {
-                Some(value) => QuorumRead { config: value.config.clone(), is_recorded: true },
-                None => QuorumRead { config: newest.config.clone(), is_recorded: false },
+            let recorded = replies.values().find(is_recorded);
+            let found = QuorumRead {
+                config: recorded.unwrap_or(newest).config.clone(),
+                is_recorded: recorded.is_some(),
+                newest: newest.config.clone(),
             };
             self.stage = Stage::Idle;
             out.push(ProposerAction::Read(found));
@@ -401,28 +433,32 @@ impl PaxosProposer {
         }
         let me = self.identity.instance;
         let short = !self.has_majority();
-        let outcome = ElectionOutcome {
-            answered,
-            voters: voters.len(),
-            had_majority: !short,
+        let was_in_sync = match purpose {
             // A replacement catalog has no predecessor to be in sync with.
-            was_in_sync: newest.is_in_sync(me) || matches!(purpose, Purpose::Replace { .. }),
+            Purpose::Replace { .. } => true,
+            Purpose::Activate { .. } if self.rolled_back(&newest).is_some() => false,
+            _ => newest.is_in_sync(me),
         };
+        let outcome =
+            ElectionOutcome { answered, voters: voters.len(), had_majority: !short, was_in_sync };
         let step = if short { FORCED_STEP } else { 1 };
         self.observe_version(newest.version);
         self.highest_version = ConfigVersion(self.highest_version.0.saturating_add(step));
         let mut config =
             ShardConfig { version: self.highest_version, epoch, primary: me, ..newest };
         if let (Purpose::Replace { .. }, Some(replica)) = (purpose, &self.sole_replica) {
-            config.replicas = vec![replica.clone()];
+            // This floor outranks the commit LSN of the lost catalog, which the voters still know.
+            let durable = DurableMark { epoch: epoch.number, lsn: Lsn::ZERO };
+            config.replicas = vec![ReplicaInfo { durable, ..replica.clone() }];
             config.accepted_loss = None;
         } else if outcome.is_forced() {
             // The loss is recorded together with the epoch. The next coordinator then knows of it,
             // however early this one fails.
-            let end = Lsn(u64::MAX);
+            let end = self.position.map_or(Lsn(u64::MAX), |position| position.end);
             config.accepted_loss =
                 Some(AcceptedDataLoss { instance: me, epoch: epoch.number, end });
         }
+        raise_floors(&mut config, self.commit);
         // A primary is in sync by definition; only a forced one was not before.
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
             replica.in_sync = true;
@@ -497,6 +533,15 @@ impl PaxosProposer {
             Purpose::Activate { force: false, .. } if !newest.is_in_sync(me) => {
                 Some(Ineligibility::NotInSync(newest.clone()))
             }
+            Purpose::Activate { force: false, .. } => {
+                self.rolled_back(newest).map(Ineligibility::RolledBack)
+            }
+            // A restarted primary adopts what it lacks from another replica (S5), if its floor
+            // shows the gap. A floor does not reveal a longer log of an older epoch.
+            Purpose::Start { .. } => self
+                .rolled_back(newest)
+                .filter(|evidence| evidence.end.lsn >= evidence.held.lsn)
+                .map(Ineligibility::RolledBack),
             _ => None,
         }
     }
@@ -629,6 +674,11 @@ impl PaxosProposer {
     #[must_use]
     pub const fn is_forced(&self) -> bool {
         self.forced_quorum.is_some()
+    }
+
+    /// Returns whether the current round waits for voters to save a promise or a value.
+    pub(super) const fn is_writing(&self) -> bool {
+        matches!(self.stage, Stage::Preparing { .. } | Stage::Accepting { .. })
     }
 
     /// Returns whether no round is in progress.

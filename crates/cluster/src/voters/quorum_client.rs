@@ -8,13 +8,16 @@
 //! - A process starts as coordinator only if it is the primary of the newest value. Otherwise an
 //!   operator activates it, or it takes over because a majority does not hear the primary
 //!   ([`QuorumOptions::takeover_millis`]).
+//! - Only the process that has recorded an epoch can record changes in it. So the replica is never
+//!   promoted in an epoch that the proposer does not hold, and a proposer that has lost its epoch
+//!   keeps asking until it has a new one or knows its successor.
 //! - An activation needs at least one voter, even with force.
 //! - Time decides only when to retry and when to report a timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::rules::Rules;
+use outrigger_replica::rules::{Rule, Rules};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Micros};
 use xxhash_rust::xxh3::xxh3_128;
@@ -22,7 +25,10 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::event::{Action, Event, Input, QuorumOptions};
 use super::list::{VoterChange, VoterId, VoterList};
 use super::message::PaxosReply;
-use super::outcome::{Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead};
+use super::outcome::{
+    Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
+};
+use super::position::ReplicaPosition;
 use super::proposer::PaxosProposer;
 use super::text;
 use crate::denial::{Denial, DenialReason};
@@ -33,6 +39,8 @@ use crate::register::{DurableReport, Initiator, Register};
 enum Goal {
     Idle,
     Read,
+    /// Reads after a refused start. It leads to no other start, which would be refused again.
+    ReadAfterRefusal,
     Start(Epoch),
     /// Asks the voters whether they hear the primary.
     PollSilence,
@@ -44,6 +52,23 @@ enum Goal {
     },
 }
 
+impl Goal {
+    /// Returns whether the goal changes nothing at the voters, so that another one may replace it.
+    const fn is_passive(self) -> bool {
+        matches!(self, Self::Idle | Self::Read | Self::ReadAfterRefusal | Self::PollSilence)
+    }
+}
+
+/// What a voter has answered to a read.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Hearing {
+    Silence,
+    /// It hears a primary or a candidate, and has promised this epoch number.
+    Epoch(u64),
+}
+
+/// Limit of the factor by which slow voters prolong [`QuorumOptions::quorum_timeout_millis`].
+const MAX_TIMEOUT_FACTOR: u64 = 8;
 /// Longest pause between two polls of the voters, before its random part.
 const MAX_POLL_PAUSE_MILLIS: u64 = 100;
 /// Id of an activation that no operator has requested.
@@ -54,23 +79,30 @@ const TAKEOVER_OP: u64 = u64::MAX;
 pub struct QuorumClient {
     identity: ProposerIdentity,
     options: QuorumOptions,
+    rules: Rules,
     seed: u128,
     draws: u64,
     proposer: PaxosProposer,
     goal: Goal,
     /// The configuration that the process's own replica was told last.
     last_notified: Option<ShardConfig>,
+    /// Whether the proposer has ever held an epoch.
+    has_held_epoch: bool,
+    /// The last evidence against the process's own replica that was logged.
+    logged_rollback: Option<RolledBack>,
     durable_marks: BTreeMap<InstanceId, DurableMark>,
     unreachable: BTreeSet<VoterId>,
     now: Micros,
     requested_at: Micros,
     goal_since: Micros,
+    /// Doubles whenever a start or takeover times out while voters save it.
+    timeout_factor: u64,
     retry_at: Option<Micros>,
     watched_at: Micros,
     /// How long the process's own replica has not heard its primary.
     primary_silence: Option<u32>,
-    /// The primary that each voter of the current poll hears, if it hears one.
-    heard: BTreeMap<VoterId, Option<InstanceId>>,
+    /// The answers to the current poll.
+    heard: BTreeMap<VoterId, Hearing>,
     /// When the voters may be polled again.
     next_poll: Micros,
 }
@@ -92,22 +124,32 @@ impl QuorumClient {
         Self {
             identity,
             options,
+            rules,
             seed,
             draws: 0,
             proposer: PaxosProposer::new(identity, list.clone(), first_op, rules),
             goal: Goal::Idle,
             last_notified: None,
+            has_held_epoch: false,
+            logged_rollback: None,
             durable_marks: BTreeMap::new(),
             unreachable: BTreeSet::new(),
             now,
             requested_at: now,
             goal_since: now,
+            timeout_factor: 1,
             retry_at: None,
             watched_at: now,
             primary_silence: None,
             heard: BTreeMap::new(),
             next_poll: now,
         }
+    }
+
+    /// Sets the position of the process's own replica. Call it before each step, because a stale
+    /// position can make a complete replica look as if it had been rolled back.
+    pub const fn set_position(&mut self, position: ReplicaPosition) {
+        self.proposer.set_position(position);
     }
 
     /// Handles one input and appends the resulting actions to `out`.
@@ -124,7 +166,7 @@ impl QuorumClient {
             Input::PrimarySilence(silence) => self.primary_silence = silence,
             Input::PrimarySteppedDown => {
                 if self.options.takeover_millis.is_some()
-                    && matches!(self.goal, Goal::Idle | Goal::Read | Goal::PollSilence)
+                    && self.goal.is_passive()
                     && self.proposer.recorded().is_none()
                 {
                     self.take_over(&mut proposer_actions);
@@ -132,12 +174,16 @@ impl QuorumClient {
             }
             Input::Reply(reply) => {
                 self.unreachable.remove(&reply.voter);
-                if let PaxosReply::Current { newest, .. } = &reply.reply
+                if let PaxosReply::Current { promised, .. } = &reply.reply
                     && self.options.takeover_millis.is_some()
                     && self.proposer.awaits(reply.op)
                 {
-                    let hears = !self.is_too_long(reply.primary_silence_millis);
-                    self.heard.insert(reply.voter, hears.then_some(newest.config.primary));
+                    let hearing = if self.is_too_long(reply.primary_silence_millis) {
+                        Hearing::Silence
+                    } else {
+                        Hearing::Epoch(promised.number)
+                    };
+                    self.heard.insert(reply.voter, hearing);
                 }
                 self.proposer.receive(reply, &mut proposer_actions);
                 self.skip_unreachable(&mut proposer_actions);
@@ -163,13 +209,16 @@ impl QuorumClient {
             .proposer
             .is_waiting()
             .then(|| self.after(self.requested_at, self.options.resend_millis));
-        let patience = (self.goal != Goal::Idle)
-            .then(|| self.after(self.goal_since, self.options.quorum_timeout_millis));
+        let patience =
+            (self.goal != Goal::Idle).then(|| self.after(self.goal_since, self.timeout_millis()));
         let watch = self
             .proposer
             .recorded()
             .map(|_| self.after(self.watched_at, self.options.watch_millis));
-        [again, patience, watch, self.retry_at].into_iter().flatten().min()
+        [again, patience, watch, self.retry_at, self.next_read_without_epoch()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the recorded configuration while this process is the coordinator.
@@ -222,9 +271,10 @@ impl QuorumClient {
         let is_own_start = by == Initiator::Instance(self.identity.instance)
             && new.primary == self.identity.instance;
         let Some(recorded) = self.proposer.recorded().cloned() else {
-            // A change within an epoch that has ended has to wait for the new epoch.
+            // A change within an epoch that has ended has to wait for the new epoch, which
+            // `next_read_without_epoch` brings about. The replica repeats its request.
             let over = self.last_notified.as_ref().is_some_and(|last| last.epoch == new.epoch);
-            if is_own_start && !over && matches!(self.goal, Goal::Idle | Goal::Read) {
+            if is_own_start && !over && self.goal.is_passive() {
                 self.pursue(Goal::Start(new.epoch), proposer_actions);
             }
             return;
@@ -302,7 +352,9 @@ impl QuorumClient {
         self.heard.clear();
         match goal {
             Goal::Idle => {}
-            Goal::Read | Goal::PollSilence => self.proposer.read(proposer_actions),
+            Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
+                self.proposer.read(proposer_actions)
+            }
             Goal::Start(epoch) => self.proposer.start(epoch, proposer_actions),
             Goal::Activate { nonce, force, .. } => {
                 self.proposer.activate(nonce, force, proposer_actions)
@@ -355,6 +407,11 @@ impl QuorumClient {
         self.goal = Goal::Idle;
         self.retry_at = None;
         self.watched_at = self.now;
+        self.has_held_epoch = true;
+        self.timeout_factor = 1;
+        if let Some(evidence) = self.proposer.rolled_back(&config) {
+            self.log_rollback(evidence, out);
+        }
         let (version, epoch) = (config.version, config.epoch);
         out.push(Action::Event(Event::Recorded { version, epoch }));
         self.notify(config, out);
@@ -366,32 +423,72 @@ impl QuorumClient {
         proposer_actions: &mut Vec<ProposerAction>,
         out: &mut Vec<Action>,
     ) {
-        let is_poll = self.goal == Goal::PollSilence;
-        if self.goal != Goal::Read && !is_poll {
+        let goal = self.goal;
+        if goal == Goal::Idle || !goal.is_passive() {
             return;
         }
         self.goal = Goal::Idle;
-        let QuorumRead { config, is_recorded: recorded } = quorum_read;
+        let QuorumRead { config, is_recorded, newest } = quorum_read;
         let me = self.identity.instance;
         // A replica that has just started learns no configuration while the value is undecided. So
         // it reports no silence, although only a takeover can decide the value of a lost primary.
-        let knows_no_primary = !recorded && self.primary_silence.is_none();
-        if (is_poll || knows_no_primary) && self.may_take_over(&config) {
-            out.push(Action::Event(Event::TakeoverStarted { from: config.primary }));
-            return self.take_over(proposer_actions);
+        // Neither does a primary whose way to a new epoch is blocked by a lost candidate's value.
+        let knows_no_primary =
+            self.primary_silence.is_none() && (!is_recorded || config.primary == me);
+        let rival = if newest.primary == me { &config } else { &newest };
+        if (goal == Goal::PollSilence || knows_no_primary)
+            && (config.is_in_sync(me) || newest.is_in_sync(me))
+            && self.is_unheard(rival)
+        {
+            if let Some(evidence) = self.proposer.rolled_back(&newest) {
+                self.log_rollback(evidence, out);
+            } else {
+                out.push(Action::Event(Event::TakeoverStarted { from: rival.primary }));
+                return self.take_over(proposer_actions);
+            }
         }
         if config.replica(me).is_none() {
             out.push(Action::Event(Event::NotAReplica { text: text::not_a_replica(me, &config) }));
         }
-        if recorded {
+        let is_restart = is_recorded && config.primary == me && self.is_restart(&config);
+        if is_restart || (is_recorded && config.primary != me) {
             self.notify(config, out);
-        } else if config.primary == me {
-            // A value without a majority must be accepted again before anybody acts on it. Starting
-            // an epoch does that.
+        } else if newest.primary != me {
+            out.push(Action::Event(Event::Undecided));
+        }
+        if newest.primary == me && !is_restart && goal != Goal::ReadAfterRefusal {
+            // The value lacks a majority, or got one after its round was given up. A new epoch has
+            // it accepted again, and lets this proposer record the changes that follow.
             let epoch = Epoch { number: 0, nonce: self.next_random() };
             self.pursue(Goal::Start(epoch), proposer_actions);
-        } else {
-            out.push(Action::Event(Event::Undecided));
+        }
+    }
+
+    /// Returns whether the replica has begun this epoch of its own in an earlier process. It cannot
+    /// be promoted in it again, and answers the configuration by proposing the next epoch (S5).
+    fn is_restart(&self, config: &ShardConfig) -> bool {
+        let has_begun = |position: ReplicaPosition| position.epoch >= config.epoch.number;
+        (!self.has_held_epoch && self.proposer.position().is_none_or(has_begun))
+            || !self.rules.enforces(Rule::S8OwnEpoch)
+    }
+
+    /// Returns when to read again, if the replica still acts as primary although the proposer has
+    /// lost its epoch. Such a replica neither reads nor misses a primary, and can record nothing.
+    fn next_read_without_epoch(&self) -> Option<Micros> {
+        let is_primary = |config: &ShardConfig| config.primary == self.identity.instance;
+        let has_lost_epoch = self.has_held_epoch
+            && self.goal == Goal::Idle
+            && self.proposer.recorded().is_none()
+            && self.last_notified.as_ref().is_some_and(is_primary)
+            && self.rules.enforces(Rule::S8OwnEpoch);
+        has_lost_epoch.then(|| self.after(self.goal_since, self.options.resend_millis))
+    }
+
+    /// Logs the evidence once, because the replica keeps trying.
+    fn log_rollback(&mut self, evidence: RolledBack, out: &mut Vec<Action>) {
+        if self.logged_rollback.replace(evidence) != Some(evidence) {
+            let text = text::rolled_back(self.identity.instance, evidence);
+            out.push(Action::Event(Event::RolledBack { text }));
         }
     }
 
@@ -405,21 +502,24 @@ impl QuorumClient {
         if let Goal::Activate { op, .. } = self.goal {
             self.goal = Goal::Idle;
             let reason = match ineligibility {
-                Ineligibility::NotInSync(_) => DenialReason::DataLoss,
+                Ineligibility::NotInSync(_) | Ineligibility::RolledBack(_) => {
+                    DenialReason::DataLoss
+                }
                 _ => DenialReason::Rejected,
             };
             return deny(op, Denial { reason, text }, out);
         }
-        out.push(Action::Event(match ineligibility {
+        match ineligibility {
             Ineligibility::NotAReplica(_) | Ineligibility::Superseded(_) => {
-                Event::NotAReplica { text }
+                out.push(Action::Event(Event::NotAReplica { text }));
             }
             Ineligibility::Deposed(newest) | Ineligibility::NotInSync(newest) => {
-                Event::Deposed { primary: newest.primary, text }
+                out.push(Action::Event(Event::Deposed { primary: newest.primary, text }));
             }
-        }));
+            Ineligibility::RolledBack(evidence) => self.log_rollback(*evidence, out),
+        }
         // Reads the recorded value, so that the replica follows it.
-        self.pursue(Goal::Read, proposer_actions);
+        self.pursue(Goal::ReadAfterRefusal, proposer_actions);
     }
 
     /// S8: a preempted candidate takes a new epoch if it is still the primary.
@@ -435,7 +535,7 @@ impl QuorumClient {
                 self.goal = Goal::Activate { op, nonce, force, attempts_left: left - 1 };
             }
             Goal::Start(_) => {}
-            Goal::Idle | Goal::Read | Goal::PollSilence => {
+            Goal::Idle | Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
                 let nonce = self.next_random();
                 self.goal = Goal::Start(Epoch { number: 0, nonce });
                 self.goal_since = self.now;
@@ -462,11 +562,22 @@ impl QuorumClient {
             self.watched_at = self.now;
             self.proposer.watch(proposer_actions);
         }
-        if self.goal != Goal::Idle
-            && self.has_elapsed(self.goal_since, self.options.quorum_timeout_millis)
-        {
+        if self.goal != Goal::Idle && self.has_elapsed(self.goal_since, self.timeout_millis()) {
             self.on_quorum_timeout(proposer_actions, out);
         }
+        if self.next_read_without_epoch().is_some_and(|at| at <= self.now) {
+            self.pursue(Goal::Read, proposer_actions);
+        }
+    }
+
+    /// Returns the time limit of the current goal. A round starts over after it, so a fixed limit
+    /// would never let one finish on voters whose disks are slower than that.
+    fn timeout_millis(&self) -> u64 {
+        let is_operator_waiting =
+            matches!(self.goal, Goal::Activate { op, .. } if op != TAKEOVER_OP);
+        let is_prolonged = self.proposer.is_writing() && !is_operator_waiting;
+        let factor = if is_prolonged { self.timeout_factor } else { 1 };
+        self.options.quorum_timeout_millis.saturating_mul(factor)
     }
 
     fn on_quorum_timeout(
@@ -475,6 +586,9 @@ impl QuorumClient {
         out: &mut Vec<Action>,
     ) {
         self.goal_since = self.now;
+        if self.proposer.is_writing() {
+            self.timeout_factor = self.timeout_factor.saturating_mul(2).min(MAX_TIMEOUT_FACTOR);
+        }
         let before = proposer_actions.len();
         self.proposer.stop_waiting(proposer_actions);
         if proposer_actions.len() > before {
@@ -497,7 +611,7 @@ impl QuorumClient {
             let are_gone = missing.iter().all(|voter| self.unreachable.contains(voter));
             out.push(Action::Event(Event::NoMajority { answered, voters, missing }));
             // The voters that have replied may know by now who has replaced the missing ones.
-            if are_gone || matches!(self.goal, Goal::Read | Goal::PollSilence) {
+            if are_gone || self.goal.is_passive() {
                 self.pursue(self.goal, proposer_actions);
             }
         }
@@ -526,13 +640,14 @@ impl QuorumClient {
         self.pursue(Goal::Activate { op, nonce, force, attempts_left: 1 }, proposer_actions);
     }
 
-    /// Returns whether this replica can take over, and a majority does not hear the primary.
-    fn may_take_over(&self, newest: &ShardConfig) -> bool {
-        let me = self.identity.instance;
+    /// Returns whether this configuration has another primary, which a majority does not hear.
+    fn is_unheard(&self, config: &ShardConfig) -> bool {
         // A voter with an old value may hear a deposed primary, such as that of its own process.
-        let silent = self.heard.iter().filter(|(_, heard)| **heard != Some(newest.primary));
-        newest.primary != me
-            && newest.is_in_sync(me)
+        let silent = self.heard.iter().filter(|(_, hearing)| match hearing {
+            Hearing::Silence => true,
+            Hearing::Epoch(promised) => *promised < config.epoch.number,
+        });
+        config.primary != self.identity.instance
             && self.proposer.is_majority(&silent.map(|(voter, _)| *voter).collect())
     }
 

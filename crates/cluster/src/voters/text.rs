@@ -3,7 +3,7 @@
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{Epoch, InstanceId};
 
-use super::outcome::{ElectionOutcome, Ineligibility};
+use super::outcome::{ElectionOutcome, Ineligibility, RolledBack};
 
 pub(super) fn too_few_voters(voters: usize) -> String {
     format!(
@@ -23,6 +23,7 @@ pub(super) fn not_a_replica(me: InstanceId, newest: &ShardConfig) -> String {
 pub(super) fn ineligible(me: InstanceId, reason: &Ineligibility) -> String {
     match reason {
         Ineligibility::NotAReplica(newest) => not_a_replica(me, newest),
+        Ineligibility::RolledBack(evidence) => rolled_back(me, *evidence),
         Ineligibility::Superseded(newest) => format!(
             "instance {} recorded the catalog in epoch {} (version {}) in the meantime; check \
              the cluster again",
@@ -40,6 +41,16 @@ pub(super) fn ineligible(me: InstanceId, reason: &Ineligibility) -> String {
             newest.version.0, newest.epoch, newest.primary
         ),
     }
+}
+
+pub(super) fn rolled_back(me: InstanceId, evidence: RolledBack) -> String {
+    let RolledBack { end, held } = evidence;
+    format!(
+        "the log of instance {me} ends at {} in epoch {}, but the voters know that it reached {} \
+         in epoch {}: its disk was rolled back, and it lacks commits; start a replica that has \
+         them, or force this one to become the primary, which accepts their loss",
+        end.lsn, end.epoch, held.lsn, held.epoch
+    )
 }
 
 pub(super) fn preempted(by: Epoch) -> String {

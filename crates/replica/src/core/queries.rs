@@ -52,6 +52,13 @@ impl ReplicaCore {
         self.control.epoch
     }
 
+    /// Returns the number of the epoch whose history the log follows. The log need not have a block
+    /// of that epoch yet.
+    #[must_use]
+    pub fn history_epoch(&self) -> u64 {
+        self.history.epoch().number.max(self.log.epoch().number)
+    }
+
     /// Returns the commit LSN, as far as this replica knows it and holds the log durably.
     #[must_use]
     pub const fn commit(&self) -> Lsn {

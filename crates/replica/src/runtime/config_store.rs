@@ -9,6 +9,7 @@ use std::sync::Weak;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
+use super::Status;
 use super::driver::Shared;
 use crate::core::{Input, SwitchoverRequest};
 
@@ -103,10 +104,16 @@ impl ConfigSink {
         }
     }
 
+    /// Returns the replica's status, if the replica still exists.
+    #[must_use]
+    pub fn status(&self) -> Option<Status> {
+        Some(self.0.upgrade()?.status())
+    }
+
     /// Returns the mirror that takes over, if the replica is a primary in a switchover.
     #[must_use]
     pub fn switchover_target(&self) -> Option<InstanceId> {
-        self.0.upgrade()?.status().switchover_target
+        self.status()?.switchover_target
     }
 
     /// Returns whether the replica still exists.

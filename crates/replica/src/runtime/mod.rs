@@ -144,6 +144,8 @@ pub struct Status {
     pub role: Role,
     /// The highest accepted epoch.
     pub epoch: Epoch,
+    /// Number of the epoch whose history the log follows.
+    pub history_epoch: u64,
     /// The epoch in which this replica serves, if it does.
     pub serving_epoch: Option<Epoch>,
     /// The commit LSN, as far as this replica knows it and holds the log durably.

@@ -15,14 +15,14 @@ use outrigger_cluster::agent::{
 };
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
 use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::voters::VoterFile;
+use outrigger_cluster::voters::{Voter, VoterFile};
 use outrigger_cluster::{Denial, DenialReason, coordinator};
-use outrigger_wal::Micros;
 
 use super::ClusterSim;
 use super::event::{AgentClient, CoordinatorInput, Event, NodeInput};
 use super::plan::Bug;
 use super::replica_store::ReplicaStore;
+use super::votes::VoterDisk;
 use crate::checker::Shadow;
 use crate::disk::{SimDisk, SimDiskOptions};
 use crate::shard_sim::queue::Life;
@@ -42,11 +42,10 @@ pub(super) struct Host {
     /// The state that the agent has saved.
     pub(super) agent_state: Bytes,
     pub(super) voter_slots: MemorySlots,
-    pub(super) voter: Option<VoterFile>,
+    pub(super) voter: Option<Voter>,
     /// Whether its voter still asks the others, after a start.
     pub(super) is_catching_up: bool,
-    /// When its voter last heard the coordinator, or a candidate.
-    pub(super) coordinator_heard: Micros,
+    pub(super) voter_disk: VoterDisk,
     /// The highest coordinator epoch that the agent has obeyed.
     pub(super) highest_obeyed_epoch: u64,
     /// Unanswered requests: id, client and coordinator epoch.
@@ -80,7 +79,7 @@ impl Host {
             voter_slots,
             voter: None,
             is_catching_up: false,
-            coordinator_heard: Micros(0),
+            voter_disk: VoterDisk::default(),
             highest_obeyed_epoch: 0,
             pending_requests: Vec::new(),
             last_op: 0,
@@ -114,13 +113,13 @@ impl ClusterSim {
             .collect();
         let rules = self.plan.rules();
         let slots = self.hosts[host].voter_slots.clone();
-        let this = &mut self.hosts[host];
+        let (now, this) = (self.now, &mut self.hosts[host]);
         this.life += 1;
         this.is_paused = false;
         this.inbox.clear();
         this.pending_requests.clear();
         // An agent whose voter file is lost does not vote.
-        this.voter = VoterFile::open(Box::new(slots), rules).ok();
+        this.voter = VoterFile::open(Box::new(slots), rules).ok().map(|file| Voter::new(file, now));
         this.is_catching_up = true;
         let mut agent = Agent::new(memory);
         let mut out = Vec::new();
@@ -150,6 +149,9 @@ impl ClusterSim {
     }
 
     pub(super) fn start_host(&mut self, host: usize) {
+        if self.outage.host == Some(host) {
+            return;
+        }
         self.hosts[host].is_up = true;
         self.trace(|| format!("h{host} is up"));
         let micros = self.faults.range(5_000..200_000);
@@ -253,6 +255,10 @@ impl ClusterSim {
 
     fn start_process(&mut self, host: usize, dbid: Dbid, order: &InstanceSpec) -> Option<Input> {
         let at = self.node_on_host(host, dbid)?;
+        if self.outage.nodes.contains(&at) {
+            let text = "exit status 2: it stays dead".to_owned();
+            return Some(Input::Exited { dbid, cause: ExitCause::Failed, text });
+        }
         let agent = self.hosts[host].life;
         let is_rebuild = matches!(order.desired_state, DesiredState::Rebuild(_));
         if is_rebuild && self.executed_rebuilds.insert((dbid.0, order.run), agent) == Some(agent) {

@@ -126,9 +126,13 @@ impl ClusterSim {
         let mut waiting = VecDeque::from([event]);
         while let Some(event) = waiting.pop_front() {
             let now = self.nodes[at].replica.clock.node_now(self.now);
-            let Some(runtime) = &mut self.nodes[at].runtime else { return };
+            let node = &mut self.nodes[at];
+            let Some(runtime) = &mut node.runtime else { return };
             match event {
                 CoordinatorInput::Quorum(event) => {
+                    if let Some(process) = &node.replica.process {
+                        runtime.quorum.set_position((&process.core).into());
+                    }
                     let mut action = Vec::new();
                     runtime.quorum.step(now, event, &mut action);
                     for action in action {

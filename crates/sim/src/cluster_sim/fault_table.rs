@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 /// The rows: their number and what is counted.
-pub const FAULT_TABLE: [(u8, &str); 24] = [
+pub const FAULT_TABLE: [(u8, &str); 26] = [
     (42, "a replaced primary appends a write"),
     (43, "a promotion arrives after a later one was recorded"),
     (44, "two coordinators run at once, or one was replaced"),
@@ -35,6 +35,8 @@ pub const FAULT_TABLE: [(u8, &str); 24] = [
     (63, "a replica is put back from an image that lacks log"),
     (64, "one channel to a host is closed, and the others work"),
     (65, "the name of a host changes"),
+    (66, "a host stays dead, and the others must commit"),
+    (67, "the standby is restored from a disk snapshot and activated"),
 ];
 
 /// The event counters of a run.

@@ -187,6 +187,8 @@ impl ClusterSim {
             self.counts.count(if hangs { "hanging disks" } else { "slow disks" });
             let micros = self.faults.range(200_000..4_000_000);
             self.schedule_in(micros, Event::RestoreDisk { at });
+            // A vote takes four syncs.
+            self.slow_down_voter(self.nodes[at].host, (slow * 4).min(micros), micros);
         }
         if self.faults.chance(faults.disk_error) {
             let at = self.random_data_node();
@@ -383,7 +385,7 @@ impl ClusterSim {
         self.kill_agent(host);
     }
 
-    /// Ends all faults.
+    /// Ends all faults, except for what is to stay dead.
     pub(super) fn heal(&mut self) {
         self.healed = true;
         self.trace(|| "all faults end".to_owned());

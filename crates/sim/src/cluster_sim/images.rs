@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::voters::{Acceptor, VoterFile};
+use outrigger_cluster::voters::{Acceptor, Voter, VoterFile};
 use outrigger_replica::control::ControlFile;
 use outrigger_wal::disk::DiskExt as _;
 
@@ -107,12 +107,12 @@ impl ClusterSim {
     /// Returns whether the image lacks votes, and another voter that answers has all of them.
     fn can_agent_catch_up(&self) -> bool {
         let Some(AgentImage { host, voter: old, .. }) = &self.images.agent else { return false };
-        let Some(now) = self.hosts[*host].voter.as_ref().map(VoterFile::acceptor) else {
+        let Some(now) = self.hosts[*host].voter.as_ref().map(Voter::acceptor) else {
             return false;
         };
         let knows =
             |it: &Acceptor| it.promised() == now.promised() && it.accepted() == now.accepted();
-        old != now && self.answering_voters(*host, old).iter().any(knows)
+        !knows(old) && self.answering_voters(*host, old).iter().any(knows)
     }
 
     fn restore_agent(&mut self) {
@@ -137,18 +137,42 @@ impl ClusterSim {
     }
 
     fn take_replica_image(&mut self, at: usize) {
-        let replica = &self.nodes[at].replica;
-        let is_wanted = self.images.replica.is_none() && !self.images.has_restored_replica;
-        if is_wanted
-            && replica.process.is_some()
-            && let Ok(store) = replica.store.after_crash()
-        {
-            let (disk, shadow) =
-                (replica.disk.duplicate(self.faults.next_u64()), replica.shadow.clone());
-            let report = disk.power_cut();
-            self.mix_into_hash(10, at, report.in_flight);
-            self.images.replica = Some(ReplicaImage { at, disk, store, shadow });
+        if self.images.replica.is_none() && !self.images.has_restored_replica {
+            self.images.replica = self.image_of(at);
         }
+    }
+
+    fn image_of(&mut self, at: usize) -> Option<ReplicaImage> {
+        let replica = &self.nodes[at].replica;
+        let store = replica.process.as_ref().and_then(|_| replica.store.after_crash().ok())?;
+        let (disk, shadow) =
+            (replica.disk.duplicate(self.faults.next_u64()), replica.shadow.clone());
+        let report = disk.power_cut();
+        self.mix_into_hash(10, at, report.in_flight);
+        Some(ReplicaImage { at, disk, store, shadow })
+    }
+
+    /// Plays a fixed scenario in a cluster that has converged. The coordinator dies, and its
+    /// standby is restored from a disk snapshot and activated. The voters must refuse that, and the
+    /// cluster must converge again when the coordinator returns.
+    pub(super) fn survive_restored_standby(&mut self) {
+        let Some(coordinator) = self.serving_coordinator() else { return };
+        let standby = 1 - coordinator;
+        let Some(image) = self.image_of(standby) else { return };
+        // The catalog records the progress of the shards, and the voters learn its commit LSN.
+        self.resume_clients();
+        self.run_until(self.now.plus(4_000_000));
+        self.outage.nodes.insert(coordinator);
+        self.kill(coordinator);
+        self.restore_image(image);
+        self.counts.count_row(67);
+        self.start_catalog_node(standby);
+        self.run_until(self.now.plus(1_000_000));
+        self.activate(standby, false);
+        self.run_until(self.now.plus(1_500_000));
+        self.outage.nodes.clear();
+        self.start_catalog_node(coordinator);
+        self.converge();
     }
 
     /// Puts a replica back, if the catalog has recorded that it had more. Often all hosts lose
@@ -174,19 +198,22 @@ impl ClusterSim {
         if may_lose || !is_mirrored || !self.groups[0].members.iter().any(is_below_floor) {
             return;
         }
-        let Some(ReplicaImage { at, disk, store, mut shadow }) = self.images.replica.take() else {
-            return;
-        };
+        let Some(image) = self.images.replica.take() else { return };
         if self.faults.chance(500) {
             self.reboot_all();
         }
+        self.restore_image(image);
+        self.images.has_restored_replica = true;
+        self.counts.count_row(63);
+    }
+
+    fn restore_image(&mut self, image: ReplicaImage) {
+        let ReplicaImage { at, disk, store, mut shadow } = image;
         self.kill(at);
         let replica = &mut self.nodes[at].replica;
         shadow.rolled_back_from = replica.shadow.durable;
         (replica.disk, replica.store, replica.shadow) = (disk, store, shadow);
         self.restore_disk(at);
-        self.images.has_restored_replica = true;
-        self.counts.count_row(63);
         self.trace(|| format!("p{at} is put back from an image"));
     }
 }

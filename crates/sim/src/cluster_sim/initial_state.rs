@@ -22,6 +22,7 @@ use super::event::Event;
 use super::fault_table::Counts;
 use super::images::Images;
 use super::operator::Operator;
+use super::outage::Outage;
 use super::replica_node::ReplicaNode;
 use super::replica_store::ReplicaStore;
 use super::writes::ShardClient;
@@ -67,6 +68,7 @@ impl ClusterSim {
             only_datagrams: BTreeMap::new(),
             agent_ports_closed: BTreeMap::new(),
             images: Images::default(),
+            outage: Outage::default(),
             last_id: 0,
             faults: rng.fork("faults"),
             counts: Counts::default(),
@@ -246,9 +248,7 @@ impl ClusterSim {
             let micros = self.rng.range(0..50_000);
             self.schedule_in(micros, Event::AgentStart { host });
         }
-        for client in 0..self.clients.len() {
-            self.schedule_in(10_000, Event::Client { client });
-        }
+        self.resume_clients();
         self.schedule_in(2_000_000, Event::Fault);
         self.schedule_in(300_000, Event::OperatorCheck);
     }

@@ -21,6 +21,7 @@
 //! - `operator`: the administrator
 //! - `faults`: fault injection
 //! - `fault_table`: the rows of the fault table, and how often each happened
+//! - `outage`: progress while a host stays dead
 //! - `run`: a complete run and its convergence check
 
 mod actions;
@@ -34,6 +35,7 @@ mod heartbeats;
 mod images;
 mod initial_state;
 mod operator;
+mod outage;
 mod plan;
 mod replica_node;
 mod replica_store;
@@ -110,6 +112,7 @@ pub struct ClusterSim {
     /// Until when no coordinator reaches the agent of a host.
     agent_ports_closed: BTreeMap<usize, Micros>,
     images: images::Images,
+    outage: outage::Outage,
     last_id: u64,
     rng: Rng,
     faults: Rng,

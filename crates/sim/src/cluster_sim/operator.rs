@@ -271,6 +271,10 @@ impl ClusterSim {
                 self.start_catalog_node(at);
             }
         }
+        if self.plan.takeover_millis.is_some() && !self.outage.nodes.is_empty() {
+            // An activation would hide a takeover that never finishes.
+            return;
+        }
         let patient = absent_micros < 8_000_000;
         if (self.healed && !patient) || (!self.healed && self.faults.chance(350)) {
             self.activate_random(self.healed);
@@ -313,7 +317,7 @@ impl ClusterSim {
         config.is_some_and(|config| config.primary == self.nodes[at].replica.instance)
     }
 
-    fn activate(&mut self, at: usize, force: bool) {
+    pub(super) fn activate(&mut self, at: usize, force: bool) {
         let op = self.new_id();
         let activate = voters::Input::Activate { op, force };
         self.deliver(at, NodeInput::Coordinator(CoordinatorInput::Quorum(activate)));

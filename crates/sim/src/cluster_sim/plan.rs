@@ -26,17 +26,23 @@ pub enum Bug {
     ForgetVersion,
     /// An agent that was put back from an image votes with what the image holds.
     TrustImage,
+    /// A standby whose disk was rolled back is activated.
+    TrustStandby,
+    /// A standby is promoted in an epoch whose round its quorum client has given up.
+    AbandonEpoch,
 }
 
 impl Bug {
     /// All defects.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 8] = [
         Self::FailoverUnproved,
         Self::ObeyLower,
         Self::RunAgain,
         Self::ForgetForce,
         Self::ForgetVersion,
         Self::TrustImage,
+        Self::TrustStandby,
+        Self::AbandonEpoch,
     ];
 }
 
@@ -67,7 +73,7 @@ pub struct ClusterFaults {
     pub cut: u32,
     /// Stops the delivery on connections for a while.
     pub stall: u32,
-    /// Makes a disk slow or lets it hang.
+    /// Makes a disk slow or lets it hang, and the vote of its host with it.
     pub disk_slow: u32,
     /// Makes disk operations fail.
     pub disk_error: u32,
@@ -111,6 +117,8 @@ pub struct ClusterPlan {
     pub is_unattended: bool,
     /// Whether the run plays the scenario of an old coordinator that meets a restored voter.
     pub has_restored_voter: bool,
+    /// Whether the standby is restored from a disk snapshot at the end of the run.
+    pub has_restored_standby: bool,
     /// How long faults are injected, in simulated microseconds.
     pub fault_micros: u64,
     /// The fault rates.
@@ -191,6 +199,7 @@ impl ClusterPlan {
             voters: 3,
             is_unattended: false,
             has_restored_voter: false,
+            has_restored_standby: false,
             fault_micros: 3_000_000,
             faults,
             crash_open_per_mille: 0,
@@ -303,6 +312,7 @@ impl ClusterPlan {
         self.faults.move_vote = some(300, 100..500);
         self.faults.close_channel = some(300, 5..30);
         self.faults.rename_host = if self.seed % 8 == 5 { 30 } else { 0 };
+        self.has_restored_standby = self.seed % 16 == 2;
         if rng.chance(500) {
             self.voters = 3;
         }
@@ -322,8 +332,14 @@ impl ClusterPlan {
     /// Returns the enabled safety rules.
     pub(super) fn rules(&self) -> Rules {
         #[cfg(feature = "seeded-bugs")]
-        if self.bug == Some(Bug::FailoverUnproved) {
-            return Rules::without(outrigger_replica::rules::Rule::S8Proof);
+        {
+            use outrigger_replica::rules::Rule;
+            match self.bug {
+                Some(Bug::FailoverUnproved) => return Rules::without(Rule::S8Proof),
+                Some(Bug::TrustStandby) => return Rules::without(Rule::S6Voters),
+                Some(Bug::AbandonEpoch) => return Rules::without(Rule::S8OwnEpoch),
+                _ => {}
+            }
         }
         Rules::all()
     }

@@ -1,5 +1,5 @@
-//! A complete run: a phase with faults, then a phase without them in which the cluster must
-//! converge.
+//! A complete run: a phase with faults, one in which a host stays dead, and one with all hosts in
+//! which the cluster must converge.
 //!
 //! The cluster has converged when all of this holds:
 //! - One coordinator serves, and its standby is in sync.
@@ -50,8 +50,12 @@ impl ClusterSim {
         self.start();
         let until = self.now.plus(self.plan.fault_micros);
         self.run_until(until);
+        self.survive_outage();
         self.heal();
         self.converge();
+        if self.plan.has_restored_standby && !self.has_lost_catalog_records {
+            self.survive_restored_standby();
+        }
         ClusterOutcome {
             trace_hash: self.trace_hash(),
             counts: self.counts,
@@ -59,7 +63,7 @@ impl ClusterSim {
         }
     }
 
-    fn run_until(&mut self, until: Micros) {
+    pub(super) fn run_until(&mut self, until: Micros) {
         while self.violation.is_none() && self.queue.next_at().is_some_and(|at| at <= until) {
             let Some((at, event)) = self.queue.pop() else { return };
             self.now = self.now.max(at);
@@ -72,7 +76,7 @@ impl ClusterSim {
         self.now = self.now.max(until);
     }
 
-    fn converge(&mut self) {
+    pub(super) fn converge(&mut self) {
         let began = self.now;
         let deadline = began.plus(CONVERGE_MICROS);
         let before: Vec<u64> = self.groups.iter().map(|group| group.commits).collect();

@@ -1,14 +1,33 @@
 //! The voters of the simulated agents. The production coordinator creates and moves them.
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::voters::{self, Acceptor, VoterFile, VoterId};
+use outrigger_cluster::voters::{self, Acceptor, PaxosRequest, Voter, VoterFile, VoterId};
+use outrigger_wal::Micros;
 
 use super::ClusterSim;
 use super::event::{CoordinatorInput, Event, NodeInput};
 use super::plan::Bug;
 use crate::shard_sim::queue::Life;
 
+/// Time after which a coordinator no longer waits for a reply, in microseconds.
+const VOTE_TIMEOUT_MICROS: u64 = 1_500_000;
+
+/// The speed of the disk below a voter. A healthy one takes no time.
+#[derive(Default)]
+pub(super) struct VoterDisk {
+    slow_save_micros: u64,
+    slow_until: Micros,
+    /// The voter answers nobody before this time.
+    saving_until: Micros,
+}
+
 impl ClusterSim {
+    /// Lets each save of a host's voter take `save_micros`, for the next `duration_micros`.
+    pub(super) fn slow_down_voter(&mut self, host: usize, save_micros: u64, duration_micros: u64) {
+        let disk = &mut self.hosts[host].voter_disk;
+        (disk.slow_save_micros, disk.slow_until) = (save_micros, self.now.plus(duration_micros));
+    }
+
     pub(super) fn send_voter_request(&mut self, from: usize, request: voters::VoterRequest) {
         let life = self.nodes[from].replica.life;
         let Some(runtime) = &self.nodes[from].runtime else { return };
@@ -40,38 +59,45 @@ impl ClusterSim {
         }
         let this = &self.hosts[host];
         let followed = this.agent.as_ref().map_or(0, |agent| agent.state().coordinator_epoch);
-        if this.is_paused || (this.is_catching_up && this.agent.is_some()) {
+        let is_busy = this.is_catching_up || self.now < this.voter_disk.saving_until;
+        if this.is_paused || (is_busy && this.agent.is_some()) {
             return self.schedule_in(
                 50_000,
                 Event::VoterRequest { host, from, life, request: Box::new(request.clone()) },
             );
         }
-        let Some(voter) = self.hosts[host].voter.as_mut() else {
+        let (now, this) = (self.now, &mut self.hosts[host]);
+        let Some(voter) = this.voter.as_mut() else {
             let delay = self.network.delay();
             return self.schedule_in(
                 delay,
                 Event::VoterUnreachable { to: from, life, voter: request.voter },
             );
         };
-        match voter.handle(request) {
+        let disk = &mut this.voter_disk;
+        let handled = voter.handle(now, request, || {
+            let micros = if now < disk.slow_until { disk.slow_save_micros } else { 0 };
+            disk.saving_until = now.plus(micros);
+            disk.saving_until
+        });
+        let saving_micros = disk.saving_until.since(now);
+        match handled {
+            Ok(_) if saving_micros > VOTE_TIMEOUT_MICROS => self.schedule_in(
+                VOTE_TIMEOUT_MICROS,
+                Event::VoterUnreachable { to: from, life, voter: request.voter },
+            ),
             Ok(mut response) => {
                 if self.plan.bug != Some(Bug::TrustImage) {
                     response.missed_epoch = voter.acceptor().missed_epoch(followed);
                 }
-                let is_candidate = matches!(request.request, voters::PaxosRequest::Prepare { .. });
-                if is_candidate || request.from == voter.acceptor().accepted().config.primary {
-                    self.hosts[host].coordinator_heard = self.now;
-                }
-                let silence = self.now.since(self.hosts[host].coordinator_heard) / 1_000;
-                response.primary_silence_millis = u32::try_from(silence).unwrap_or(u32::MAX);
-                if request.request != voters::PaxosRequest::Read {
+                if !matches!(request.request, PaxosRequest::Read | PaxosRequest::Watch { .. }) {
                     self.trace(|| {
                         format!("h{host} votes: {:?} -> {:?}", request.request, response.reply)
                     });
                 }
                 for micros in self.message_delays() {
                     self.schedule_in(
-                        micros,
+                        saving_micros + micros,
                         Event::VoterReply {
                             host,
                             to: from,
@@ -126,7 +152,8 @@ impl ClusterSim {
             AgentRequest::CreateVoter { body } => {
                 if this.voter.is_none() {
                     let (slots, rules) = (Box::new(this.voter_slots.clone()), self.plan.rules());
-                    this.voter = VoterFile::create(slots, Acceptor::decode(body).ok()?, rules).ok();
+                    let file = VoterFile::create(slots, Acceptor::decode(body).ok()?, rules);
+                    this.voter = file.ok().map(|file| Voter::new(file, self.now));
                     self.counts.count("new voters");
                 }
                 Some(AgentResponse::Accepted { number: 0 })

@@ -19,6 +19,13 @@ pub(super) struct ShardClient {
 }
 
 impl ClusterSim {
+    pub(super) fn resume_clients(&mut self) {
+        self.clients_stopped = false;
+        for client in 0..self.clients.len() {
+            self.schedule_in(10_000, Event::Client { client });
+        }
+    }
+
     /// Lets a client write, resolve a write in doubt, or wait.
     pub(super) fn run_client(&mut self, at: usize) {
         if self.clients_stopped {

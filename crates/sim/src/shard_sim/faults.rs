@@ -75,8 +75,11 @@ impl ShardSim {
             let latency =
                 Latency { sync_micros: 100..slow, slow_per_mille: 50, ..Latency::default() };
             self.nodes[node].disk.set_latency(latency);
+            // A vote takes four syncs, and one slow disk in four is far slower than the others.
+            self.set_vote_latency(node, Some(slow * if slow.is_multiple_of(4) { 40 } else { 4 }));
         } else if self.faults.chance(100) {
             self.nodes[node].disk.set_latency(Latency::default());
+            self.set_vote_latency(node, None);
         }
         if self.faults.chance(faults.clock) {
             let now = self.now;
@@ -122,7 +125,7 @@ impl ShardSim {
         self.nodes[node].disk.set_latency(latency);
     }
 
-    fn random_node(&mut self) -> usize {
+    pub(super) fn random_node(&mut self) -> usize {
         loop {
             let node = usize::try_from(self.faults.below(self.nodes.len() as u64)).unwrap_or(0);
             if self.nodes[node].state != NodeState::Absent {
@@ -335,11 +338,16 @@ impl ShardSim {
         let durable = slot.shadow.durable;
         let worth = slot.snapshot.as_ref().is_some_and(|(_, _, then)| then.durable < durable);
         let known = heard.epoch >= slot.shadow.epoch && heard.lsn >= durable;
-        if !worth || !known || self.has_rolled_back_disk || self.healed {
-            return;
+        if worth && known && !self.has_rolled_back_disk && !self.healed {
+            self.roll_back(node);
         }
+    }
+
+    /// Replaces the disk of a node that is down by its snapshot.
+    pub(super) fn roll_back(&mut self, node: usize) {
+        let slot = &mut self.nodes[node];
         if let Some((disk, store, mut shadow)) = slot.snapshot.take() {
-            shadow.rolled_back_from = durable;
+            shadow.rolled_back_from = slot.shadow.durable;
             // The old disk also contains what was accepted as lost since the snapshot.
             shadow.holds_lost_commits |= slot.shadow.holds_lost_commits;
             slot.disk = disk;
@@ -407,7 +415,7 @@ impl ShardSim {
         }
     }
 
-    /// Ends all faults of disks, network and clocks, and starts every node that is down.
+    /// Ends all faults of disks, network and clocks, and starts the nodes that do not stay dead.
     pub(super) fn heal(&mut self) {
         self.healed = true;
         self.trace(|| "all faults end".to_owned());
@@ -417,6 +425,7 @@ impl ShardSim {
         self.network.conditions.slow_per_mille = 0;
         let now = self.now;
         for node in 0..self.nodes.len() {
+            self.set_vote_latency(node, None);
             let slot = &mut self.nodes[node];
             slot.disk.set_faults(FaultRates::default());
             slot.disk.set_latency(Latency::default());

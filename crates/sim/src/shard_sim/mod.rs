@@ -15,6 +15,7 @@
 //! - `actions`: executes the actions of replica cores
 //! - `operator`: switchovers, excluded replicas, accepted losses
 //! - `faults`, `corruption`, `start`, `repair`: faults and restarts
+//! - `outage`: progress while a minority stays dead
 //! - `run`: a complete run and its convergence check
 //! - `stats`, `trace_format`: counters and trace output
 
@@ -28,6 +29,7 @@ mod group;
 pub(crate) mod network;
 pub(crate) mod node;
 mod operator;
+mod outage;
 mod plan;
 pub(crate) mod queue;
 mod repair;
@@ -100,6 +102,8 @@ pub struct ShardSim {
     violation: Option<String>,
     /// No more faults are injected.
     healed: bool,
+    /// The nodes that do not start, although the faults have ended.
+    dead: std::collections::BTreeSet<usize>,
     /// When the recorded primary was last seen serving.
     last_served: Micros,
     has_corrupted_block: bool,
@@ -165,6 +169,7 @@ impl ShardSim {
             tracing: false,
             violation: None,
             healed: false,
+            dead: std::collections::BTreeSet::new(),
             last_served: Micros(0),
             has_corrupted_block: false,
             has_rolled_back_disk: false,

@@ -33,7 +33,7 @@ pub struct Faults {
     pub disk_error: u32,
     /// Fills a disk.
     pub disk_full: u32,
-    /// Slows a disk down.
+    /// Slows a disk down, and in a group the vote on it.
     pub disk_slow: u32,
     /// Makes a clock drift or jump.
     pub clock: u32,
@@ -72,6 +72,8 @@ pub struct GroupPlan {
     pub takeover_millis: u32,
     /// The probability that the members change, in a thousand, for each 50 ms.
     pub change_per_mille: u32,
+    /// Whether a node is restored from a disk snapshot at the end of the run.
+    pub has_rollback: bool,
 }
 
 /// The parameters of one run.
@@ -258,8 +260,9 @@ impl Plan {
         let nodes = rng.pick(&[3, 3, 3, 4, 5]).copied().unwrap_or(3);
         let takeover_millis = rng.pick(&[150, 300, 1_000]).copied().unwrap_or(1_000);
         let change_per_mille = rng.pick(&[0, 30, 100, 400]).copied().unwrap_or(0);
+        let (replicas, has_rollback) = (plan.replicas, rng.chance(200));
         plan.group =
-            Some(GroupPlan { nodes, replicas: plan.replicas, takeover_millis, change_per_mille });
+            Some(GroupPlan { nodes, replicas, takeover_millis, change_per_mille, has_rollback });
         plan.replicas = if change_per_mille > 0 { nodes + 3 } else { nodes };
         plan.networks = 1;
         plan.faults = Faults {

@@ -1,8 +1,11 @@
-//! A complete run: a phase with faults, then a phase without them in which the shard must converge.
+//! A complete run: a phase with faults, one in which a minority stays dead, and one with all nodes
+//! in which the shard must converge.
 //!
 //! The shard has converged when the recorded primary serves and all replicas without corruption are
 //! in sync. Their logs end at one LSN with one hash, and everything is committed and applied. The
 //! stores are equal and hold what was acknowledged and took effect. A new write commits.
+
+use std::ops::Range;
 
 use outrigger_wal::{Lsn, Micros};
 
@@ -34,8 +37,14 @@ impl ShardSim {
         self.start();
         let until = self.now.plus(self.plan.fault_micros);
         self.run_until(until);
+        self.survive_outage();
         self.heal();
+        let think_micros = self.plan.think_micros.clone();
         self.converge();
+        let has_rollback = self.plan.group.is_some_and(|group| group.has_rollback);
+        if has_rollback && self.violation.is_none() && !self.may_stay_unavailable() {
+            self.survive_rollback(&think_micros);
+        }
         self.finish()
     }
 
@@ -66,9 +75,7 @@ impl ShardSim {
             self.schedule_in(300_000, Event::BroadcastConfig);
         }
         if !self.is_scripted() {
-            for client in 0..self.clients.len() {
-                self.schedule_in(10_000, Event::Client { client });
-            }
+            self.resume_clients(&self.plan.think_micros.clone());
             self.schedule_in(200_000, Event::Fault);
             let check =
                 if has_coordinator { Event::OperatorCheck } else { GroupEvent::Members.into() };
@@ -137,7 +144,14 @@ impl ShardSim {
         }
     }
 
-    fn stop_clients(&mut self) {
+    pub(super) fn resume_clients(&mut self, think_micros: &Range<u64>) {
+        self.plan.think_micros = think_micros.clone();
+        for client in 0..self.clients.len() {
+            self.schedule_in(10_000, Event::Client { client });
+        }
+    }
+
+    pub(super) fn stop_clients(&mut self) {
         self.plan.think_micros = u64::MAX / 4..u64::MAX / 2;
     }
 
@@ -147,7 +161,7 @@ impl ShardSim {
 
     /// Returns whether no usable replica may be left in the in-sync set. Then the shard need not
     /// converge.
-    fn may_stay_unavailable(&self) -> bool {
+    pub(super) fn may_stay_unavailable(&self) -> bool {
         let config = self.newest_config();
         let corrupt = |node: usize| {
             matches!(self.nodes[node].state, NodeState::Corrupt | NodeState::Absent)
@@ -156,7 +170,7 @@ impl ShardSim {
         let rolled = |node: usize| self.nodes[node].shadow.rolled_back_from > Lsn::ZERO;
         (0..self.nodes.len())
             .filter(|node| config.is_in_sync(instance(*node)))
-            .all(|node| corrupt(node) || rolled(node))
+            .all(|node| corrupt(node) || rolled(node) || self.dead.contains(&node))
     }
 
     /// Returns why the shard has not converged yet.
@@ -173,9 +187,10 @@ impl ShardSim {
         let (end, hash) = (lead.core.log().end(), lead.core.log().hash());
         for (at, node) in self.nodes.iter().enumerate() {
             // After corruption or a rollback, a replica may need a base backup, which this
-            // simulator does not have.
-            let rolled =
-                node.shadow.rolled_back_from > Lsn::ZERO && !config.is_in_sync(node.instance);
+            // simulator does not have. A group retains its whole log.
+            let rolled = node.shadow.rolled_back_from > Lsn::ZERO
+                && !config.is_in_sync(node.instance)
+                && self.plan.group.is_none();
             let corrupt = node.shadow.corrupt_block.is_some() || node.state == NodeState::Corrupt;
             // The same holds for a replica with commits that were accepted as lost.
             let beyond = self.checker.retained_end().is_some_and(|kept| node.shadow.commit > kept);

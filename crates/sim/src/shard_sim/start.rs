@@ -12,7 +12,7 @@ impl ShardSim {
     pub(super) fn start_process(&mut self, node: usize) {
         self.nodes[node].is_start_scheduled = false;
         let is_unusable = matches!(self.nodes[node].state, NodeState::Corrupt | NodeState::Absent);
-        if is_unusable || self.nodes[node].process.is_some() {
+        if is_unusable || self.dead.contains(&node) || self.nodes[node].process.is_some() {
             return;
         }
         if self.faults.chance(self.plan.crash_open_per_mille) && !self.healed {

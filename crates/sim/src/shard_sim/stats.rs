@@ -75,6 +75,8 @@ pub struct Stats {
     pub refused_frames: u64,
     /// Takeovers that a mirror of a group began by itself.
     pub takeovers: u64,
+    /// Primaries that stayed dead while the other nodes had to commit.
+    pub primaries_lost: u64,
     /// Nodes that were added to a group.
     pub added_nodes: u64,
     /// Nodes that lost their files and were replaced.
@@ -126,6 +128,7 @@ impl Stats {
         self.control_bit_flips += other.control_bit_flips;
         self.refused_frames += other.refused_frames;
         self.takeovers += other.takeovers;
+        self.primaries_lost += other.primaries_lost;
         self.added_nodes += other.added_nodes;
         self.replaced_nodes += other.replaced_nodes;
         self.moved_nodes += other.moved_nodes;

@@ -548,6 +548,7 @@ fn status_of(core: &ReplicaCore) -> Status {
     Status {
         role: core.role(),
         epoch: core.epoch(),
+        history_epoch: core.history_epoch(),
         serving_epoch: core.serving_epoch(),
         commit: core.commit(),
         applied: core.applied(),

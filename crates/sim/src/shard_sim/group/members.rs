@@ -5,7 +5,7 @@ use outrigger_cluster::register::Initiator;
 use outrigger_cluster::voters::membership::{self, MemberStep, NodeIdentity};
 use outrigger_cluster::voters::{Acceptor, Input, RegisterValue, VoterId};
 
-use super::{GroupEvent, GroupNode, first_address};
+use super::{GroupEvent, first_address};
 use crate::shard_sim::ShardSim;
 use crate::shard_sim::node::{CLUSTER, NodeState, instance};
 
@@ -81,9 +81,9 @@ impl ShardSim {
     /// Starts a node whose vote begins with the value of any other node, however old that is.
     fn start_empty_node(&mut self, address: String) -> Option<usize> {
         let (node, present) = (self.group.nodes.len(), self.present_nodes().collect::<Vec<_>>());
-        let accepted = self.group.nodes[*self.faults.pick(&present)?].acceptor.accepted().clone();
+        let accepted = self.group.nodes[*self.faults.pick(&present)?].acceptor().accepted().clone();
         let acceptor = Acceptor::join(CLUSTER, VoterId(node as u64), accepted).ok()?;
-        self.group.nodes.push(GroupNode::new(address, acceptor));
+        self.add_node(address, acceptor);
         self.nodes[node].state = NodeState::Down;
         self.schedule_restart(node);
         Some(node)
@@ -95,7 +95,7 @@ impl ShardSim {
         let value = RegisterValue { config, voters };
         let (nodes, stats) = (&self.group.nodes, &mut self.stats);
         let admit = |node: usize, added| {
-            let (address, voter) = (nodes[node].address.clone(), nodes[node].acceptor.id());
+            let (address, voter) = (nodes[node].address.clone(), nodes[node].acceptor().id());
             let identity = NodeIdentity { address, instance: instance(node), voter };
             membership::admit(&value, &identity, added)
         };

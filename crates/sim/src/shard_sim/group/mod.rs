@@ -1,19 +1,23 @@
 //! A shard that governs itself: its nodes vote on their configuration, and there is no coordinator.
 //!
-//! Each node has the production acceptor and quorum client, driven as `Node` drives them. The run
-//! starts with a formed group. A vote is durable as soon as it is given.
+//! Each node has the production voter and quorum client, driven as `Node` drives them. The run
+//! starts with a formed group. A vote is durable as soon as it is given, but its voter answers
+//! nobody for as long as the save would take.
 //!
 //! # Layout
-//! - `voting`: quorum clients, acceptors, and their messages
+//! - `voting`: quorum clients, voters, and their messages
 //! - `members`: nodes that are added, removed, replaced and moved
+//! - `rollback`: a node that is restored from a disk snapshot
 
 mod members;
+mod rollback;
 mod voting;
 
 use std::collections::VecDeque;
 
+use outrigger_cluster::dual_slot_file::MemorySlots;
 use outrigger_cluster::voters::{
-    self, Acceptor, QuorumClient, RegisterValue, VoterId, VoterRequest,
+    self, Acceptor, QuorumClient, RegisterValue, Voter, VoterFile, VoterId, VoterRequest,
 };
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::Micros;
@@ -32,9 +36,19 @@ pub(crate) enum GroupEvent {
     /// An input reaches a quorum client.
     Input { node: usize, life: Life, input: Box<voters::Input> },
     /// A request reaches a voter.
-    Request { from: usize, life: Life, to: usize, request: Box<VoterRequest> },
+    Request(Box<SentRequest>),
     /// The administrator begins a change of the members, or the primary continues one.
     Members,
+}
+
+/// A request on its way to a voter.
+#[derive(Debug)]
+pub(crate) struct SentRequest {
+    from: usize,
+    life: Life,
+    to: usize,
+    sent_at: Micros,
+    request: VoterRequest,
 }
 
 /// The votes of all nodes. Empty if the shard has a coordinator.
@@ -46,17 +60,18 @@ pub(super) struct Group {
 
 struct GroupNode {
     address: String,
-    acceptor: Acceptor,
+    voter: Voter,
     quorum: Option<QuorumClient>,
     /// Inputs of the quorum client that arrived while the node was paused.
     inbox: VecDeque<voters::Input>,
-    /// When the vote last heard the primary; `None` after the primary's connection has ended.
-    heard: Option<Micros>,
+    /// How long a save of the vote takes while the disk is slow.
+    slow_save_micros: Option<u64>,
+    saving_until: Micros,
 }
 
 impl GroupNode {
-    const fn new(address: String, acceptor: Acceptor) -> Self {
-        Self { address, acceptor, quorum: None, inbox: VecDeque::new(), heard: None }
+    const fn acceptor(&self) -> &Acceptor {
+        self.voter.acceptor()
     }
 }
 
@@ -78,11 +93,43 @@ impl ShardSim {
         self.config_store.record_voted(first.config.clone());
         for node in 0..plan.nodes {
             match Acceptor::create(CLUSTER, VoterId(node as u64), first.clone()) {
-                Ok(vote) => self.group.nodes.push(GroupNode::new(first_address(node), vote)),
+                Ok(vote) => self.add_node(first_address(node), vote),
                 Err(error) => self.record_violation(error.to_string()),
             }
         }
         self.nodes[plan.nodes..].iter_mut().for_each(|node| node.state = NodeState::Absent);
+    }
+
+    fn add_node(&mut self, address: String, vote: Acceptor) {
+        let Some(voter) = self.new_voter(vote) else { return };
+        self.group.nodes.push(GroupNode {
+            address,
+            voter,
+            quorum: None,
+            inbox: VecDeque::new(),
+            slow_save_micros: None,
+            saving_until: self.now,
+        });
+    }
+
+    /// Starts the voter of a node from this durable state. It remembers nothing else.
+    fn open_voter(&mut self, node: usize, vote: Acceptor) {
+        if let Some(voter) = self.new_voter(vote) {
+            self.group.nodes[node].voter = voter;
+        }
+    }
+
+    fn new_voter(&mut self, vote: Acceptor) -> Option<Voter> {
+        let file = VoterFile::create(Box::new(MemorySlots::default()), vote, self.plan.rules);
+        let file = file.map_err(|error| self.record_violation(error.to_string())).ok()?;
+        Some(Voter::new(file, self.now))
+    }
+
+    /// Sets how long a save of a node's vote takes; `None`: as on a healthy disk.
+    pub(super) fn set_vote_latency(&mut self, node: usize, micros: Option<u64>) {
+        if let Some(node) = self.group.nodes.get_mut(node) {
+            node.slow_save_micros = micros;
+        }
     }
 
     pub(super) fn handle_group_event(&mut self, event: GroupEvent) {
@@ -93,7 +140,7 @@ impl ShardSim {
                     self.step_quorum(node, *input);
                 }
             }
-            GroupEvent::Request { from, life, to, request } => self.vote(from, life, to, request),
+            GroupEvent::Request(sent) => self.vote(sent),
             GroupEvent::Members => self.change_members(),
         }
     }
@@ -105,13 +152,38 @@ impl ShardSim {
 
     /// Returns the newest value that one of these nodes has accepted.
     fn newest_value(&self, nodes: impl Iterator<Item = usize>) -> Option<&RegisterValue> {
-        let values = nodes.map(|node| self.group.nodes[node].acceptor.accepted());
+        let values = nodes.map(|node| self.group.nodes[node].acceptor().accepted());
         values.max_by_key(|value| (value.config.epoch.number, value.config.version))
     }
 
     /// Returns the configuration that the next primary has to start from.
     pub(super) fn newest_config(&self) -> &ShardConfig {
         self.newest_value(self.present_nodes()).map_or(self.config(), |value| &value.config)
+    }
+
+    /// Returns whether the nodes that are not dead are a majority in every value that may count.
+    pub(super) fn has_live_majority(&self) -> bool {
+        let order = |config: &ShardConfig| (config.epoch.number, config.version);
+        let values = self.present_nodes().map(|node| self.group.nodes[node].acceptor().accepted());
+        values.filter(|value| order(&value.config) >= order(self.config())).all(|value| {
+            let is_live = |voter: VoterId| {
+                let mut live = self.present_nodes().filter(|node| !self.dead.contains(node));
+                live.any(|node| {
+                    let node = &self.group.nodes[node];
+                    node.acceptor().id() == voter
+                        && value.voters.addresses(voter).is_some_and(|at| at == [&*node.address])
+                })
+            };
+            value.voters.is_quorum(is_live, self.plan.rules)
+        })
+    }
+
+    /// Returns whether a primary can record changes: it has a coordinator, or its own quorum client
+    /// holds the epoch in which it serves.
+    pub(super) fn holds_its_epoch(&self, primary: usize) -> bool {
+        let Some(node) = self.group.nodes.get(primary) else { return true };
+        let held = node.quorum.as_ref().and_then(QuorumClient::recorded).map(|config| config.epoch);
+        held == self.core(primary).and_then(|core| core.serving_epoch())
     }
 
     pub(super) const fn is_changing_members(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The quorum clients and acceptors of a group. Their messages are lost, duplicated and delayed.
+//! The quorum clients and voters of a group. Their messages are lost, duplicated and delayed.
 
 use outrigger_cluster::register::{DurableReport, Initiator};
 use outrigger_cluster::voters::{
@@ -6,12 +6,13 @@ use outrigger_cluster::voters::{
 };
 use outrigger_net::shard_config::ShardConfig;
 
-use super::GroupEvent;
+use super::{GroupEvent, SentRequest};
 use crate::shard_sim::node::{CLUSTER, instance};
 use crate::shard_sim::queue::Life;
 use crate::shard_sim::{ConfigStoreRequest, ShardSim};
 
 const WATCH_MICROS: u64 = 20_000;
+const HEALTHY_SAVE_MICROS: std::ops::Range<u64> = 200..10_000;
 /// Time after which a voter that does not answer counts as unreachable.
 const VOTE_TIMEOUT_MICROS: u64 = 1_500_000;
 
@@ -27,17 +28,18 @@ impl ShardSim {
         let (now, rules) = (self.nodes[node].clock.node_now(self.now), self.plan.rules);
         let quorum =
             QuorumClient::new(CLUSTER, instance(node), &known.voters, options, rules, seed, now);
+        self.open_voter(node, self.group.nodes[node].acceptor().clone());
         let own = &mut self.group.nodes[node];
-        (own.quorum, own.heard) = (Some(quorum), Some(self.now));
+        own.quorum = Some(quorum);
         own.inbox = [Input::Read].into();
         self.queue.push(self.now, GroupEvent::Watch { node, life });
     }
 
     /// Lets the voters notice at once that the connections of a killed primary have ended.
     pub(in crate::shard_sim) fn disconnect_voters(&mut self, node: usize) {
-        for voter in &mut self.group.nodes {
-            if voter.acceptor.accepted().config.primary == instance(node) {
-                voter.heard = None;
+        for other in &mut self.group.nodes {
+            if other.acceptor().accepted().config.primary == instance(node) {
+                other.voter.primary_disconnected();
             }
         }
     }
@@ -78,12 +80,14 @@ impl ShardSim {
 
     pub(super) fn step_quorum(&mut self, node: usize, input: Input) {
         self.group.nodes[node].inbox.push_back(input);
-        while self.core(node).is_some() && !self.nodes[node].clock.is_paused() {
+        while let Some(core) = self.core(node).filter(|_| !self.nodes[node].clock.is_paused()) {
+            let position = core.into();
             let own = &mut self.group.nodes[node];
             let (Some(input), Some(quorum)) = (own.inbox.pop_front(), &mut own.quorum) else {
                 return;
             };
             let mut actions = Vec::new();
+            quorum.set_position(position);
             quorum.step(self.nodes[node].clock.node_now(self.now), input, &mut actions);
             for action in actions {
                 match action {
@@ -123,7 +127,7 @@ impl ShardSim {
     fn send_to_voter(&mut self, from: usize, request: &VoterRequest) {
         let (own, life) = (&self.group.nodes[from], self.nodes[from].life);
         let addresses = own.quorum.as_ref().map_or(&[][..], |it| it.addresses(request.voter));
-        let to = if own.acceptor.id() == request.voter {
+        let to = if own.acceptor().id() == request.voter {
             Some(from)
         } else {
             self.present_nodes().find(|node| addresses.contains(&self.group.nodes[*node].address))
@@ -132,12 +136,13 @@ impl ShardSim {
             return self.send_input(1_000, from, life, Input::Unreachable(request.voter));
         };
         for micros in self.config_message_delays() {
-            let request = Box::new(request.clone());
-            self.queue.push(self.now.plus(micros), GroupEvent::Request { from, life, to, request });
+            let sent = SentRequest { from, life, to, sent_at: self.now, request: request.clone() };
+            self.queue.push(self.now.plus(micros), GroupEvent::Request(Box::new(sent)));
         }
     }
 
-    pub(super) fn vote(&mut self, from: usize, life: Life, to: usize, request: Box<VoterRequest>) {
+    pub(super) fn vote(&mut self, sent: Box<SentRequest>) {
+        let SentRequest { from, life, to, sent_at, ref request } = *sent;
         let unreachable = Input::Unreachable(request.voter);
         if self.network.is_blocked(from, to) {
             return self.send_input(VOTE_TIMEOUT_MICROS, from, life, unreachable);
@@ -146,28 +151,35 @@ impl ShardSim {
             return self.send_input(1_000, from, life, unreachable);
         }
         if self.nodes[to].clock.is_paused() {
-            let later = self.now.plus(100_000);
-            return self.queue.push(later, GroupEvent::Request { from, life, to, request });
+            return self.queue.push(self.now.plus(100_000), GroupEvent::Request(sent));
         }
-        let voter = &mut self.group.nodes[to];
-        let (changed, mut reply) = voter.acceptor.step(&request, self.plan.rules);
-        if let Some(changed) = changed {
-            voter.acceptor = changed;
+        let (now, node) = (self.now, &mut self.group.nodes[to]);
+        if now < node.saving_until {
+            return self.queue.push(node.saving_until, GroupEvent::Request(sent));
         }
-        let is_candidate = matches!(request.request, PaxosRequest::Prepare { .. });
-        if is_candidate || request.from == voter.acceptor.accepted().config.primary {
-            voter.heard = Some(self.now);
-        }
-        let silence = voter.heard.map_or(u64::MAX, |heard| self.now.since(heard) / 1_000);
-        reply.primary_silence_millis = u32::try_from(silence).unwrap_or(u32::MAX);
-        if request.request != PaxosRequest::Read {
+        let handled = node.voter.handle(now, request, || {
+            let micros =
+                node.slow_save_micros.unwrap_or_else(|| self.rng.range(HEALTHY_SAVE_MICROS));
+            node.saving_until = now.plus(micros);
+            node.saving_until
+        });
+        let finished = node.saving_until.max(now);
+        let reply = match handled {
+            Ok(reply) => reply,
+            Err(error) => return self.record_violation(format!("the vote of n{to}: {error}")),
+        };
+        if matches!(request.request, PaxosRequest::Prepare { .. } | PaxosRequest::Accept { .. }) {
             self.trace(|| format!("n{to} votes for n{from}: {:?}", reply.reply));
         }
         if self.network.is_blocked(to, from) {
             return self.send_input(VOTE_TIMEOUT_MICROS, from, life, unreachable);
         }
+        let timeout = sent_at.plus(VOTE_TIMEOUT_MICROS);
+        if from != to && timeout < finished {
+            return self.send_input(timeout.since(now), from, life, unreachable);
+        }
         for micros in self.config_message_delays() {
-            self.send_input(micros, from, life, Input::Reply(reply.clone()));
+            self.send_input(finished.since(now) + micros, from, life, Input::Reply(reply.clone()));
         }
     }
 }

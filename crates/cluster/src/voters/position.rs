@@ -1,0 +1,77 @@
+//! The position of a candidate's own replica, and whether its log reaches what the voters know to
+//! be committed (S6).
+//!
+//! Being in the in-sync set proves nothing about a disk that was rolled back, and such a replica
+//! cannot tell by itself. So the primary sends its commit LSN to the voters, and a candidate
+//! compares its log with the highest one that they return.
+
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::core::ReplicaCore;
+use outrigger_replica::runtime::Status;
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{Epoch, InstanceId, Lsn};
+
+/// How far the log of a process's own replica has come.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct ReplicaPosition {
+    /// Number of the epoch whose history the log follows.
+    pub epoch: u64,
+    /// End of the log.
+    pub end: Lsn,
+    /// The commit LSN with its epoch while the replica serves as primary, otherwise
+    /// [`DurableMark::NONE`].
+    pub commit: DurableMark,
+}
+
+impl ReplicaPosition {
+    fn new(epoch: u64, end: Lsn, serving: Option<Epoch>, commit: Lsn) -> Self {
+        let commit = serving.map(|serving| DurableMark { epoch: serving.number, lsn: commit });
+        Self { epoch, end, commit: commit.unwrap_or(DurableMark::NONE) }
+    }
+
+    /// Returns a mark that the log of the replica `me` should reach, but does not: the commit LSN
+    /// that the voters know, or its durable floor in `config`.
+    pub(super) fn missing(
+        self,
+        me: InstanceId,
+        config: &ShardConfig,
+        commit: DurableMark,
+    ) -> Option<DurableMark> {
+        let mut floor = config.replica(me)?.durable;
+        // A floor of a later epoch replaces the commit LSN, which may be that of a lost catalog.
+        let commit = valid_commit(config, commit).filter(|commit| floor.epoch <= commit.epoch);
+        if let Some(end) = config.accepted_loss_end(me, floor.epoch) {
+            floor.lsn = floor.lsn.min(end);
+        }
+        // A floor may include records that were never committed, and a later epoch truncates those.
+        let is_below_floor = self.epoch <= floor.epoch && self.end < floor.lsn;
+        let commit = commit.filter(|commit| self.epoch < commit.epoch || self.end < commit.lsn);
+        commit.or(is_below_floor.then_some(floor))
+    }
+}
+
+impl From<&ReplicaCore> for ReplicaPosition {
+    fn from(core: &ReplicaCore) -> Self {
+        Self::new(core.history_epoch(), core.log().end(), core.serving_epoch(), core.commit())
+    }
+}
+
+impl From<&Status> for ReplicaPosition {
+    fn from(status: &Status) -> Self {
+        Self::new(status.history_epoch, status.end, status.serving_epoch, status.commit)
+    }
+}
+
+/// Returns the commit LSN, unless an administrator has accepted a loss since.
+fn valid_commit(config: &ShardConfig, commit: DurableMark) -> Option<DurableMark> {
+    config.accepted_loss.is_none_or(|loss| loss.epoch <= commit.epoch).then_some(commit)
+}
+
+/// Raises the durable floor of every in-sync replica to the commit LSN, which each of them has held
+/// durably (S1). A restarted primary that was rolled back then waits for a complete replica.
+pub(super) fn raise_floors(config: &mut ShardConfig, commit: DurableMark) {
+    let Some(commit) = valid_commit(config, commit) else { return };
+    for replica in config.replicas.iter_mut().filter(|replica| replica.in_sync) {
+        replica.durable = replica.durable.max(commit);
+    }
+}

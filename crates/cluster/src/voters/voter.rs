@@ -1,0 +1,123 @@
+//! A running voter: its durable acceptor, whom it hears, and the commit LSN that it was told.
+//!
+//! Time is an argument, so production and the simulators make the same decisions.
+
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{InstanceId, Micros};
+
+use super::acceptor::Acceptor;
+use super::file::VoterFile;
+use super::message::{PaxosReply, PaxosRequest, VoterReply, VoterRequest};
+use crate::error::Error;
+
+/// Shortest pause between a save and the next save of the commit LSN alone.
+const COMMIT_SAVE_PAUSE_MICROS: u64 = 1_000_000;
+/// On a slow disk that pause is this multiple of the last save's duration. A voter answers nobody
+/// while it saves, so it must not spend most of its time on commit LSNs.
+const COMMIT_SAVE_PAUSE_FACTOR: u64 = 4;
+
+/// The voter of an agent, or of a node of a group.
+#[derive(Debug)]
+pub struct Voter {
+    file: VoterFile,
+    /// When the primary was last heard; `None` if its connection has closed since.
+    primary_heard: Option<Micros>,
+    /// The candidate that holds this voter's promise and is still at work, and when it last asked.
+    candidate: Option<(InstanceId, Micros)>,
+    /// The highest commit LSN that a primary has sent. The file may hold a lower one.
+    commit: DurableMark,
+    next_commit_save: Micros,
+}
+
+impl Voter {
+    /// Starts a voter. It gives the primary the usual time to make itself heard.
+    #[must_use]
+    pub const fn new(file: VoterFile, now: Micros) -> Self {
+        let commit = file.acceptor().commit();
+        Self { file, primary_heard: Some(now), candidate: None, commit, next_commit_save: now }
+    }
+
+    /// Handles one request. If that writes the file, `now_after_save` is asked for the time
+    /// afterwards.
+    ///
+    /// # Errors
+    /// An I/O error, as for [`VoterFile::handle`].
+    ///
+    /// # Durability
+    /// What the reply promises or accepts is durable when this returns. A commit LSN becomes
+    /// durable with a watch about a second later.
+    pub fn handle(
+        &mut self,
+        now: Micros,
+        request: &VoterRequest,
+        now_after_save: impl FnOnce() -> Micros,
+    ) -> Result<VoterReply, Error> {
+        let saves = self.file.saves();
+        let mut reply = self.file.handle(request)?;
+        let config = &self.file.acceptor().accepted().config;
+        let is_watching_primary = match (&request.request, &reply.reply) {
+            (PaxosRequest::Watch { commit }, PaxosReply::Current { .. })
+                if request.from == config.primary =>
+            {
+                if commit.epoch == config.epoch.number {
+                    self.commit = self.commit.max(*commit);
+                }
+                true
+            }
+            _ => false,
+        };
+        if is_watching_primary && self.next_commit_save <= now {
+            self.file.raise_commit(self.commit)?;
+        }
+        let mut finished = now;
+        if self.file.saves() != saves {
+            finished = now_after_save();
+            let pause = finished.since(now).saturating_mul(COMMIT_SAVE_PAUSE_FACTOR);
+            self.next_commit_save = finished.plus(pause.max(COMMIT_SAVE_PAUSE_MICROS));
+        }
+        match reply.reply {
+            PaxosReply::Promised { .. } => self.candidate = Some((request.from, finished)),
+            PaxosReply::Accepted { .. } => {
+                (self.primary_heard, self.candidate) = (Some(finished), None);
+            }
+            _ if is_watching_primary => self.primary_heard = Some(finished),
+            // A candidate that reads again has given up its round. After a tie nobody is at work,
+            // so the next attempt need not wait for a timeout.
+            PaxosReply::Current { .. } => {
+                self.candidate.take_if(|(candidate, _)| *candidate == request.from);
+            }
+            _ => {}
+        }
+        let heard = self.primary_heard.max(self.candidate.map(|(_, heard)| heard));
+        let silence = heard.and_then(|heard| u32::try_from(finished.since(heard) / 1_000).ok());
+        reply.primary_silence_millis = silence.unwrap_or(u32::MAX);
+        reply.commit = reply.commit.max(self.commit);
+        Ok(reply)
+    }
+
+    /// Records that the primary's connection to this voter has closed, which reveals a killed
+    /// process at once.
+    pub const fn primary_disconnected(&mut self) {
+        self.primary_heard = None;
+    }
+
+    /// Adopts what other voters hold. Returns whether a value or a promise was new.
+    ///
+    /// # Errors
+    /// An I/O error, as for [`VoterFile::handle`].
+    pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
+        self.file.catch_up(others)
+    }
+
+    /// Returns whether a write has failed, so that the voter no longer answers.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.file.has_failed()
+    }
+
+    /// Returns the durable state.
+    #[must_use]
+    pub const fn acceptor(&self) -> &Acceptor {
+        self.file.acceptor()
+    }
+}

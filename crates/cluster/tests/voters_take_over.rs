@@ -1,0 +1,371 @@
+//! Takeovers with the shipped voters and quorum clients, in simulated time: slow voters, ties, lost
+//! candidates, and replicas whose disks were rolled back.
+
+use outrigger_cluster::DenialReason;
+use outrigger_cluster::dual_slot_file::MemorySlots;
+use outrigger_cluster::register::Initiator;
+use outrigger_cluster::voters::{
+    Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
+    ReplicaPosition, Voter, VoterFile, VoterId, VoterList, VoterRequest,
+};
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::rules::Rules;
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
+
+use crate::support::{A, B, C, CLUSTER, epoch, next, pair, replica};
+
+const TAKEOVER_MILLIS: u32 = 1_000;
+const INSTANCES: [InstanceId; 3] = [A, B, C];
+
+struct TestVoter {
+    voter: Voter,
+    slots: MemorySlots,
+    is_dead: bool,
+    save_millis: u64,
+    saving_until: Micros,
+    saves: u32,
+}
+
+struct Process {
+    client: QuorumClient,
+    actions: Vec<Action>,
+}
+
+impl Process {
+    /// Returns the configuration that the replica was told last.
+    fn notified(&self) -> Option<&ShardConfig> {
+        self.actions.iter().rev().find_map(|action| match action {
+            Action::Recorded { config } => Some(config),
+            _ => None,
+        })
+    }
+
+    fn count(&self, is_wanted: impl Fn(&Event) -> bool) -> usize {
+        self.actions.iter().filter(|it| matches!(it, Action::Event(it) if is_wanted(it))).count()
+    }
+}
+
+enum Message {
+    Request(usize, VoterRequest),
+    Input(usize, Input),
+}
+
+/// Three in-sync replicas with logs up to LSN 1,000, of which A was the primary in epoch 1.
+struct Group {
+    now: Micros,
+    voters: Vec<TestVoter>,
+    processes: [Option<Process>; 3],
+    in_flight: Vec<(Micros, Message)>,
+    /// The time that a message takes between a process and a voter.
+    delay_millis: fn(usize, u64) -> u64,
+}
+
+const fn position(epoch: u64, end: u64) -> ReplicaPosition {
+    ReplicaPosition { epoch, end: Lsn(end), commit: DurableMark::NONE }
+}
+
+impl Group {
+    fn new(voters: usize) -> Self {
+        let replicas = INSTANCES.map(|instance| replica(instance, true, 0)).to_vec();
+        let config = ShardConfig { replicas, ..pair() };
+        let value = RegisterValue { config, voters: VoterList::new(vec![Vec::new(); voters]) };
+        let voters = value.voters.voter_ids().map(|id| {
+            let (slots, vote) =
+                (MemorySlots::default(), Acceptor::create(CLUSTER, id, value.clone()));
+            let file = VoterFile::create(Box::new(slots.clone()), vote.unwrap(), Rules::all());
+            let voter = Voter::new(file.unwrap(), Micros(0));
+            TestVoter {
+                voter,
+                slots,
+                is_dead: false,
+                save_millis: 2,
+                saving_until: Micros(0),
+                saves: 0,
+            }
+        });
+        Self {
+            now: Micros(0),
+            voters: voters.collect(),
+            processes: [None, None, None],
+            in_flight: Vec::new(),
+            delay_millis: |_, _| 1,
+        }
+    }
+
+    fn start(&mut self, at: usize, position: ReplicaPosition) {
+        let takeover_millis = Some(TAKEOVER_MILLIS);
+        let options = QuorumOptions { takeover_millis, watch_millis: 100, ..Default::default() };
+        let voters = &self.voters[0].voter.acceptor().accepted().voters;
+        let seed = (u128::from(self.now.0) + INSTANCES[at].0) << 80;
+        let mut client = QuorumClient::new(
+            CLUSTER,
+            INSTANCES[at],
+            voters,
+            options,
+            Rules::all(),
+            seed,
+            self.now,
+        );
+        client.set_position(position);
+        self.processes[at] = Some(Process { client, actions: Vec::new() });
+        self.step(at, Input::Read);
+        self.run(20);
+    }
+
+    /// Restarts A as its replica would, and lets it commit up to `commit`.
+    fn start_primary(&mut self, commit: u64) {
+        self.start(0, position(1, 1_000));
+        let seen = self.process(0).notified().unwrap().clone();
+        let new = next(&seen, |new| new.epoch = epoch(seen.epoch.number + 1));
+        self.step(0, Input::Swap { seen: seen.version, new, by: Initiator::Instance(A) });
+        self.run(20);
+        self.commit(commit);
+    }
+
+    fn commit(&mut self, lsn: u64) {
+        let client = &mut self.processes[0].as_mut().unwrap().client;
+        let commit = DurableMark { epoch: client.recorded().unwrap().epoch.number, lsn: Lsn(lsn) };
+        client.set_position(ReplicaPosition { commit, ..position(commit.epoch, lsn) });
+    }
+
+    /// Kills A and its vote. The other voters and replicas notice that at once.
+    fn kill_primary(&mut self) {
+        (self.processes[0], self.voters[0].is_dead) = (None, true);
+        self.in_flight.retain(|(_, message)| !matches!(message, Message::Request(0, _)));
+        self.voters.iter_mut().for_each(|voter| voter.voter.primary_disconnected());
+        for at in [1, 2] {
+            self.step(at, Input::PrimarySilence(Some(u32::MAX)));
+        }
+    }
+
+    /// Restarts every voter, so that it knows only what is in its file.
+    fn restart_voters(&mut self) {
+        for voter in &mut self.voters {
+            let file = VoterFile::open(Box::new(voter.slots.clone()), Rules::all()).unwrap();
+            voter.voter = Voter::new(file, self.now);
+        }
+    }
+
+    fn process(&self, at: usize) -> &Process {
+        self.processes[at].as_ref().unwrap()
+    }
+
+    /// Returns the process that holds an epoch.
+    fn primary(&self) -> Option<usize> {
+        let holds = |process: &Process| process.client.recorded().is_some();
+        self.processes.iter().position(|process| process.as_ref().is_some_and(holds))
+    }
+
+    fn step(&mut self, at: usize, input: Input) {
+        let Some(process) = &mut self.processes[at] else { return };
+        let mut actions = Vec::new();
+        process.client.step(self.now, input, &mut actions);
+        for action in actions {
+            if let Action::Send(request) = action {
+                let due = self.now.plus((self.delay_millis)(at, request.voter.0) * 1_000);
+                self.in_flight.push((due, Message::Request(at, request)));
+            } else {
+                process.actions.push(action);
+            }
+        }
+    }
+
+    fn run(&mut self, millis: u64) {
+        for _ in 0..millis {
+            self.now = self.now.plus(1_000);
+            for (due, message) in std::mem::take(&mut self.in_flight) {
+                match message {
+                    _ if self.now < due => self.in_flight.push((due, message)),
+                    Message::Request(from, request) => self.vote(from, request),
+                    Message::Input(at, input) => self.step(at, input),
+                }
+            }
+            (0..3).for_each(|at| self.step(at, Input::Tick));
+        }
+    }
+
+    fn vote(&mut self, from: usize, request: VoterRequest) {
+        let (now, id) = (self.now, request.voter);
+        let voter = &mut self.voters[usize::try_from(id.0).unwrap()];
+        if voter.is_dead {
+            return self.in_flight.push((now, Message::Input(from, Input::Unreachable(id))));
+        }
+        if now < voter.saving_until {
+            return self.in_flight.push((voter.saving_until, Message::Request(from, request)));
+        }
+        let reply = voter.voter.handle(now, &request, || {
+            voter.saves += 1;
+            voter.saving_until = now.plus(voter.save_millis * 1_000);
+            voter.saving_until
+        });
+        let due = now.max(voter.saving_until).plus((self.delay_millis)(from, id.0) * 1_000);
+        self.in_flight.push((due, Message::Input(from, Input::Reply(reply.unwrap()))));
+    }
+}
+
+#[test]
+fn a_takeover_finishes_in_an_epoch_that_its_candidate_holds_however_slow_a_voter_is() {
+    // The round times out while the value is saved, or already while the promise is.
+    for save_millis in [1_800, 4_000] {
+        let mut group = Group::new(3);
+        group.start(1, position(1, 1_000));
+        group.voters[2].save_millis = save_millis;
+        group.kill_primary();
+        for _ in 0..400 {
+            group.run(100);
+            let mirror = group.process(1);
+            if let Some(config) = mirror.notified().filter(|config| config.primary == B) {
+                assert_eq!(mirror.client.recorded(), Some(config), "{save_millis} ms");
+            }
+        }
+        assert_eq!(group.primary(), Some(1), "{save_millis} ms");
+    }
+}
+
+#[test]
+fn a_candidate_that_restarts_after_its_takeover_was_recorded_takes_a_new_epoch() {
+    let mut group = Group::new(3);
+    group.start(1, position(1, 1_000));
+    group.kill_primary();
+    group.run(100);
+    assert_eq!(group.primary(), Some(1));
+    // Its log has nothing of epoch 2, so that epoch's configuration could still promote it.
+    group.start(1, position(1, 1_000));
+    let mirror = group.process(1);
+    assert_eq!(mirror.notified().map(|config| config.epoch.number), Some(3));
+    assert_eq!(mirror.client.recorded(), mirror.notified());
+}
+
+#[test]
+fn a_restart_of_the_primary_takes_one_epoch() {
+    let mut group = Group::new(3);
+    group.start_primary(2_000);
+    assert_eq!(group.process(0).client.recorded().unwrap().epoch, epoch(2));
+}
+
+#[test]
+fn two_candidates_that_tie_need_far_less_than_a_timeout() {
+    let mut group = Group::new(5);
+    // Each candidate is closer to two of the four voters that are left.
+    group.delay_millis = |at, voter| if (at == 1) == (voter <= 2) { 1 } else { 3 };
+    group.start(1, position(1, 1_000));
+    group.start(2, position(1, 1_000));
+    group.kill_primary();
+    group.run(30);
+    for at in [1, 2] {
+        let failures = group.process(at).count(|it| matches!(it, Event::TakeoverFailed { .. }));
+        assert_eq!(failures, 1, "they tie");
+    }
+    group.run(u64::from(TAKEOVER_MILLIS) / 2);
+    assert!(group.primary().is_some());
+}
+
+#[test]
+fn a_primary_gets_a_new_epoch_although_a_dead_candidate_left_its_value_at_one_voter() {
+    let mut group = Group::new(5);
+    group.start_primary(2_000);
+    let mut value = group.voters[0].voter.acceptor().accepted().clone();
+    value.config = next(&value.config, |new| {
+        (new.primary, new.epoch) = (B, Epoch { number: 3, nonce: 1 });
+    });
+    let request = PaxosRequest::Accept { value };
+    group.vote(1, VoterRequest { cluster: CLUSTER, voter: VoterId(0), from: B, op: 0, request });
+    group.run(3_000);
+    assert!(group.process(0).client.recorded().is_some_and(|config| config.epoch.number > 3));
+}
+
+#[test]
+fn a_primary_on_a_slow_link_learns_that_it_was_deposed() {
+    let mut group = Group::new(3);
+    group.start_primary(2_000);
+    group.start(1, position(2, 2_000));
+    // A round trip takes longer than the interval of its watch.
+    group.delay_millis = |at, _| if at == 0 { 80 } else { 1 };
+    group.step(1, Input::Activate { op: 1, force: false });
+    group.run(2_000);
+    assert_eq!(group.process(0).notified().unwrap().primary, B);
+}
+
+#[test]
+fn voters_save_the_commit_lsn_once_a_second_and_nothing_while_it_stands_still() {
+    let mut group = Group::new(3);
+    group.start_primary(1_000);
+    let before = group.voters[2].saves;
+    for tenth in 1..=50 {
+        group.commit(1_000 + tenth);
+        group.run(100);
+    }
+    group.run(1_200);
+    let saves = group.voters[2].saves;
+    assert!(saves - before <= 6, "{} saves", saves - before);
+    assert_eq!(
+        group.voters[2].voter.acceptor().commit(),
+        DurableMark { epoch: 2, lsn: Lsn(1_050) }
+    );
+    group.run(5_000);
+    assert_eq!(group.voters[2].saves, saves);
+}
+
+/// A has committed up to LSN 5,000 in epoch 2 and is dead. B runs at this position.
+fn rolled_back_mirror(position: ReplicaPosition) -> Group {
+    let mut group = Group::new(3);
+    group.start_primary(5_000);
+    group.run(2_000);
+    group.restart_voters();
+    group.start(1, position);
+    group.kill_primary();
+    group.run(3_000);
+    group
+}
+
+#[test]
+fn a_rolled_back_mirror_says_why_it_does_not_take_over_and_leaves_the_way_to_others() {
+    // A short log, a long one of an older epoch, and a short one that follows a later primary.
+    for rolled_back in [position(2, 4_999), position(1, 9_000), position(3, 4_999)] {
+        let mut group = rolled_back_mirror(rolled_back);
+        assert!(group.voters.iter().all(|it| it.voter.acceptor().promised().number == 2));
+        let reasons = group.process(1).count(
+            |event| matches!(event, Event::RolledBack { text } if text.contains("lacks commits")),
+        );
+        assert_eq!(reasons, 1, "{rolled_back:?}");
+        group.start(2, position(2, 5_000));
+        group.step(2, Input::PrimarySilence(Some(u32::MAX)));
+        group.run(50);
+        assert_eq!(group.primary(), Some(2), "{rolled_back:?}");
+    }
+}
+
+#[test]
+fn only_force_activates_a_rolled_back_mirror_and_it_records_the_loss() {
+    let mut group = rolled_back_mirror(position(2, 3_000));
+    group.step(1, Input::Activate { op: 1, force: false });
+    group.run(50);
+    let is_data_loss = |action: &Action| matches!(action, Action::Denied { denial, .. } if denial.reason == DenialReason::DataLoss);
+    assert!(group.process(1).actions.iter().any(is_data_loss));
+    group.step(1, Input::Activate { op: 2, force: true });
+    group.run(50);
+    let config = group.process(1).client.recorded().unwrap();
+    let loss = config.accepted_loss.unwrap();
+    assert_eq!((loss.instance, loss.epoch, loss.end), (B, config.epoch.number, Lsn(3_000)));
+    // The lost commits do not stand in its way if it restarts before its first block.
+    group.start(1, position(2, 3_000));
+    let mirror = group.process(1);
+    assert!(mirror.client.recorded().unwrap().replica(B).unwrap().durable.lsn <= Lsn(3_000));
+    assert_eq!(mirror.count(|event| matches!(event, Event::RolledBack { .. })), 0);
+}
+
+#[test]
+fn a_rolled_back_primary_restarts_below_its_floor_and_does_not_hold_up_a_takeover() {
+    let mut group = Group::new(3);
+    group.start_primary(5_000);
+    group.run(2_000);
+    group.restart_voters();
+    group.start(0, position(1, 1_000));
+    let config = group.process(0).notified().unwrap();
+    assert_eq!(config.replica(A).unwrap().durable, DurableMark { epoch: 2, lsn: Lsn(5_000) });
+    group.start(1, position(2, 5_000));
+    group.step(1, Input::PrimarySilence(Some(u32::MAX)));
+    group.run(2_000);
+    assert_eq!(group.primary(), Some(1));
+}
