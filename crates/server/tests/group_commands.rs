@@ -1,4 +1,4 @@
-//! `outrigger group` founds a group of nodes, shows it, switches it over, and replaces one of its nodes.
+//! `outrigger group` founds a group, shows it, switches it over, and replaces one of its nodes.
 
 use outrigger_node::group::{Node, NodeConfig};
 use outrigger_node::state_machine::StateMachine;

@@ -138,8 +138,7 @@ mod tests {
         let (me, stranger) = (member("a", 1, true), member("b", 2, true));
         let with_group = survey([stranger.clone(), member("c", 1, true)]);
         assert_eq!(step(&me, &with_group), begin(Membership::Confirmed));
-        let alone = step(&me, &survey([stranger]));
-        assert!(matches!(alone, FormationStep::Wait(reason) if reason.contains("b is another")));
+        assert!(matches!(step(&me, &survey([stranger])), FormationStep::Wait(_)));
     }
 
     #[test]

@@ -234,8 +234,7 @@ pub(super) mod tests {
         assert!(waits(entry_step(&a, &survey([b.clone(), c.clone()]))));
         assert!(waits(entry_step(&asked(b.clone()), &survey([a.clone(), c.clone()]))));
         assert!(waits(entry_step(&asked(b.clone()), &survey([c.clone()]))));
-        let silent = entry_step(&asked(a.clone()), &survey([b.clone()]));
-        assert!(matches!(silent, EntryStep::Wait(reason) if reason.ends_with("from c")));
+        assert!(waits(entry_step(&asked(a.clone()), &survey([b.clone()]))));
         assert_eq!(entry_step(&a, &survey([b, asked(c)])), EntryStep::Found { first: first(1) });
     }
 

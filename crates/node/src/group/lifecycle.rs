@@ -1,4 +1,4 @@
-//! The times in which a node has no open replica: before it enters a group, and while it is rebuilt.
+//! A node without an open replica: before it enters a group, and while it is rebuilt.
 //!
 //! A replica that lacks log which no other node has any more gets the state of the primary. If that
 //! fails or is interrupted, the node goes on with the old files, and begins again. A replica with
