@@ -10,7 +10,7 @@ use std::time::Duration;
 use outrigger_wal::{ClusterId, InstanceId};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::NodeRole;
 use super::local_node::LocalNode;
@@ -21,6 +21,7 @@ use crate::rpc::{RpcError, RpcTarget};
 
 /// Time that a node has for its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The state of one node, as it sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -170,11 +171,12 @@ impl GroupState {
         self.change(MemberChange::Remove { address }, limit).await
     }
 
-    /// Founds a group, as [`Node::init`](super::Node::init) does. The nodes limit the time.
+    /// Founds a group, as [`Node::init`](super::Node::init) does. `limit` is the time for
+    /// which the node may be unreachable; the nodes limit the time of the founding themselves.
     ///
     /// # Errors
     /// A peer does not answer, is not empty, or has other settings.
-    pub async fn init(&self) -> Result<(), Error> {
+    pub async fn init(&self, limit: Duration) -> Result<(), Error> {
         let empty = self.nodes.values().flatten().find(|node| node.group.is_none());
         // The empty node may have lost its disk, and not know the rest of its group as peers.
         if let (Some(empty), Some(group), 1..) = (empty, self.newest.group(), self.newest.epoch) {
@@ -186,7 +188,17 @@ impl GroupState {
                 ),
             });
         }
-        execute(&empty.unwrap_or(&self.newest).target(), &NodeRequest::Init, Duration::MAX).await
+        let (node, mut deadline) = (empty.unwrap_or(&self.newest).target(), None);
+        loop {
+            // A node closes its connections when its new replica takes over the port. The request
+            // can be repeated, and the member that the node is by then answers it.
+            let answer = ask(&node, &NodeRequest::Init).await.map_err(|RpcError(cause)| cause);
+            let now = Instant::now();
+            if answer.is_ok() || now >= *deadline.get_or_insert(now + limit) {
+                return outcome(&node, answer);
+            }
+            sleep(RECONNECT_PAUSE).await;
+        }
     }
 
     /// Makes the mirror at `address` the primary. Writes wait meanwhile, and none fails.
@@ -229,7 +241,11 @@ impl GroupState {
 }
 
 async fn execute(node: &RpcTarget, request: &NodeRequest, limit: Duration) -> Result<(), Error> {
-    let (what, cause) = match ask_within(node, request, limit).await {
+    outcome(node, ask_within(node, request, limit).await)
+}
+
+fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) -> Result<(), Error> {
+    let (what, cause) = match answer {
         Ok(NodeResponse::Changed) => return Ok(()),
         Ok(NodeResponse::Refused(cause) | NodeResponse::NotWritten(cause)) => ("refused", cause),
         Ok(NodeResponse::InDoubt(cause)) | Err(cause) => ("the outcome is unknown", cause),

@@ -1,6 +1,7 @@
 //! Tests that a group exists only on request, and that no node is mistaken for another.
 
 use std::path::Path;
+use std::time::Duration;
 
 use outrigger_wal::{ClusterId, InstanceId};
 
@@ -79,7 +80,8 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
     let founder = open(&group, 0, &group.peers[..1]).await;
     wait_until_waiting(&founder, "name one of its running members").await;
     let state = GroupState::read(&group.peers).await.unwrap();
-    assert!(state.init().await.is_err(), "nor does an administrator who names the survivors");
+    let refused = state.init(Duration::from_secs(60)).await;
+    assert!(refused.is_err(), "nor does an administrator who names the survivors");
     assert_eq!(second.write(add("a")).await, Ok(2));
 }
 

@@ -69,7 +69,7 @@ impl Group {
         let done = match self.verb {
             Verb::State => return print_state(&state, self.json),
             Verb::Init => {
-                runtime.block_on(state.init())?;
+                runtime.block_on(state.init(limit))?;
                 let group = runtime.block_on(GroupState::read(&self.peers))?.newest;
                 let (id, members) = (group.group().unwrap_or_default(), group.members.join(", "));
                 match state.newest.group() {
