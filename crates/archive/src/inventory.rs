@@ -13,6 +13,8 @@ use crate::clock::merged;
 use crate::cluster_manifest::{self, ClusterManifest, Layout, Period, RestorePoint};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Manifest, not_archived};
+use crate::options::ArchiveOptions;
+use crate::retention::expire;
 use crate::target::{Target, Time};
 use crate::timeline::{Position, Snapshot, Window};
 
@@ -165,6 +167,12 @@ impl Inventory {
             layout.shards.retain(|it| *it == shard);
             cut.positions.retain(|it, _| *it == shard);
         }
+    }
+
+    /// Forgets what retention would delete at the time `now` under these options, so that a change
+    /// of the options can be previewed. The archive does not change.
+    pub fn apply_retention(&mut self, options: &ArchiveOptions, now: Time) {
+        self.shards.values_mut().for_each(|manifest| expire(manifest, options, now));
     }
 
     /// Describes each shard.

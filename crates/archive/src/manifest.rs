@@ -77,9 +77,13 @@ impl Manifest {
         format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::folder(self.shard), self.generation)
     }
 
-    /// Returns the generation in which an object was uploaded.
+    /// Returns the generation in which an object was uploaded, or `None` for a name that no
+    /// uploader gives.
     pub(crate) fn generation_of(name: &str) -> Option<u64> {
-        name.rsplit_once('.')?.1.parse().ok()
+        let (stem, generation) = name.rsplit('/').next()?.split_once('.')?;
+        let is_ours =
+            stem.len() > 24 && stem.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-');
+        generation.parse().ok().filter(|_| is_ours)
     }
 
     pub(crate) const fn raise_generation(&mut self) {

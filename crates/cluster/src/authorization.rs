@@ -138,6 +138,7 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
             | AgentRequest::CreateVoter { .. } => operator || instance,
             AgentRequest::SetRunning { .. }
             | AgentRequest::SurveyNetwork { .. }
+            | AgentRequest::CheckNewDirs { .. }
             | AgentRequest::Inspect
             | AgentRequest::Forget { .. } => operator,
         },

@@ -3,10 +3,11 @@
 //! Times end in `_ms`, sizes in `_bytes`.
 
 use outrigger_replica::runtime::SlotBudget;
+use outrigger_wal::ShardId;
 
 use crate::catalog::CatalogState;
 use crate::detect::DetectOptions;
-use crate::placement::Mirroring;
+use crate::placement::{CATALOG, Mirroring};
 
 /// The value of `auto_rejoin_ms` that disables automatic rejoining: excluded replicas wait for
 /// `outrigger recover`.
@@ -274,9 +275,12 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name)
 }
 
-/// Returns whether instances use this setting.
+/// Returns whether the processes of this shard read a setting from their configuration file.
 #[must_use]
-pub fn is_instance_setting(name: &str) -> bool {
+pub fn is_process_setting(shard: ShardId, name: &str) -> bool {
+    if shard == CATALOG {
+        return name == COORDINATOR_TAKEOVER;
+    }
     name == RESTORED_SHARDS || find(name).is_some_and(|setting| setting.applies_to_instances)
 }
 

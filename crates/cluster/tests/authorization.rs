@@ -77,6 +77,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (AgentRequest::CreateVoter { body: body.clone() }, "oi"),
         (AgentRequest::Vote { body }, "oi"),
         (AgentRequest::Inspect, "o"),
+        (AgentRequest::CheckNewDirs { dirs: Vec::new() }, "o"),
         (AgentRequest::Forget { cluster, coordinator_epoch, dbid }, "o"),
         (AgentRequest::Watch { known_generation: 0 }, "oi"),
     ];

@@ -353,8 +353,11 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         health_text: seen,
         unreachable_addresses: silent_at,
     });
-    let host = (a_host(), any::<bool>())
-        .prop_map(|(host, agent_here)| HostState { host, agent_connected: agent_here });
+    let host = (a_host(), any::<bool>()).prop_map(|(host, agent_here)| HostState {
+        refusal: agent_here.then(|| host.name.clone()),
+        host,
+        agent_connected: agent_here,
+    });
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
     let expanding = proptest::option::of(any::<(u32, u32)>());
     let ids = (any::<u128>(), any::<u64>(), an_up(), expanding);

@@ -5,24 +5,21 @@
 //! already know it.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
 
 use outrigger_replica::control::{ControlError, Identity};
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::InstanceId;
-use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
+use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::disk::plain::{self, OpenFolder};
-use outrigger_wal::disk::private;
 
 use crate::config::IdentityConfig;
 use crate::error::Error;
+use crate::ownership::{self, INIT_MARKER, OWNER_MARKER};
 use crate::process::replica_error;
 
-/// Holds the instance id while `--init` is unfinished. The file is durable before the id is sent to
-/// anybody.
-pub const INIT_MARKER: &str = "newborn";
 /// How often a process checks that its log still exists.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Entries that exist before the control file does. Until then they hold nothing that was
@@ -63,9 +60,10 @@ pub(crate) fn read_identity(
 pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<InstanceId>, Error> {
     create_dir(dir)?;
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
+    // Not even the lock file is written into a directory of unrelated files.
+    ownership::check_available(dir, ownership::owner(dir))?;
     let _lock = DirLock::acquire(dir)?;
-    let marker_id = fs::read_to_string(dir.join(INIT_MARKER)).ok();
-    let marker_id: Option<InstanceId> = marker_id.and_then(|text| text.trim().parse().ok());
+    let marker_id = ownership::read_marker(dir, INIT_MARKER);
     if marker_id.is_some() && has_control_file(dir)? {
         return Ok(None);
     }
@@ -82,10 +80,10 @@ pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<I
             advice: "remove the directory, or choose another one",
         });
     }
-    for entry in fs::read_dir(dir).map_err(unreadable)? {
-        let name = entry.map_err(unreadable)?.file_name();
+    for entry in ownership::entries(dir).map_err(unreadable)? {
+        let name = entry.file_name();
         let unfinished = marker_id.is_some() && PARTIAL_ENTRIES.iter().any(|ours| name == *ours);
-        if !unfinished && name != INIT_MARKER && name != LOCK_NAME {
+        if !unfinished && !ownership::is_without_data(&entry) {
             return Err(Error::Path {
                 path: dir.to_owned(),
                 cause: "is not empty".to_owned(),
@@ -98,11 +96,7 @@ pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<I
             Some(wanted) => wanted,
             None => InstanceId(random()?),
         };
-        let path = dir.join(INIT_MARKER);
-        return match write(&path, &format!("{id}\n")).and_then(|()| sync(dir)) {
-            Ok(()) => Ok(Some(id)),
-            Err(cause) => Err(Error::file("cannot be written", &path, cause)),
-        };
+        return ownership::write_marker(dir, INIT_MARKER, id).map(|()| Some(id));
     };
     for path in PARTIAL_ENTRIES.map(|name| dir.join(name)) {
         let removed =
@@ -130,11 +124,19 @@ pub(crate) fn create_dir(dir: &Path) -> Result<(), Error> {
     })
 }
 
-/// Removes the marker of an unfinished `--init`. The caller must hold the lock of the directory.
+/// Replaces the marker of an unfinished `--init` by that of the owner. The caller must hold the
+/// lock of the directory.
 ///
 /// # Errors
 /// The operating system's.
 pub(crate) fn finish(dir: &Path) -> Result<(), Error> {
+    if let Some(owner) = ownership::owner(dir)
+        && ownership::read_marker(dir, OWNER_MARKER) != Some(owner)
+        && let Err(error) = ownership::write_marker(dir, OWNER_MARKER, owner)
+    {
+        // The control file is proof enough to start, as on a full disk.
+        tracing::warn!(%error, "the directory has no marker of its owner; the next start retries");
+    }
     let path = dir.join(INIT_MARKER);
     match fs::remove_file(&path).and_then(|()| sync(dir)) {
         Err(cause) if cause.kind() != ErrorKind::NotFound => {
@@ -183,12 +185,6 @@ fn has_control_file(dir: &Path) -> Result<bool, Error> {
         Err(error) => Err(replica_error(dir, error)),
         Ok(_) => Ok(true),
     }
-}
-
-fn write(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = private::create(path)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
 }
 
 /// Makes the entries of a directory durable.

@@ -32,6 +32,7 @@
 //! - [`routing_table`]: where the primary of each shard is; [`partition_map_writer`]: records which
 //!   shards hold which rows
 //! - [`data_dir`]: creates data directories; `reserved_ports`: keeps ports reserved during startup
+//! - `ownership`: proves whose a data directory is, and removes only that
 //! - `port_holder`: names the process that holds a port
 //! - `known_addresses`: the addresses of hosts, for starts while the name service is down
 //! - `set_aside`: keeps the old data of a rebuilt replica until it is in sync
@@ -67,6 +68,7 @@ mod known_addresses;
 pub mod known_cluster;
 pub mod machine_rpc;
 pub mod monitoring;
+mod ownership;
 pub mod partition_map_writer;
 mod port_holder;
 pub mod process;

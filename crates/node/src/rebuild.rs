@@ -25,6 +25,7 @@ use crate::data_dir;
 use crate::error::{Error, Verdict};
 use crate::exit_report::is_child_of_agent;
 use crate::known_cluster::KnownCluster;
+use crate::ownership::{self, OWNER_MARKER};
 use crate::repair_worker::{OfflineRepair, repair_offline};
 use crate::reserved_ports::ReservedPorts;
 use crate::rpc::{PendingResponse, RpcConnection, RpcTarget};
@@ -98,9 +99,19 @@ pub fn run(config: &InstanceConfig, options: &Options) -> Result<Verdict, Error>
     crate::known_addresses::inherit();
     // Each attempt of a recovery would copy the data again, only to fail at the port.
     let _ports = is_child_of_agent().then(|| ReservedPorts::reserve(&config.listen)).transpose()?;
+    // A rebuild replaces `wal/` and `store/`, so they must be this instance's.
+    let instance = options.identity.map(|identity| identity.instance).or(ownership::owner(dir));
+    ownership::check_available(dir, instance)?;
     data_dir::create_dir(dir)?;
     let _lock = DirLock::acquire(dir)?;
     crate::release::check(dir)?;
+    // ORDER: the marker is durable before the rebuild writes anything that it must cover.
+    if let Some(instance) = instance.filter(|instance| ownership::owner(dir) != Some(*instance)) {
+        ownership::write_marker(dir, OWNER_MARKER, instance)?;
+    }
+    if !dir.join(FileId::Rebuild.name()).exists() {
+        crate::set_aside::preserve_kept(dir)?;
+    }
     runtime.block_on(async {
         tokio::select! {
             done = rebuild(dir, config.tls.as_deref(), options) => done.map(|()| Verdict::Good),

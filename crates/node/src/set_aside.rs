@@ -1,12 +1,15 @@
 //! The old data of a replica that a recovery has rebuilt. It stays until the new data is in sync.
 //!
-//! What an administrator keeps with `rebuild --keep-old` has no marker, and is not removed here.
+//! What an administrator keeps with `rebuild --keep-old` has no marker, and no later rebuild
+//! removes it.
 
 use std::path::Path;
 use std::time::Duration;
 
 use outrigger_replica::runtime::Replica;
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::{plain, private};
+
+use crate::error::Error;
 
 const FOLDER: &str = "set-aside";
 const MARKER: &str = "until-in-sync";
@@ -14,8 +17,22 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Marks the old data in a data directory for removal.
 pub(crate) fn keep_until_in_sync(dir: &Path) {
-    // Without the marker the data stays until the next rebuild.
+    // Without the marker the data stays for good.
     private::write(dir.join(FOLDER).join(MARKER), "").ok();
+}
+
+/// Renames old data that is not marked for removal to `set-aside.1` and so on, because a rebuild
+/// empties `set-aside/` when it begins.
+pub(crate) fn preserve_kept(dir: &Path) -> Result<(), Error> {
+    let kept = dir.join(FOLDER);
+    let is_empty = std::fs::read_dir(&kept).is_ok_and(|mut entries| entries.next().is_none());
+    if !kept.exists() || is_empty || kept.join(MARKER).exists() {
+        return Ok(());
+    }
+    let mut names = (1..u32::MAX).map(|number| kept.with_extension(number.to_string()));
+    let free = names.find(|name| !name.exists()).unwrap_or_default();
+    plain::move_to(&kept, &free)
+        .map_err(|fault| Error::file("cannot be renamed", &kept, std::io::Error::other(fault)))
 }
 
 /// Removes the marked data once the replica is in sync; never returns.

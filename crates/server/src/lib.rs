@@ -24,6 +24,7 @@ mod inspect;
 pub mod launcher;
 mod load;
 pub mod output;
+mod output_file;
 mod repeat_limit;
 mod wait_progress;
 

@@ -3,6 +3,7 @@
 
 mod add_mirrors;
 mod addresses;
+mod agent_peers;
 mod backup_book;
 mod backup_faults;
 mod basic_cluster;
@@ -11,7 +12,9 @@ mod cluster_expansion;
 mod coordinator_takeover;
 mod demo_command;
 mod embedders_program;
+mod foreign_files;
 mod group_commands;
+mod history_loss;
 mod host_troubles;
 mod identity;
 mod init_interruption;

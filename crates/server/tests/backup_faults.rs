@@ -256,7 +256,7 @@ fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
         old.ask("backup configure --archive s3://bucket/careless").error(1).contains("If-Match")
     );
     set_mode("");
-    old.ask("backup configure --archive s3://bucket/prod --interval 500ms --keep 6s").ok();
+    old.ask("backup configure --archive s3://bucket/prod --interval 500ms --keep 6s -a").ok();
     set_mode("slow");
     (0..20).for_each(|_| old.write(500));
     wait_archived(&old);

@@ -72,7 +72,7 @@ fn every_acknowledged_row_is_in_both_logs() {
     let replicas = state[0]["contents"][0]["copies"].as_array().unwrap();
     assert_eq!(replicas.iter().filter(|replica| replica["in_sync"] == true).count(), 2);
     assert!(cluster.ask(&["state"]).ok().contains("primary"));
-    assert!(cluster.ask(&["promote"]).error(2).contains("alive"));
+    assert!(cluster.ask(&["promote", "--content", "0"]).error(2).contains("alive"));
     let running = run(&["store", "dump", &cluster.path("one")]).error(2);
     assert!(running.contains("in use by process"), "{running}");
 
@@ -136,7 +136,7 @@ fn a_killed_primary_is_replaced_and_catches_up() {
     // Without agents, an administrator has to promote the mirror.
     wait_until(|| ask(&coordinator, &["state"]).ok().contains("the primary is not connected"));
     // A coordinator that was just started does not know yet which instances are alive.
-    wait_until(|| ask(&coordinator, &["promote"]).code == Some(0));
+    wait_until(|| ask(&coordinator, &["promote", "--content", "0"]).code == Some(0));
     let kv = |arguments: &[&str]| ask(&coordinator, &[&["kv"], arguments].concat()).ok();
     assert!(kv(&["put", "after", "2"]).starts_with("committed: epoch 2"));
     assert_eq!(kv(&["get", "before"]), "1\n");
@@ -247,7 +247,7 @@ fn a_process_that_cannot_start_says_why_and_what_to_do() {
 #[test]
 fn an_unreachable_coordinator_is_an_error_within_the_timeout() {
     let nobody = ["--coordinator", "127.0.0.1:1", "--timeout", "0.3"];
-    for verb in [&["state"][..], &["promote"], &["recover"]] {
+    for verb in [&["state"][..], &["promote", "--content", "0"], &["recover"]] {
         let error = run(&[verb, &nobody].concat()).error(2);
         assert!(error.contains("127.0.0.1:1: the request to the coordinator failed"), "{error}");
     }

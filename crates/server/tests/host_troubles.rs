@@ -17,7 +17,7 @@ const KEYS: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000\nmirro
 /// The mirror of content 0 in a cluster of two hosts; its dbid is 4.
 const MIRROR: &str = "data/sdw2/mirror/gpseg0";
 const REBUILD: &str =
-    "rebuild --config /data/sdw2/agent/instances/4.toml --mode full --from sdw1:6000";
+    "rebuild -a --config /data/sdw2/agent/instances/4.toml --mode full --from sdw1:6000";
 
 #[test]
 fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {

@@ -20,7 +20,7 @@ const STEPS: [&str; 6] = [
 fn back_to(step: usize, dir: &Path, name: &str) {
     fs::write(dir.join("newborn"), name).unwrap();
     // These files are created after all of the steps.
-    for later in ["probe", "release", "wal/probe", "wal/method"] {
+    for later in ["owned-by", "probe", "release", "wal/probe", "wal/method"] {
         fs::remove_file(dir.join(later)).ok();
     }
     if step == 5 {

@@ -87,14 +87,13 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
 fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
     let mut cluster = Hosts::new((3, 3), KEYS);
     (1..=3).for_each(|host| cluster.start_agent(host));
-    let foreign = ["data/sdw1/coordinator/foreign", "data/sdw2/standby/foreign"];
-    for (path, (code, who)) in foreign.into_iter().zip([(2, "on sdw1"), (1, "dbid 8 (sdw2:7000)")])
-    {
-        std::fs::create_dir_all(cluster.path(path)).unwrap();
+    let dirs = ["data/sdw1/coordinator", "data/sdw2/standby"];
+    for (dir, (code, who)) in dirs.into_iter().zip([(2, "on sdw1"), (1, "dbid 8 (sdw2:7000)")]) {
+        std::fs::create_dir_all(cluster.path(dir)).unwrap();
+        let _lock = outrigger_wal::disk::lock::DirLock::acquire(&cluster.path(dir)).unwrap();
         let error = cluster.ask("init cluster.toml -a --timeout 30").error(code);
         assert_says(&error, who);
-        assert_says(&error, "is not empty");
-        std::fs::remove_dir(cluster.path(path)).unwrap();
+        assert_says(&error, "in use by process");
     }
     cluster.wait_in_sync();
     cluster.ask("stop -a").ok();

@@ -68,8 +68,10 @@ fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
     cluster.write_cluster_file("cluster5.toml", 5, KEYS);
     cluster.kill_host(3);
     cluster.write(20);
-    // No directory can be created below a file.
-    cluster.shell("cd data/sdw4 && touch primary mirror").ok();
+    // No instance can start on the new host.
+    cluster.kill_host(4);
+    cluster.shell("echo 'program = [\"/missing\"]' >> data/sdw4/etc/agent.toml").ok();
+    cluster.start_agent(4);
     for _ in 0..2 {
         let ran = cluster.ask("recover -p sdw4 --cluster cluster5.toml -a --timeout 5");
         assert_eq!(ran.code, Some(1), "{}", ran.err);

@@ -49,7 +49,7 @@ fn wait_until_mirror_left_in_sync_set(cluster: &Process) {
 
 fn rebuild(config: &Path, from: &Process, more: &[&str]) -> Vec<Value> {
     let config = config.display().to_string();
-    let arguments = ["rebuild", "--config", &config, "--from", &from.address];
+    let arguments = ["rebuild", "-a", "--config", &config, "--from", &from.address];
     run(&[&arguments[..], &["--progress", "json"], more].concat()).json()
 }
 
@@ -171,6 +171,10 @@ fn a_mirror_with_a_corrupt_log_refuses_to_start_until_it_is_rebuilt() {
     // The last checkpoint of the store was some time ago, and a log segment is fetched as a whole.
     assert!(moved.as_u64().unwrap() < total.as_u64().unwrap(), "{last}");
     assert!(dir.join("set-aside").join("wal").is_dir());
+    let unconfirmed = run(&["rebuild", "--config", &config, "--from", &cluster.primary.address]);
+    assert!(unconfirmed.error(2).contains("use -a"));
+    rebuild(&mirror, &cluster.primary, &[]);
+    assert!(dir.join("set-aside.1/wal").is_dir(), "a later rebuild has deleted what was kept");
     check_same(cluster, &mirror);
 }
 
@@ -190,7 +194,7 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
     let mirror = config(cluster.home.path(), "two", &instance_keys(&cluster.coordinator));
     let text = mirror.display().to_string();
     let from = &cluster.primary.address;
-    let full = ["rebuild", "--config", &text, "--from", from, "--mode", "full"];
+    let full = ["rebuild", "-a", "--config", &text, "--from", from, "--mode", "full"];
     let mut slow = support::begin(
         &[&full[..], &["--progress", "json", "--max-rate", "600000"]].concat(),
         cluster.home.path(),
@@ -220,7 +224,7 @@ fn running_and_in_sync_mirrors_are_not_rebuilt() {
     let mirror = config(cluster.home.path(), "two", &instance_keys(&cluster.coordinator));
     let text = mirror.display().to_string();
     let from = &cluster.primary.address;
-    let arguments = ["rebuild", "--config", &text, "--from", from, "--timeout", "1"];
+    let arguments = ["rebuild", "-a", "--config", &text, "--from", from, "--timeout", "1"];
     let error = run(&arguments).error(2);
     assert!(error.contains("in use by process"), "{error}");
 
@@ -230,7 +234,7 @@ fn running_and_in_sync_mirrors_are_not_rebuilt() {
     let other = config(cluster.home.path(), "clone", &more);
     let text = other.display().to_string();
     let who = ["--instance", &instance, "--cluster", &to, "--log", &log];
-    let arguments = ["rebuild", "--config", &text, "--from", from, "--timeout", "1"];
+    let arguments = ["rebuild", "-a", "--config", &text, "--from", from, "--timeout", "1"];
     let error = run(&[&arguments[..], &who].concat()).error(2);
     assert!(error.contains("cannot rebuild an in-sync replica"), "{error}");
 }
@@ -244,7 +248,7 @@ fn a_mirror_serves_a_base_backup_only_with_its_primarys_permission() {
     let text = third.display().to_string();
     let from = &cluster.mirror.address;
     let who = ["--instance", "3333", "--cluster", &to, "--log", &log];
-    let arguments = ["rebuild", "--config", &text, "--from", from, "--timeout", "1"];
+    let arguments = ["rebuild", "-a", "--config", &text, "--from", from, "--timeout", "1"];
     let error = run(&[&arguments[..], &who].concat()).error(2);
     assert!(error.contains("does not serve as primary"), "{error}");
 
@@ -258,7 +262,7 @@ fn a_mirror_serves_a_base_backup_only_with_its_primarys_permission() {
     let clone = config(cluster.home.path(), "clone", &instance_keys(&cluster.coordinator));
     let text = clone.display().to_string();
     let who = ["--instance", &instance, "--cluster", &to, "--log", &log, "--timeout", "1"];
-    let arguments = ["rebuild", "--config", &text, "--from", from, "--progress", "none"];
+    let arguments = ["rebuild", "-a", "--config", &text, "--from", from, "--progress", "none"];
     let error = run(&[&arguments[..], &under, &who].concat()).error(2);
     assert!(error.contains("cannot be rebuilt from itself"), "{error}");
 

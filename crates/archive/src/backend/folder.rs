@@ -67,6 +67,12 @@ fn stage(root: &Path, staged: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
+/// Returns whether a writer has named this file. The directory may have files of others, too.
+fn is_staged(path: &Path) -> bool {
+    let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".staged"));
+    stem.is_some_and(|stem| stem.len() == 32 && stem.bytes().all(|it| it.is_ascii_hexdigit()))
+}
+
 fn is_gone(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
 }
@@ -77,7 +83,7 @@ fn swap(path: &Path, staged: &Path, expected: &Version) -> io::Result<bool> {
     // ORDER: stage, list, compare, rename.
     for entry in fs::read_dir(path.parent().unwrap_or(path))? {
         let other = entry?.path();
-        if other != staged && other.extension() == staged.extension() {
+        if other != staged && is_staged(&other) {
             fs::remove_file(other)
                 .or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
         }
@@ -96,6 +102,16 @@ fn swap(path: &Path, staged: &Path, expected: &Version) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_swap_removes_no_file_that_another_program_has_staged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, foreign) = (dir.path().join("manifest"), dir.path().join("dump.staged"));
+        [&path, &foreign].iter().for_each(|file| fs::write(file, "").unwrap());
+        let unchanged = Condition::Unchanged(version(b""));
+        assert!(write(dir.path(), "manifest", b"new", &unchanged).unwrap());
+        assert!(foreign.exists());
+    }
 
     #[test]
     fn concurrent_swaps_lose_no_update() {

@@ -10,6 +10,7 @@
 mod files;
 mod new_replica;
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -27,6 +28,9 @@ use crate::log_reader::records;
 use crate::manifest::Manifest;
 use crate::snapshot;
 
+/// The file with the plan that a directory holds the work of. It also proves that a restore has
+/// created everything else in that directory.
+const PLAN: &str = "restore-plan";
 /// Limits of the records that a store gets at once.
 const RUN_RECORDS: usize = 4096;
 const RUN_BYTES: u64 = 1 << 20;
@@ -41,7 +45,7 @@ pub type OpenStore<'a> = &'a dyn Fn(&Path) -> std::result::Result<Arc<dyn StateS
 /// The folder must be missing, empty, or left by this function. Work for another plan is removed.
 ///
 /// # Errors
-/// An object is corrupt or cannot be read, or the local disk fails.
+/// An object is corrupt or cannot be read, the directory has other files, or the local disk fails.
 pub fn into_folder(
     archive: &Archive,
     plan: &ShardPlan,
@@ -82,18 +86,39 @@ pub fn into_store(archive: &Archive, plan: &ShardPlan, store: &dyn StateStore) -
     replay(archive, plan, store, &mut |_| {})
 }
 
-/// Empties the folder, unless it holds the work of this plan.
+/// Returns whether a restore has marked this directory as its own.
+#[must_use]
+pub fn has_begun(dir: &Path) -> bool {
+    dir.join(PLAN).is_file()
+}
+
+/// Marks a directory as the work of a restore, unless it has other files.
+fn claim(dir: &Path) -> Result<()> {
+    if has_begun(dir) {
+        return Ok(());
+    }
+    make_dir(dir).map_err(ArchiveError::local)?;
+    if std::fs::read_dir(dir).map_err(ArchiveError::file(dir))?.next().is_some() {
+        return Err(not_empty(dir));
+    }
+    // ORDER: the marker is durable before anything that a later attempt may remove.
+    let marked = private::create(dir.join(PLAN)).and_then(|_| File::open(dir)?.sync_all());
+    marked.map_err(ArchiveError::file(dir))
+}
+
+fn not_empty(dir: &Path) -> ArchiveError {
+    ArchiveError::Local(format!(
+        "{} is not empty, and a restore overwrites nothing; choose another directory",
+        dir.display()
+    ))
+}
+
+/// Removes the work of an earlier restore, unless it is that of this plan.
 fn prepare(dir: &Path, plan: &[u8]) -> Result<()> {
-    let path = dir.join("plan");
-    match std::fs::read(&path) {
-        Ok(found) if found == plan => return Ok(()),
-        Err(_) if dir.join("store").exists() => {
-            return Err(ArchiveError::Local(format!(
-                "{} holds a store; choose an empty folder",
-                dir.display()
-            )));
-        }
-        _ => make_dir(dir).map_err(ArchiveError::local)?,
+    claim(dir)?;
+    let path = dir.join(PLAN);
+    if std::fs::read(&path).is_ok_and(|found| found == plan) {
+        return Ok(());
     }
     // ORDER: no plan claims files that are partly removed, or are those of another one.
     write_durably(&path, &[])?;

@@ -18,7 +18,7 @@ use outrigger_wal::format::{
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
 
-use super::{OpenStore, into_folder, write_durably};
+use super::{OpenStore, claim, has_begun, into_folder, not_empty, prepare, write_durably};
 use crate::archive::Archive;
 use crate::error::{ArchiveError, Result};
 use crate::inventory::ShardPlan;
@@ -38,7 +38,8 @@ const fn log_start(end: Position) -> Lsn {
 /// Returns whether a data directory holds a restored store that waits for [`create_replica`].
 #[must_use]
 pub fn is_staged(data_dir: &Path) -> bool {
-    data_dir.join(STAGING_DIR).join(COMPLETE).exists()
+    let dir = data_dir.join(STAGING_DIR);
+    has_begun(&dir) && dir.join(COMPLETE).exists()
 }
 
 /// Restores a shard into a data directory that is missing or empty. The store gets `last_records`
@@ -58,24 +59,19 @@ pub fn stage(
     progress: &mut dyn FnMut(u64),
 ) -> Result<()> {
     make_dir(data_dir).map_err(ArchiveError::local)?;
-    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
     let mut entries = std::fs::read_dir(data_dir).map_err(ArchiveError::file(data_dir))?.flatten();
     if entries
         .any(|it| [STAGING_DIR, LOCK_NAME, "lost+found"].iter().all(|ours| it.file_name() != *ours))
     {
-        let dir = data_dir.display();
-        return Err(ArchiveError::Local(format!(
-            "{dir} is not empty, and a restore overwrites nothing; choose another directory"
-        )));
+        return Err(not_empty(data_dir));
     }
+    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
     let dir = data_dir.join(STAGING_DIR);
+    claim(&dir)?;
     // A store that has other last records is the work of another plan.
     let (path, wanted) = (dir.join("last-records"), last_records.concat());
     if std::fs::read(&path).ok().as_ref() != Some(&wanted) {
-        remove_all(&path)
-            .and_then(|()| remove_all(&dir))
-            .and_then(|()| make_dir(&dir))
-            .map_err(ArchiveError::local)?;
+        prepare(&dir, b"no plan")?;
         write_durably(&path, &wanted)?;
     }
     let store = into_folder(archive, plan, &dir, open, progress)?;
@@ -121,7 +117,7 @@ pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
         control.create(&mut disk.blocking()).map_err(ArchiveError::local)?;
         disk.close();
     }
-    remove_all(&dir).map_err(ArchiveError::local)
+    if has_begun(&dir) { remove_all(&dir).map_err(ArchiveError::local) } else { Ok(()) }
 }
 
 fn create_log(

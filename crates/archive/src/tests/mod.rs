@@ -281,3 +281,32 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
     site.inventory().plan(&Target::Latest).unwrap_err();
     assert_eq!(site.inventory().plan_nearest(&Target::Latest).unwrap().time, time(1004));
 }
+
+#[test]
+fn a_restore_removes_no_file_that_it_has_not_written() {
+    let site = Site::new();
+    let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
+    let open: restore::OpenStore<'_> = &|_| Ok(std::sync::Arc::new(MemoryStore::default()));
+    for name in ["restore/notes", "download/notes"] {
+        let home = tempfile::tempdir().unwrap();
+        let (dir, file) = (home.path(), home.path().join(name));
+        std::fs::create_dir(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, "precious").unwrap();
+        assert!(restore::stage(&site.archive, &plan, dir, open, &[], &mut |_| {}).is_err());
+        assert!(restore::into_folder(&site.archive, &plan, dir, open, &mut |_| {}).is_err());
+        assert!(file.exists(), "{name}");
+    }
+}
+
+#[test]
+fn a_sweep_deletes_no_object_that_no_uploader_has_named() {
+    let mut site = Site::brief();
+    let foreign = ["shards/0/log/syslog.1", "shards/0/state/2026-01-01.2"];
+    for name in foreign {
+        site.archive.objects.write(name, Bytes::new(), Condition::Always).unwrap();
+    }
+    let before = site.restorable();
+    site.write((1..200).map(|round| 1000 + 5 * round));
+    assert!(site.restorable()[0].start() > before[0].start(), "nothing has expired");
+    assert!(foreign.iter().all(|name| site.bucket.names(name).len() == 1));
+}

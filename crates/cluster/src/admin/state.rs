@@ -7,7 +7,7 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
 use super::caveat::{Caveat, put_caveats, take_caveats};
 use super::votes::{VoteState, put_votes, take_votes};
-use super::{MAX_TEXT_BYTES, SHARDS, pairs};
+use super::{MAX_TEXT_BYTES, SHARDS, TEXT, pairs, put_text};
 use crate::agent::{ProcessState, put_process, take_process};
 use crate::catalog::rows::{self, HOST_BYTES, HOSTS, INSTANCE_BYTES, INSTANCES};
 use crate::catalog::state::{MAX_SHARDS, SegmentStatus};
@@ -50,6 +50,8 @@ pub struct HostState {
     pub host: Host,
     /// Whether its agent is connected.
     pub agent_connected: bool,
+    /// Why its agent refuses the orders of this coordinator, if it does.
+    pub refusal: Option<String>,
 }
 
 /// The state of an instance.
@@ -176,6 +178,7 @@ pub(super) fn put_state(put: &mut FieldWriter, state: &ClusterState) {
     put.list(HOSTS, MAX_HOSTS, &state.hosts, |put, host| {
         rows::put_host(put, &host.host);
         put.flag(host.agent_connected);
+        put.option(host.refusal.as_deref(), put_text);
     });
     put_votes(put, &state.votes);
     put_caveats(put, &state.caveats);
@@ -194,7 +197,11 @@ pub(super) fn take_state(take: &mut FieldReader<'_>) -> Result<ClusterState, Cod
         run_state: rows::take_run_state(take)?,
         shards: take.list(SHARDS, MAX_SHARDS, SHARD_BYTES, take_shard)?,
         hosts: take.list(HOSTS, MAX_HOSTS, HOST_BYTES, |take| {
-            Ok(HostState { host: rows::take_host(take)?, agent_connected: take.flag()? })
+            Ok(HostState {
+                host: rows::take_host(take)?,
+                agent_connected: take.flag()?,
+                refusal: take.option(|take| take.text(TEXT, MAX_TEXT_BYTES))?,
+            })
         })?,
         votes: take_votes(take)?,
         caveats: take_caveats(take)?,
@@ -246,7 +253,7 @@ fn take_instance(take: &mut FieldReader<'_>) -> Result<InstanceState, CodecError
 }
 
 fn put_status_text(put: &mut FieldWriter, text: &str) {
-    super::put_text(put, text);
+    put_text(put, text);
 }
 
 pub(super) fn put_shard(put: &mut FieldWriter, shard: &ShardState) {

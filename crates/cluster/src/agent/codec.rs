@@ -31,10 +31,11 @@ const PATH: &str = "a path";
 const BODY: &str = "a message within a message";
 const MAX_BODY_BYTES: usize = 512 << 10;
 const REASON: &str = "the reason of a failure";
-/// The sizes of the smallest specification, setting and status.
+/// The sizes of the smallest specification, setting, status and new directory.
 const SPEC_BYTES: usize = 75;
 const SETTING_BYTES: usize = 10;
 const STATUS_BYTES: usize = 31;
+const NEW_DIR_BYTES: usize = 18;
 
 fn truncate_text(text: &str) -> &str {
     truncated(text, MAX_ROW_TEXT_BYTES)
@@ -138,6 +139,13 @@ pub(super) fn encode_request(request: &AgentRequest) -> Result<Bytes, CodecError
             put_names(&mut put, names);
         }
         AgentRequest::CheckDataDirs => put.u8(5),
+        AgentRequest::CheckNewDirs { dirs } => {
+            put.u8(24);
+            put.list(INSTANCES, MAX_INSTANCES, dirs, |put, (instance, dir)| {
+                put.u128(instance.0);
+                put_text(put, PATH, dir);
+            });
+        }
         AgentRequest::LogEvent { text } => {
             put.u8(40);
             put_text(&mut put, REASON, truncate_text(text));
@@ -178,6 +186,11 @@ pub(super) fn decode_request(bytes: &[u8]) -> Result<AgentRequest, CodecError> {
         4 => AgentRequest::Watch { known_generation: take.u64()? },
         16 => AgentRequest::SurveyNetwork { names: take_names(&mut take)? },
         5 => AgentRequest::CheckDataDirs,
+        24 => AgentRequest::CheckNewDirs {
+            dirs: take.list(INSTANCES, MAX_INSTANCES, NEW_DIR_BYTES, |take| {
+                Ok((take.instance()?, take_text(take, PATH)?))
+            })?,
+        },
         40 => AgentRequest::LogEvent { text: take_text(&mut take, REASON)? },
         41 => AgentRequest::Certificate,
         6 => AgentRequest::CreateVoter { body: take_body(&mut take)? },

@@ -60,6 +60,11 @@ pub enum AgentRequest {
     Certificate,
     /// Check the data directories of stopped instances, as far as a quick look allows.
     CheckDataDirs,
+    /// Check that instances can be created in these directories. Nothing changes.
+    CheckNewDirs {
+        /// Each instance with its data directory.
+        dirs: Vec<(InstanceId, String)>,
+    },
     /// Create this host's voter (S8), unless it has one.
     CreateVoter {
         /// The initial state of the voter.
@@ -129,7 +134,7 @@ pub struct InstanceSpec {
     pub max_rate_bytes: u64,
     /// Settings of its process, by name.
     pub settings: Vec<(String, u64)>,
-    /// Its program, and the first arguments; empty for that of the agent.
+    /// The path of its program; empty for that of the agent, which refuses any further words.
     pub program: Vec<String>,
 }
 
@@ -324,7 +329,11 @@ impl AgentRequest {
     pub const fn is_discovery(&self) -> bool {
         matches!(
             self,
-            Self::Watch { .. } | Self::Inspect | Self::ReadVoter | Self::SurveyNetwork { .. }
+            Self::Watch { .. }
+                | Self::Inspect
+                | Self::ReadVoter
+                | Self::SurveyNetwork { .. }
+                | Self::CheckNewDirs { .. }
         )
     }
 

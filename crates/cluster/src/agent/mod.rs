@@ -41,6 +41,18 @@ pub use network_view::{NetworkView, ResolvedAddress};
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::denial::{Denial, DenialReason};
 
+/// The most by which an epoch may exceed the newest one that a host knows.
+const MAX_EPOCH_STEP: u64 = 1 << 20;
+
+/// Returns whether elections can have led from the epoch `known` to `claimed`; 0 is not known.
+///
+/// Each election adds one. A peer that could jump to the last number would leave none for the next
+/// coordinator, even after its certificate is revoked.
+#[must_use]
+pub const fn is_plausible_epoch(known: u64, claimed: u64) -> bool {
+    known == 0 || claimed.saturating_sub(known) <= MAX_EPOCH_STEP
+}
+
 /// The persistent state of an agent.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct AgentState {
@@ -416,10 +428,10 @@ impl Agent {
             }
             AgentRequest::LogEvent { .. }
             | AgentRequest::Certificate
+            | AgentRequest::CheckNewDirs { .. }
             | AgentRequest::SurveyNetwork { .. } => {
                 // The driver handles these requests itself, too.
-                let response =
-                    AgentResponse::Denied("this agent has no log, certificate or network".into());
+                let response = AgentResponse::Denied("this agent has no access to its host".into());
                 out.push(Action::Respond { op, response });
             }
             AgentRequest::CheckDataDirs => {
@@ -526,6 +538,13 @@ impl Agent {
                  one of epoch {heard}; make the old one a standby with `outrigger init-standby`"
             );
             return Err(Denial { reason: DenialReason::StaleEpoch, text });
+        }
+        if !is_plausible_epoch(heard, coordinator_epoch) {
+            return Err(format!(
+                "refused a coordinator of epoch {coordinator_epoch}: no elections lead there from \
+                 epoch {heard}, which this agent follows"
+            )
+            .into());
         }
         Ok(())
     }

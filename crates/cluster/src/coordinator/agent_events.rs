@@ -46,7 +46,8 @@ impl Coordinator {
                 }
                 self.agents.specs_refused((cluster, host), denial, out);
             }
-            AgentResponse::Status { instances, .. } => {
+            AgentResponse::Status { instances, coordinator_epoch, .. } => {
+                self.agents.set_followed_epoch(host, coordinator_epoch);
                 for event in self.agents.set_statuses(host, instances) {
                     self.detect(event, out);
                 }

@@ -43,6 +43,10 @@ struct Agent {
     sent: Option<SentSpecs>,
     /// The text of the last refusal, so that it is reported once.
     last_refusal: Option<String>,
+    /// Whether it has refused something since it last accepted specifications.
+    is_refusing: bool,
+    /// The epoch of the coordinator that it follows, by its last status.
+    followed_epoch: u64,
 }
 
 /// Specifications for an agent.
@@ -102,15 +106,17 @@ impl Agents {
         agent.connection_changed = now;
         agent.sent = None;
         agent.last_refusal = None;
+        agent.followed_epoch = 0;
         agent.statuses.iter().flatten().map(|(_, seen)| seen.instance).collect()
     }
 
     /// Records that an agent has accepted the specifications with this number.
     pub(super) fn specs_accepted(&mut self, host: &str, number: u64) {
-        let sent = self.hosts.get_mut(host).and_then(|agent| agent.sent.as_mut());
+        let Some(agent) = self.hosts.get_mut(host) else { return };
         // A late response accepts earlier specifications, not the current ones.
-        if let Some(sent) = sent.filter(|sent| sent.number == number) {
+        if let Some(sent) = agent.sent.as_mut().filter(|sent| sent.number == number) {
             sent.confirmed = true;
+            agent.is_refusing = false;
         }
     }
 
@@ -128,6 +134,7 @@ impl Agents {
             out.push(Action::AskAgent { host: host.to_owned(), request });
         }
         let agent = self.hosts.entry(host.to_owned()).or_default();
+        agent.is_refusing |= agent.sent.as_ref().is_some_and(|sent| !sent.confirmed);
         if agent.last_refusal.as_ref() == Some(&text) {
             return;
         }
@@ -140,6 +147,21 @@ impl Agents {
             text: format!("the agent of {host}: {text}"),
         }));
         agent.last_refusal = Some(text);
+    }
+
+    pub(super) fn set_followed_epoch(&mut self, host: &str, epoch: u64) {
+        self.hosts.entry(host.to_owned()).or_default().followed_epoch = epoch;
+    }
+
+    /// Returns why an agent refuses the coordinator of this epoch. An agent that follows a higher
+    /// epoch counts at once, although it may not get another order for weeks.
+    pub(super) fn refusal(&self, host: &str, epoch: u64) -> Option<String> {
+        let agent = self.hosts.get(host)?;
+        let followed = agent.followed_epoch;
+        if followed > epoch {
+            return Some(format!("it follows epoch {followed}, and this coordinator has {epoch}"));
+        }
+        agent.last_refusal.clone().filter(|_| agent.is_refusing)
     }
 
     /// Records the statuses of a host's instances. Returns what they mean for failure detection.

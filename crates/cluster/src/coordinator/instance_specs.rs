@@ -13,7 +13,7 @@ use super::served_catalog::ServedCatalog;
 use crate::agent::InstanceSpec;
 use crate::catalog::CatalogState;
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
-use crate::settings::{COORDINATOR_TAKEOVER, is_instance_setting};
+use crate::settings::is_process_setting;
 
 /// The progress of a cluster shutdown, by what stops next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -110,11 +110,8 @@ impl Source<'_> {
         let config = self.catalog.config_in(self.state, row.shard);
         let source = config.and_then(|config| config.replica(config.primary));
         let voters = if is_catalog { self.catalog.voters().to_vec() } else { Vec::new() };
-        let applies = |name: &String| match is_catalog {
-            true => name == COORDINATOR_TAKEOVER,
-            false => is_instance_setting(name),
-        };
-        let settings = self.state.settings.iter().filter(|(name, _)| applies(name));
+        let settings =
+            self.state.settings.iter().filter(|(name, _)| is_process_setting(row.shard, name));
         let settings = settings.map(|(name, value)| (name.clone(), *value)).collect();
         let (wanted, run) = self.desired_state(dbid, row)?;
         let own = self.catalog.own_config().filter(|_| is_catalog && wanted.should_run());

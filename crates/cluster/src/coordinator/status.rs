@@ -28,6 +28,7 @@ impl Coordinator {
             let hosts = state.hosts.values().map(|host| HostState {
                 host: host.clone(),
                 agent_connected: self.agents.is_connected(&host.name),
+                refusal: self.agents.refusal(&host.name, self.catalog.epoch_number()),
             });
             let rows = state.instances.iter();
             ClusterState {

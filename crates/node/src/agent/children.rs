@@ -21,11 +21,13 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::data_dirs::{DataDirs, Specs};
 use super::instance_config::{self, InheritedConfig};
 use super::{AgentEvent, log_files, obstacles};
 use crate::config::AgentConfig;
 use crate::error::Error;
 use crate::exit_report::{self, ExitReport};
+use crate::ownership::{self, Removal};
 
 /// Pause before an instance that has ended is started again: the first one, and the longest.
 const MIN_START_PAUSE: Duration = Duration::from_secs(1);
@@ -35,6 +37,7 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct ChildProcesses {
     dir: PathBuf,
+    pub(super) data_dirs: DataDirs,
     inherited: InheritedConfig,
     /// The program of instances with data; empty for this one.
     program: Vec<String>,
@@ -85,8 +88,8 @@ pub(super) fn instance_command(
     let (program, arguments) = match (of_agent.split_first(), of_cluster.split_first()) {
         (Some((program, arguments)), _) => (program.into(), arguments),
         (_, Some((program, arguments))) => {
-            crate::instance_program::check(program.as_ref())?;
-            (program.into(), arguments)
+            crate::instance_program::check(program.as_ref(), arguments)?;
+            (program.into(), &[][..])
         }
         _ => (own_program(), &[][..]),
     };
@@ -103,6 +106,7 @@ impl ChildProcesses {
     ) -> Self {
         Self {
             dir: config.data_dir.clone(),
+            data_dirs: DataDirs::new(config),
             inherited: InheritedConfig::from_agent(config),
             program: config.program.clone(),
             stop_timeout: Duration::from_millis(config.stop_timeout_ms),
@@ -204,11 +208,11 @@ impl ChildProcesses {
     }
 
     /// Starts a process and returns the event that tells the agent about it.
-    pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec) -> Option<Input> {
+    pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Option<Input> {
         if let Some(starts) = self.starts.get_mut(&dbid) {
             (starts.last, starts.due) = (Instant::now(), None);
         }
-        match self.try_start(dbid, spec) {
+        match self.try_start(dbid, spec, all) {
             Ok(pid) => {
                 let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
                 let event = if rebuilds {
@@ -228,12 +232,17 @@ impl ChildProcesses {
         }
     }
 
-    fn try_start(&mut self, dbid: Dbid, spec: &InstanceSpec) -> Result<u32, Error> {
+    fn try_start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Result<u32, Error> {
+        let data_dir = PathBuf::from(&spec.data_dir);
+        match spec.desired_state {
+            // The process itself refuses a directory without its control file.
+            DesiredState::Up => self.data_dirs.check_permitted(&data_dir)?,
+            _ => self.data_dirs.check_new(spec.instance, &data_dir, all)?,
+        }
         let folder = self.dir.join("instances");
         let config = instance_config::write(&folder, dbid, self.cluster, spec, &self.inherited)?;
         self.configured.insert(dbid, spec.clone());
         let log = log_files::open(&self.log_path(dbid));
-        let data_dir = PathBuf::from(&spec.data_dir);
         let mut command = match spec.shard.0 {
             0.. => instance_command(&self.program, &spec.program)?,
             _ => Command::new(own_program()),
@@ -389,11 +398,23 @@ impl ChildProcesses {
         }
     }
 
-    /// Removes the data directory of an instance, unless it belongs to another one.
-    pub(super) fn remove(&mut self, dbid: Dbid, spec: &InstanceSpec) -> Input {
+    /// Removes what provably belongs to an instance, and nothing else.
+    pub(super) fn remove(&self, dbid: Dbid, spec: &InstanceSpec) -> Input {
         let dir = Path::new(&spec.data_dir);
-        match remove(dir, spec) {
-            Ok(()) => Input::Removed { dbid },
+        let removal = match self.data_dirs.check_permitted(dir) {
+            Ok(()) => ownership::remove(dir, spec.instance),
+            Err(_) => Ok(Removal::OtherFilesRemain),
+        };
+        match removal {
+            Ok(Removal::Complete) => Input::Removed { dbid },
+            Ok(Removal::OtherFilesRemain) => {
+                tracing::warn!(
+                    %dbid, dir = %dir.display(),
+                    "the directory of a removed instance has files that are not provably its own, \
+                     or lies outside `data_roots`; they were left alone"
+                );
+                Input::Removed { dbid }
+            }
             Err(error) => {
                 tracing::error!(
                     %dbid, %error,
@@ -459,22 +480,6 @@ pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
 fn is_foreign(spec: &InstanceSpec) -> bool {
     let found = outrigger_replica::runtime::Replica::read_identity(Path::new(&spec.data_dir));
     found.is_ok_and(|found| found.instance != spec.instance)
-}
-
-fn remove(dir: &Path, spec: &InstanceSpec) -> Result<(), Error> {
-    if !dir.exists() {
-        return Ok(());
-    }
-    if let Ok(found) = outrigger_replica::runtime::Replica::read_identity(dir)
-        && found.instance != spec.instance
-    {
-        return Err(Error::Path {
-            path: dir.to_owned(),
-            cause: format!("belongs to instance {}; it was not removed", found.instance),
-            advice: "remove it by hand if it is no longer needed",
-        });
-    }
-    fs::remove_dir_all(dir).map_err(|cause| Error::file("cannot be removed", dir, cause))
 }
 
 fn spawn_named(dbid: Dbid, work: impl FnOnce() + Send + 'static) -> bool {

@@ -2,17 +2,14 @@
 //!
 //! Nothing is locked or written.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::path::Path;
 
 use outrigger_cluster::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_replica::control::ControlFile;
 use outrigger_replica::runtime::Replica;
-use outrigger_wal::disk::lock::LOCK_NAME;
 
-use crate::data_dir::INIT_MARKER;
+use crate::ownership;
 
 /// Both slots may be read in the middle of a write, one after the other. That is rare, and does not
 /// happen this often in a row.
@@ -36,7 +33,7 @@ pub(super) fn followed_epoch(agent: &AgentState) -> u64 {
 }
 
 fn inspect_dir(dir: &Path) -> DataDirState {
-    match is_empty(dir) {
+    match ownership::entries(dir).map(|entries| entries.iter().all(ownership::is_without_data)) {
         Ok(true) => return DataDirState::Empty,
         Ok(false) => {}
         Err(error) => {
@@ -58,20 +55,4 @@ fn accepted_state(control: ControlFile) -> ControlState {
         identity, epoch, version, coordinator_epoch, durable, commit, config, ..
     } = control;
     ControlState { identity, epoch, version, coordinator_epoch, durable, commit, config }
-}
-
-/// Returns whether the directory holds nothing but the files that exist before an instance does.
-fn is_empty(dir: &Path) -> std::io::Result<bool> {
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
-        Err(error) => return Err(error),
-    };
-    for entry in entries {
-        let name = entry?.file_name();
-        if name != LOCK_NAME && name != INIT_MARKER {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use outrigger_cluster::agent::InstanceSpec;
 use outrigger_cluster::catalog::tables::Dbid;
+use outrigger_cluster::settings::is_process_setting;
 use outrigger_net::transport::{join_address, split_address};
 use outrigger_wal::disk::plain;
 use outrigger_wal::disk::private;
@@ -96,7 +97,8 @@ fn toml_text(
         key("coordinator", list(&spec.coordinators));
         key("segment_bytes", spec.segment_bytes.to_string());
     }
-    for (name, value) in &spec.settings {
+    // Names arrive over the network. Any other one could set a key that only the agent's file may.
+    for (name, value) in spec.settings.iter().filter(|it| is_process_setting(spec.shard, &it.0)) {
         key(name, value.to_string());
     }
     if let Some(tls) = &inherited.tls {
@@ -216,6 +218,18 @@ mod tests {
         assert_eq!(identity.instance, InstanceId(0xA));
         assert_eq!(identity.shard, 3);
         Ok(())
+    }
+
+    #[test]
+    fn only_known_settings_enter_a_configuration() {
+        let text = |spec: &InstanceSpec| toml_text(ClusterId(0xC), spec, &inherited());
+        for shard in [-1, 3] {
+            let mut forged = spec(shard);
+            for name in ["plaintext = true\nretain_bytes", "metrics_port_offset"] {
+                forged.settings.push((name.to_owned(), 1));
+            }
+            assert_eq!(text(&forged), text(&spec(shard)));
+        }
     }
 
     /// If the file were missing for a moment, a process that was just started would find none and

@@ -7,6 +7,7 @@
 //!
 //! # Layout
 //! - `children`: the child processes
+//! - `data_dirs`: where they may keep their data
 //! - `instance_config`: their configuration files
 //! - `log_files`: their output; `obstacles`: what keeps them from using sound data
 //! - `network_survey`: the network as this host sees it
@@ -18,6 +19,7 @@
 
 mod admission;
 mod children;
+mod data_dirs;
 mod inspection;
 mod instance_config;
 mod listener;
@@ -36,8 +38,8 @@ use outrigger_cluster::agent::{
 use outrigger_cluster::catalog::tables::DesiredState;
 use outrigger_cluster::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
 use outrigger_cluster::voters::Acceptor;
-use outrigger_wal::ClusterId;
 use outrigger_wal::disk::lock::DirLock;
+use outrigger_wal::{ClusterId, InstanceId};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
@@ -187,6 +189,10 @@ impl AgentLoop {
                 heard = queue.recv() => match heard {
                     Some(AgentEvent::Agent(Input::Request { op, request }))
                         if AgentVoter::handles(&request) => out.extend(self.ask_voter(op, request)),
+                    Some(AgentEvent::Agent(Input::Request {
+                        op,
+                        request: AgentRequest::CheckNewDirs { dirs },
+                    })) => out.push(Action::Respond { op, response: self.check_new_dirs(&dirs) }),
                     Some(AgentEvent::OtherVoters(others)) => {
                         for (op, request) in self.voter.catch_up(&others) {
                             out.extend(self.ask_voter(op, request));
@@ -306,7 +312,7 @@ impl AgentLoop {
                         Some(text) => {
                             Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text })
                         }
-                        None => self.children.start(dbid, &order),
+                        None => self.children.start(dbid, &order, &self.agent.state().specs),
                     };
                     if let Some(event) = event {
                         self.agent.step(event, &mut more);
@@ -335,6 +341,13 @@ impl AgentLoop {
             waiting.extend(more);
         }
         Ok(())
+    }
+
+    fn check_new_dirs(&self, dirs: &[(InstanceId, String)]) -> AgentResponse {
+        match self.children.data_dirs.check_all_new(dirs, &self.agent.state().specs) {
+            Ok(()) => AgentResponse::Accepted { number: 0 },
+            Err(error) => AgentResponse::Denied(error.to_string().into()),
+        }
     }
 
     fn ask_voter(&mut self, op: u64, request: AgentRequest) -> Option<Action> {

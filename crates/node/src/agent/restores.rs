@@ -10,6 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::children::instance_command;
+use super::data_dirs::DataDirs;
 use crate::archive::restore::{COMMAND, HostJob, HostProgress, Progress, Task};
 use crate::archive::{load, save};
 use crate::config::AgentConfig;
@@ -24,6 +25,7 @@ struct Process {
 
 pub(super) struct Restores {
     dir: PathBuf,
+    data_dirs: DataDirs,
     program: Vec<String>,
     processes: Vec<Arc<Mutex<Process>>>,
 }
@@ -32,6 +34,7 @@ impl Restores {
     pub(super) fn new(config: &AgentConfig) -> Self {
         Self {
             dir: config.data_dir.join("restore"),
+            data_dirs: DataDirs::new(config),
             program: config.program.clone(),
             processes: Vec::new(),
         }
@@ -40,6 +43,10 @@ impl Restores {
     pub(super) fn answer(&mut self, job: Option<HostJob>) -> Result<HostProgress, Error> {
         let path = self.dir.join("job.json");
         if let Some(job) = job {
+            for (_, dir) in &job.instances {
+                self.data_dirs.check_permitted(dir)?;
+                self.data_dirs.check_separate(dir)?;
+            }
             if load(&path).as_ref() != Some(&job) {
                 self.processes.drain(..).for_each(|process| cancel(&mut process.lock()));
                 crate::data_dir::create_dir(&self.dir)?;

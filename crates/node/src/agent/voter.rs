@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outrigger_cluster::Error;
-use outrigger_cluster::agent::{AgentRequest, AgentResponse, AgentState};
+use outrigger_cluster::agent::{AgentRequest, AgentResponse, AgentState, is_plausible_epoch};
 use outrigger_cluster::dual_slot_file::FileSlots;
-use outrigger_cluster::voters::{Acceptor, VoterFile, VoterRequest};
+use outrigger_cluster::voters::{Acceptor, PaxosRequest, VoterFile, VoterRequest};
 use outrigger_replica::rules::Rules;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -106,7 +106,18 @@ impl AgentVoter {
 
     fn vote(&mut self, body: &[u8], agent: &AgentState) -> Response {
         let voter = self.voter.as_mut().ok_or("this agent has no vote")?;
-        let mut reply = voter.handle(&VoterRequest::decode(body)?).inspect_err(log_failure)?;
+        let request = VoterRequest::decode(body)?;
+        let claimed = match &request.request {
+            PaxosRequest::Prepare { epoch } => epoch.number,
+            PaxosRequest::Accept { value } => value.config.epoch.number,
+            _ => 0,
+        };
+        let promised = voter.acceptor().promised().number;
+        if !is_plausible_epoch(promised, claimed) {
+            let text = format!("no elections lead from epoch {promised} to epoch {claimed}");
+            return Err(text.into());
+        }
+        let mut reply = voter.handle(&request).inspect_err(log_failure)?;
         reply.missed_epoch = voter.acceptor().missed_epoch(agent.coordinator_epoch);
         Ok(AgentResponse::Voted { body: reply.encode()? })
     }

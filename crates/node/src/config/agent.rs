@@ -16,6 +16,9 @@ pub struct AgentConfig {
     /// The addresses to listen on for coordinators and administrators, `host:port`.
     #[serde(deserialize_with = "one_or_more")]
     pub listen: Vec<String>,
+    /// The directories below which instances may keep their data. Empty: anywhere.
+    #[serde(default)]
+    pub data_roots: Vec<PathBuf>,
     /// How long an instance may take to stop before it is killed, in milliseconds.
     #[serde(default = "stop_timeout_ms")]
     pub stop_timeout_ms: u64,
@@ -68,6 +71,13 @@ impl ConfigFile for AgentConfig {
             meaning: "where to listen for the coordinator and administrators",
         },
         Key {
+            name: "data_roots",
+            unit: "list of paths",
+            default: "[]",
+            meaning: "the agent creates, starts and removes instances only below these \
+                      directories; if empty, anywhere",
+        },
+        Key {
             name: "stop_timeout_ms",
             unit: "milliseconds",
             default: "30000",
@@ -98,6 +108,9 @@ impl ConfigFile for AgentConfig {
 
     fn check(&self) -> Result<(), InvalidValue> {
         instance::check_addresses("listen", &self.listen)?;
+        if let Some(root) = self.data_roots.iter().find(|root| root.is_relative()) {
+            return Err(("data_roots", format!("{root:?} is not an absolute path")).into());
+        }
         self.tcp.check()?;
         Ok(instance::check_range("stop_timeout_ms", self.stop_timeout_ms, 100, 3_600_000)?)
     }

@@ -75,7 +75,7 @@ pub struct ClusterConfig {
     /// How long the coordinator may be silent before an automatic failover.
     #[serde(default = "coordinator_takeover_ms")]
     coordinator_takeover_ms: u32,
-    /// The program of the instances with data, and its first arguments; empty for our own.
+    /// The program of the instances with data, as a list of one path; empty for our own.
     #[serde(default)]
     pub program: Vec<String>,
     /// How often a mirror may connect without catching up.
@@ -88,7 +88,7 @@ pub struct ClusterConfig {
     archive_key_file: Option<PathBuf>,
     #[serde(default = "archive::interval", deserialize_with = "archive::duration")]
     archive_interval: Duration,
-    #[serde(default = "archive::keep", deserialize_with = "archive::duration")]
+    #[serde(default = "archive::keep", deserialize_with = "archive::retention")]
     archive_keep: Duration,
     #[serde(default = "archive::keep_snapshots")]
     archive_keep_snapshots: usize,
@@ -502,6 +502,11 @@ impl ConfigFile for ClusterConfig {
         if let Some(path) = self.program.first().filter(|it| Path::new(it).is_relative()) {
             return Err(("program", format!("{path:?} is not an absolute path")).into());
         }
+        if self.program.len() > 1 {
+            let cause = "agents accept no arguments from a cluster; give them in `program` of \
+                         each agent's file";
+            return Err(("program", cause.to_owned()).into());
+        }
         check_range("fts_probe_retries", u64::from(self.fts_probe_retries), 0, 100)?;
         let attempts = u64::from(self.fts_replication_attempt_count);
         check_range("fts_replication_attempt_count", attempts, 0, 100)?;
@@ -647,7 +652,7 @@ const KEYS: [Key; 39] = [
         "program",
         "list of words",
         "[]",
-        "your program for the contents, with its first arguments; if empty, the key-value server",
+        "the path of your program for the contents, without arguments; if empty, the key-value server",
     ),
     key(
         "fts_replication_attempt_count",

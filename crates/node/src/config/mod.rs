@@ -25,6 +25,7 @@ use serde::de::DeserializeOwned;
 use crate::error::Error;
 
 pub use agent::AgentConfig;
+pub use archive::parse_retention;
 pub use cluster::ClusterConfig;
 pub use coordinator::CoordinatorConfig;
 pub use identity::IdentityConfig;

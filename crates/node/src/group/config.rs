@@ -105,7 +105,7 @@ pub struct NodeConfig {
     #[serde(default = "archive::interval", deserialize_with = "archive::duration")]
     pub archive_interval: Duration,
     /// How far back any moment can be restored. Default `"14d"`.
-    #[serde(default = "archive::keep", deserialize_with = "archive::duration")]
+    #[serde(default = "archive::keep", deserialize_with = "archive::retention")]
     pub archive_keep: Duration,
     /// The number of snapshots that stay, however old they are. Default 2.
     #[serde(default = "archive::keep_snapshots")]

@@ -15,7 +15,7 @@ use outrigger_node::process;
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{claim_agents, hosts_from_file, new_hosts};
+use super::hosts::{check_data_dirs, claim_agents, hosts_from_file, new_hosts};
 use super::layout::{addresses_of, existing_layout, new_row, next_dbid};
 use super::page::{Cell, Label, Page, Row};
 use super::state::findings;
@@ -82,6 +82,7 @@ impl Expand {
         let after = expand(&before, &fresh, mirroring)
             .map_err(|refusal| Error::Denied { text: refusal.to_string() })?;
         let rows = rows(&state, &before, &after)?;
+        check_data_dirs(client, &state, &hosts, &rows).await?;
         let mut plan = Page::default();
         plan.line(format!("{} new hosts, mirroring {mirroring}", fresh.len()));
         plan.rows("instances", "", PLAN, rows.iter().map(plan_row).collect());

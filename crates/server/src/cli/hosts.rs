@@ -5,7 +5,7 @@ use std::path::Path;
 use outrigger_cluster::Denial;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::catalog::tables;
+use outrigger_cluster::catalog::tables::{self, Dbid};
 use outrigger_cluster::placement::HostSpec;
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::config::{self, ClusterConfig};
@@ -74,6 +74,27 @@ pub(super) async fn ask_host(
         }
         reply => Ok(reply),
     }
+}
+
+/// Has the agents check the data directories of new instances. `new_hosts` are those that the
+/// catalog does not know yet.
+///
+/// # Errors
+/// An agent cannot be reached, or refuses a directory.
+pub(super) async fn check_data_dirs(
+    client: &AdminClient,
+    state: &ClusterState,
+    new_hosts: &[tables::Host],
+    rows: &[(Dbid, tables::Instance)],
+) -> Result<(), Error> {
+    for host in state.hosts.iter().map(|at| &at.host).chain(new_hosts) {
+        let here = rows.iter().filter(|(_, row)| row.host == host.name);
+        let dirs: Vec<_> = here.map(|(_, row)| (row.instance, row.data_dir.clone())).collect();
+        if !dirs.is_empty() {
+            ask_host(client, host, &AgentRequest::CheckNewDirs { dirs }).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Assigns the agents of these hosts to the cluster.

@@ -4,6 +4,7 @@
 //! removed, and the file that undoes a move exists before the move begins. An interrupted command
 //! resumes when it is run again.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -17,19 +18,19 @@ use outrigger_cluster::placement::{
 use outrigger_cluster::settings::encode_mirroring;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
-use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{claim_agents, hosts_from_file, new_hosts};
+use super::hosts::{check_data_dirs, claim_agents, hosts_from_file, new_hosts};
 use super::layout::{addresses_of, existing_layout, new_row, place_of, with_dbids};
 use super::page::{Cell, Label, Page, Row};
 use super::recover::follow::{FULL, ProgressMode, RecoveryResult, follow};
-use super::recover::removal::wait_until_removed;
+use super::recover::removal::{wait_until_removed, warn_of_lost_commits};
 use super::recover::result_page;
 use super::state::replicas::{Pair, data_pairs};
 use super::time::stamp;
 use crate::output::print_error;
+use crate::output_file;
 
 const PLAN: &[Label] = &[
     ("Content", "content"),
@@ -115,6 +116,7 @@ impl AddMirrors {
             other => refusal_error(other),
         })?;
         let rows = mirror_rows(&state, &after)?;
+        check_data_dirs(client, &state, &hosts, &rows).await?;
         let mut plan = Page::default();
         plan.line(format!("mirroring {mirroring}"));
         plan.rows("mirrors", "", PLAN, rows.iter().map(|(_, row)| plan_row(row)).collect());
@@ -240,10 +242,6 @@ impl MoveMirrors {
         let moves: Vec<_> =
             fresh.map(|one| MirrorMove { dbid: one.old, to: one.to.clone() }).collect();
         move_mirrors(&layout, &moves).map_err(refusal_error)?;
-        let mut plan = Page::default();
-        plan.rows("moves", "", MOVES, planned.iter().map(move_row).collect());
-        self.confirm.plan(&plan, client.json, "Move these mirrors?")?;
-        let undo_file = write_undo_file(path, &planned)?;
         let mut rows = Vec::new();
         for one in planned.iter_mut().filter(|one| one.replacement.is_none()) {
             let row = new_row(
@@ -255,8 +253,15 @@ impl MoveMirrors {
             one.replacement = Some(row.instance);
             rows.push(row);
         }
+        let rows = with_dbids(&state, rows);
+        check_data_dirs(client, &state, &[], &rows).await?;
+        let mut plan = Page::default();
+        plan.rows("moves", "", MOVES, planned.iter().map(move_row).collect());
+        plan.line("each old mirror is deleted once its new one is in sync");
+        warn_of_lost_commits(&mut plan, &state, planned.iter().map(|one| one.old));
+        self.confirm.plan(&plan, client.json, "Move these mirrors?")?;
+        let undo_file = write_undo_file(path, &planned)?;
         if !rows.is_empty() {
-            let rows = with_dbids(&state, rows);
             client.execute(&Request::AddReplicas { hosts: Vec::new(), rows }).await?;
         }
         let ids: Vec<_> = planned.iter().filter_map(|one| Some((one.replacement?, FULL))).collect();
@@ -369,7 +374,9 @@ fn write_undo_file(path: &Path, planned: &[PlannedMove]) -> Result<PathBuf, Erro
     let mut name = path.as_os_str().to_owned();
     name.push(format!("_backout_{}", stamp(micros)));
     let undo_file = PathBuf::from(name);
-    private::write(&undo_file, undo_lines(planned))
+    let lines = undo_lines(planned);
+    output_file::create(&undo_file, |first| lines.lines().next() == Some(first))?
+        .write_all(lines.as_bytes())
         .map_err(|cause| Error::file("cannot be written", &undo_file, cause))?;
     Ok(undo_file)
 }

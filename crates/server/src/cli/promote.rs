@@ -11,12 +11,13 @@ use serde_json::json;
 
 use super::admin_client::{AdminClient, Confirm, shard_answer_error};
 use super::page::Page;
+use super::state::replicas::data_pairs;
 use crate::output::{print_json, print_line};
 
 #[derive(Debug, Args)]
 pub(super) struct Promote {
     /// Number of the content
-    #[arg(long = "content", value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long = "content", value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     shard: i32,
     /// Promote a mirror that may lack commits; the largest possible loss is shown and recorded
     ///
@@ -41,15 +42,24 @@ impl Promote {
             (true, false) => LossPolicy::Accepted,
             (true, true) => LossPolicy::AcceptedAndFenced,
         };
+        let runtime = process::runtime()?;
         if loss != LossPolicy::None {
             let mut plan = Page::default();
             plan.line(format!(
                 "content {shard}: a mirror that may lack commits becomes the primary"
             ));
+            let state = runtime.block_on(self.client.state())?;
+            for pair in data_pairs(&state).iter().filter(|pair| pair.shard == shard) {
+                for replica in &pair.replicas {
+                    let role = if replica.is_primary() { "primary" } else { "mirror" };
+                    let (name, end) = (replica.name(), replica.durable());
+                    plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
+                }
+            }
+            plan.line("every commit after the end of that mirror's log is lost");
             self.confirm.plan(&plan, self.client.json, "Accept the loss of these commits?")?;
         }
         let request = Request::Promote { shard, loss };
-        let runtime = process::runtime()?;
         match runtime.block_on(self.client.ask_until_ready(&request))? {
             Answer::Promoted { primary, epoch, version, .. } if self.client.json => {
                 print_json(&json!({

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 use outrigger_node::config::{self, InstanceConfig};
 use outrigger_node::error::{Error, Verdict};
+use outrigger_node::exit_report::is_child_of_agent;
 use outrigger_node::rebuild::{Options, RebuildProgress, run};
 use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::Mode;
@@ -13,6 +14,8 @@ use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::Serialize;
 
 use super::Timeouts;
+use super::admin_client::Confirm;
+use super::page::Page;
 use crate::output;
 
 #[derive(Debug, Args)]
@@ -42,6 +45,8 @@ pub(super) struct Rebuild {
     /// Keep the old data in `set-aside/`
     #[arg(long)]
     keep_old: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     /// Id of the instance, if the data directory does not hold it
     #[arg(long, value_name = "ID", requires = "cluster", requires = "log")]
     instance: Option<InstanceId>,
@@ -83,6 +88,19 @@ impl Rebuild {
         existing.map_or(Ok(()), super::data_owner::become_owner)?;
         self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
         output::log_to_stderr(&config.log)?;
+        let dir = &config.data_dir;
+        // What an agent runs was confirmed with `outrigger recover`, or chosen by `auto_rejoin`.
+        if !self.keep_old && !is_child_of_agent() && dir.join("wal").exists() {
+            let mut plan = Page::default();
+            plan.line(format!(
+                "plan: replace the log and the store in {} by those of {}; commits that only this \
+                 replica has are lost, unless you add --keep-old",
+                dir.display(),
+                self.from.join(", ")
+            ));
+            let is_quiet = !matches!(self.progress, ProgressArg::Text);
+            self.confirm.plan(&plan, is_quiet, "Rebuild this replica?")?;
+        }
         let identity = match (self.cluster, self.instance, self.log) {
             (Some(cluster), Some(instance), Some(log)) => {
                 let shard = ShardId(i32::from(config.shard));

@@ -15,6 +15,7 @@ use outrigger_node::process;
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
+use super::hosts::check_data_dirs;
 use super::layout::{new_row, place_of, with_dbids};
 use super::page::{Fact, Page};
 use super::recover::follow::{INCREMENTAL, ProgressMode, follow};
@@ -85,9 +86,10 @@ impl InitStandby {
             (("Standby data directory", "datadir"), row.data_dir.as_str().into()),
         ];
         plan.facts("standby", "Standby coordinator", facts);
-        self.confirm.plan(&plan, client.json, "Create this standby?")?;
         let instance = row.instance;
         let rows = with_dbids(&state, vec![row]);
+        check_data_dirs(client, &state, &[], &rows).await?;
+        self.confirm.plan(&plan, client.json, "Create this standby?")?;
         client.execute(&Request::AddReplicas { hosts: Vec::new(), rows }).await?;
         let show = if client.json { ProgressMode::Hidden } else { ProgressMode::Bars };
         let ends = follow(client, &[(instance, INCREMENTAL)], show).await?;
@@ -181,7 +183,7 @@ impl RemoveStandby {
         };
         let mut plan = Page::default();
         plan.line(format!(
-            "plan: stop the standby on host {} and remove {}; without a standby nothing fails \
+            "plan: stop the standby on host {} and remove its files in {}; without a standby nothing fails \
              over while the coordinator's host is down",
             standby.host(),
             standby.data_dir()

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use outrigger_node::error::Error;
+use outrigger_wal::disk::plain;
 
 use crate::output::print_error;
 
@@ -29,21 +30,16 @@ impl WorkDir {
         let failed = |cause| Error::file("cannot be made", &path, cause);
         let missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
         let created: Vec<_> = path.ancestors().take_while(missing).map(Path::to_owned).collect();
-        if created.is_empty() {
-            let mut inside = std::fs::read_dir(&path).map_err(failed)?;
-            if inside.next().is_some() {
-                return Err(Error::Path {
-                    path,
-                    cause: "is not empty".to_owned(),
-                    advice: "name an empty or new folder",
-                });
-            }
+        std::fs::create_dir_all(&path).map_err(failed)?;
+        // Checked even if the path did not exist: `new/..` is a directory with other files.
+        if std::fs::read_dir(&path).map_err(failed)?.next().is_some() {
+            return Err(Error::Path {
+                path,
+                cause: "is not empty".to_owned(),
+                advice: "name an empty or new directory",
+            });
         }
-        // From here on, the folder is removed on drop.
-        let work_dir = Self { path, keep, created };
-        std::fs::create_dir_all(&work_dir.path)
-            .map_err(|cause| Error::file("cannot be made", &work_dir.path, cause))?;
-        Ok(work_dir)
+        Ok(Self { path, keep, created })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -64,21 +60,22 @@ impl WorkDir {
     }
 
     fn remove_created(&self) -> std::io::Result<()> {
-        if let Some((work_dir, parents)) = self.created.split_first() {
-            std::fs::remove_dir_all(work_dir)?;
-            return parents.iter().try_for_each(std::fs::remove_dir);
-        }
-        // The folder existed before; only its contents belong to the demo.
         for entry in std::fs::read_dir(&self.path)? {
-            let path = entry?.path();
-            if path.is_dir() {
-                std::fs::remove_dir_all(path)?;
-            } else {
-                std::fs::remove_file(path)?;
+            let entry = entry?;
+            if entry.file_name().to_str().is_some_and(is_demo_entry) {
+                plain::remove_all(&entry.path()).map_err(std::io::Error::other)?;
             }
         }
-        Ok(())
+        self.created.iter().try_for_each(std::fs::remove_dir)
     }
+}
+
+/// Returns whether the demo gives this name. Its user may add other files while it runs.
+fn is_demo_entry(name: &str) -> bool {
+    let agent_file = name.strip_prefix("agent-").and_then(|rest| rest.split_once('.'));
+    let host = agent_file.map_or(name, |(host, _)| host);
+    host.strip_prefix('h').is_some_and(|number| number.parse::<u32>().is_ok())
+        || [super::ACK_LOG, "cluster.toml", "tls", "archive", "new"].contains(&name)
 }
 
 impl Drop for WorkDir {
@@ -91,5 +88,22 @@ impl Drop for WorkDir {
         {
             print_error(format_args!("{}: cannot be removed: {error}", self.path.display()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_demo_removes_no_file_of_its_user() {
+        let home = tempfile::tempdir().unwrap();
+        let work_dir = WorkDir::create(Some(home.path()), false).unwrap();
+        let (notes, own) = (home.path().join("notes"), home.path().join("agent-h1.log"));
+        [&notes, &own].iter().for_each(|file| std::fs::write(file, "text").unwrap());
+        drop(work_dir);
+        assert!(notes.exists() && !own.exists());
+        assert!(WorkDir::create(Some(&home.path().join("missing/..")), false).is_err());
+        assert!(notes.exists());
     }
 }

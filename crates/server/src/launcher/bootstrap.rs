@@ -182,6 +182,7 @@ impl<'a> ClusterCreation<'a> {
         let cluster = existing_or_new_cluster(config, timeout.min(REQUEST_TIMEOUT)).await?;
         archive::check_free(config.archive(), cluster).await?;
         let creation = Self { config, layout, cluster, show_progress, timeout };
+        creation.check_data_dirs().await?;
         creation.claim_agents().await?;
         creation.report(&format!(
             "claimed {} agents as voters for cluster {cluster}",
@@ -299,6 +300,21 @@ impl<'a> ClusterCreation<'a> {
         self.layout
             .replica(CATALOG, role)
             .ok_or_else(|| Error::Partial("the plan has no coordinator".to_owned()))
+    }
+
+    /// Has each agent check the directories of its instances, before anything is changed.
+    async fn check_data_dirs(&self) -> Result<(), Error> {
+        for host in &self.config.hosts {
+            let here = self.layout.instances.iter().filter(|it| it.location.host == host.name());
+            let dirs = here.map(|it| (self.instance(it), it.location.data_dir.clone())).collect();
+            let ask = AgentRequest::CheckNewDirs { dirs };
+            let agent = AgentTarget::of_host(&self.cluster.into(), host.name(), &host.agent);
+            if let AgentResponse::Denied(denial) = ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
+                let text = format!("the agent of host {}: {denial}", host.name());
+                return Err(Error::Denied { text });
+            }
+        }
+        Ok(())
     }
 
     async fn claim_agents(&self) -> Result<(), Error> {

@@ -6,7 +6,6 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use outrigger_node::error::Error;
-use outrigger_wal::disk::private;
 use serde::{Deserialize, Serialize};
 
 /// Acknowledgement of a committed row.
@@ -33,10 +32,10 @@ pub(crate) struct AckLog {
 }
 
 impl AckLog {
-    /// Creates the file, or truncates an existing one.
+    /// Creates the file, or replaces an earlier ack log.
     pub(crate) fn create(path: &Path) -> Result<Self, Error> {
-        let file =
-            private::create(path).map_err(|cause| Error::file("cannot be made", path, cause))?;
+        let is_ack = |line: &str| serde_json::from_str::<Ack>(line).is_ok();
+        let file = crate::output_file::create(path, is_ack)?;
         Ok(Self { path: path.to_owned(), file, buffer: Vec::new() })
     }
 

@@ -4,20 +4,22 @@
 //! - `settings`: `configure` and `promote`, which ask the coordinator
 //! - `contents`: `list`, `verify` and `snapshot`; `rows`: `get` and `export`. With `--from`, they
 //!   need no cluster.
+//! - `history_loss`: what `configure` and `delete` show before they ask
 
 mod contents;
+mod history_loss;
 mod rows;
 mod settings;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use outrigger_archive::{Archive, Location, Target};
+use outrigger_archive::{Archive, Inventory, Location, Target};
 use outrigger_cluster::admin::{Answer, Request};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::{admin_rpc, process};
 
-use super::admin_client::{AdminClient, answer_error};
+use super::admin_client::{AdminClient, Confirm, answer_error};
 use crate::launcher::archive::report;
 
 #[derive(Debug, Subcommand)]
@@ -37,6 +39,8 @@ pub(super) enum Backup {
     Delete {
         /// Name of the restore point
         name: String,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         source: Source,
     },
@@ -150,12 +154,14 @@ impl Backup {
                     answer => return Err(answer_error(answer)),
                 }
             }
-            Self::Delete { name, source } => match source.open()?.delete_point(&name)? {
-                true => {
-                    source.client.print_done(&format!("the restore point {name} is deleted"))?
-                }
-                false => return Err(Error::Partial(format!("there is no restore point {name}"))),
-            },
+            Self::Delete { name, confirm, source } => {
+                let archive = source.open()?;
+                let plan = history_loss::of_deletion(&Inventory::read(&archive)?, &name)
+                    .ok_or_else(|| Error::Partial(format!("there is no restore point {name}")))?;
+                confirm.plan(&plan, source.client.json, "Delete the restore point?")?;
+                archive.delete_point(&name)?;
+                source.client.print_done(&format!("the restore point {name} is deleted"))?;
+            }
             Self::List(source) => contents::list(&source)?,
             Self::Verify { deep, source } => return contents::verify(&source, deep),
             Self::Snapshot(source) => contents::snapshot(&source)?,

@@ -7,10 +7,12 @@ use clap::Args;
 use outrigger_archive::{FollowMode, Location};
 use outrigger_cluster::admin::Request;
 use outrigger_node::archive::{ArchiveReport, ArchiveSettings};
+use outrigger_node::config::parse_retention;
 use outrigger_node::error::Error;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::history_loss;
 use crate::cli::admin_client::{AdminClient, Confirm};
 use crate::cli::page::Page;
 use crate::launcher::archive::{self, POLL_INTERVAL};
@@ -28,7 +30,7 @@ pub(in crate::cli) struct Configure {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     interval: Option<Duration>,
     /// How far back any moment can be restored [at first: 14d]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
     keep: Option<Duration>,
     /// Snapshots that stay, however old they are [at first: 2]
     #[arg(long, value_name = "N")]
@@ -36,6 +38,8 @@ pub(in crate::cli) struct Configure {
     /// Stop archiving; the archive stays as it is
     #[arg(long, conflicts_with_all = ["archive", "key_file"])]
     off: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     client: AdminClient,
 }
@@ -53,7 +57,14 @@ async fn set(client: &AdminClient, settings: &ArchiveSettings) -> Result<(), Err
 impl Configure {
     pub(super) async fn run(self) -> Result<(), Error> {
         let client = &self.client;
-        let ArchiveSettings { location, mut options, follow } = report(client).await?.settings;
+        let before = archive::report(
+            &client.cluster,
+            &client.address.coordinator,
+            client.timeouts.response(),
+        )
+        .await?;
+        let before = before.map(|report| report.settings);
+        let ArchiveSettings { location, mut options, follow } = before.clone().unwrap_or_default();
         let (url, key_file) = location.map(|it| (it.url, it.key_file)).unzip();
         let location = match self.archive.or(url) {
             _ if self.off => None,
@@ -70,16 +81,18 @@ impl Configure {
         options.keep_snapshots = self.keep_snapshots.unwrap_or(options.keep_snapshots);
         options.check().and_then(|()| location.iter().try_for_each(Location::check))?;
         archive::check_free(location.clone(), client.state().await?.cluster).await?;
-        set(client, &ArchiveSettings { location, options, follow }).await?;
-        client.print_done(
-            &archive::wait_restorable(
-                &client.cluster,
-                &client.address.coordinator,
-                client.timeouts.stall(),
-                !client.json,
-            )
-            .await?,
-        )
+        let wanted = ArchiveSettings { location, options, follow };
+        if let Some(plan) = history_loss::of_change(before.as_ref(), &wanted).await {
+            self.confirm.plan(&plan, client.json, "Change the archive?")?;
+        }
+        set(client, &wanted).await?;
+        let (address, max_wait) = (&client.address.coordinator, client.timeouts.stall());
+        let mut done =
+            archive::wait_restorable(&client.cluster, address, max_wait, !client.json).await?;
+        if wanted.location.is_some() {
+            done.push_str(&format!("; it keeps {}", history_loss::retention(&wanted.options)));
+        }
+        client.print_done(&done)
     }
 }
 
@@ -117,6 +130,13 @@ impl Promote {
             "plan: stop following {} for good; later commits of the source never arrive here",
             follow.location.url
         ));
+        if self.force {
+            let until = before.followed_until().map_or("unknown".to_owned(), |it| it.to_string());
+            plan.line(format!(
+                "the rest of the archive is not read: commits after this site's last complete \
+                 moment ({until}) may be lost"
+            ));
+        }
         self.confirm.plan(&plan, client.json, "Promote this site?")?;
         follow.mode = if self.force { FollowMode::PromoteNow } else { FollowMode::Promote };
         set(client, &settings).await?;

@@ -100,6 +100,9 @@ impl RebuildCatalog {
         );
         let force = if self.force { Force::Yes } else { Force::No };
         let mut plan = plan_of(&found, &location, force).map_err(refusal)?;
+        let dirs = vec![(plan.coordinator.instance, plan.coordinator.data_dir.clone())];
+        let host = survey.host(&plan.coordinator.host)?;
+        ask_host(&self.client, host, &AgentRequest::CheckNewDirs { dirs }).await?;
         self.confirm.plan(&report::plan(&plan), self.client.json, "Rebuild the catalog?")?;
 
         let shown = plan.caveats.clone();

@@ -19,6 +19,7 @@ pub(super) mod removal;
 mod streamed_bytes;
 mod without_agents;
 
+use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -30,7 +31,6 @@ use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
-use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::time::{Instant, sleep};
 
@@ -38,12 +38,13 @@ use self::follow::{ProgressMode, RecoveryResult, follow};
 use self::plan::Plan;
 use self::removal::wait_until_removed;
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{claim_agents, hosts_from_file};
+use super::hosts::{check_data_dirs, claim_agents, hosts_from_file};
 use super::page::{Cell, Label, Page, Row};
 use super::rolling_restart::restart_coordinator;
 use super::state::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use super::votes::wait_for_vote_moves;
 use crate::output::{print_error, print_line};
+use crate::output_file;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Longer than an order needs to reach an agent.
@@ -130,7 +131,8 @@ impl Recover {
         let plan = Plan::new(&self, &state)?;
         if let Some(path) = &self.output {
             let text = plan.to_file(&state);
-            private::write(path, text)
+            output_file::create(path, |first| text.lines().next() == Some(first))?
+                .write_all(text.as_bytes())
                 .map_err(|cause| Error::file("cannot be written", path, cause))?;
             self.client.print_done(&format!("{}: written; nothing was changed", path.display()))?;
             return Ok(Verdict::Good);
@@ -156,7 +158,8 @@ impl Recover {
             return Ok(Verdict::Good);
         }
         if plan.changes_something() {
-            self.confirm.plan(&plan.page(), self.client.json, "Recover these segments?")?;
+            check_data_dirs(&self.client, &state, &plan.hosts, &plan.rows).await?;
+            self.confirm.plan(&plan.page(&state), self.client.json, "Recover these segments?")?;
         }
         let verdict = self.execute(&state, plan).await?;
         if is_for_all && let Some(before) = hung_standby(&state) {

@@ -15,6 +15,7 @@ use outrigger_node::error::Error;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::follow::{DIFFERENTIAL, FULL, INCREMENTAL, RecoveryResult};
+use super::removal::warn_of_lost_commits;
 use super::{Recover, file, ids};
 use crate::cli::hosts::{hosts_from_file, new_hosts};
 use crate::cli::layout::{addresses_of, existing_layout, new_row, place_of, with_dbids};
@@ -300,7 +301,7 @@ impl Plan {
     }
 
     /// Returns the plan in the form of WarehousePG's gprecoverseg.
-    pub(super) fn page(&self) -> Page {
+    pub(super) fn page(&self, state: &ClusterState) -> Page {
         let mut page = Page::default();
         for Item { dbid, shard, place, .. } in &self.abandoned {
             let host = &place.host;
@@ -316,6 +317,7 @@ impl Plan {
             page.line(format!("Recovery {} of {count}", at + 1)).rule();
             page.facts("", "", facts(item)).rule();
         }
+        warn_of_lost_commits(&mut page, state, self.items.iter().map(|item| item.dbid));
         page
     }
 

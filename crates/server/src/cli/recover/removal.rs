@@ -3,7 +3,7 @@
 //! Nothing is changed here. A replica on a lost host is awaited only while it is configured,
 //! because its data cannot be removed before its agent returns.
 
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::admin::{CaveatKind, ClusterState};
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_node::error::Error;
 use tokio::time::{Instant, sleep};
@@ -12,6 +12,25 @@ use super::POLL_INTERVAL;
 use crate::cli::admin_client::AdminClient;
 use crate::cli::page::Page;
 use crate::cli::state::replicas::{ReplicaEntry, pairs};
+
+/// Adds a line to a plan for each of these replicas that may have the last copy of some commits.
+pub(in crate::cli) fn warn_of_lost_commits(
+    plan: &mut Page,
+    state: &ClusterState,
+    replaced: impl Iterator<Item = Dbid>,
+) {
+    let kinds = [CaveatKind::HasLostCommits, CaveatKind::EpochConflict, CaveatKind::AheadOfCatalog];
+    for dbid in replaced {
+        for caveat in state.caveats.iter().filter(|it| it.dbid == dbid && kinds.contains(&it.kind))
+        {
+            plan.line(format!(
+                "WARNING: {}. If dbid {dbid} is rebuilt or removed, the commits that only it has \
+                 are deleted; copy its data directory first",
+                caveat.text
+            ));
+        }
+    }
+}
 
 /// Waits until these replicas are removed, and adds a remark for each one that remains.
 ///
@@ -68,10 +87,24 @@ fn remaining(state: &ClusterState, dbids: &[Dbid]) -> (Vec<String>, Vec<String>)
 
 #[cfg(test)]
 mod tests {
+    use outrigger_cluster::admin::Caveat;
     use outrigger_cluster::catalog::tables::DesiredState;
 
     use super::*;
     use crate::cli::state::tests::sample_clusters;
+
+    #[test]
+    fn a_plan_names_a_replica_whose_commits_would_be_deleted() {
+        let mut state = sample_clusters::healthy();
+        let (kind, text) = (CaveatKind::HasLostCommits, "it has commits".to_owned());
+        state.caveats.push(Caveat { kind, dbid: Dbid(4), since_micros: 0, text });
+        let warns = |dbid| {
+            let mut plan = Page::default();
+            warn_of_lost_commits(&mut plan, &state, [Dbid(dbid)].into_iter());
+            format!("{plan:?}").contains("it has commits")
+        };
+        assert_eq!((warns(4), warns(5)), (true, false));
+    }
 
     #[test]
     fn a_replica_on_a_lost_host_is_awaited_only_while_it_is_configured() {

@@ -144,6 +144,17 @@ fn findings(state: &ClusterState) -> Vec<Finding> {
         next: host_advice(state, &at.host.name),
     });
     let mut found: Vec<_> = hosts.collect();
+    found.extend(state.hosts.iter().filter_map(|at| {
+        Some(Finding {
+            subject: Subject::Host(at.host.name.clone()),
+            what: "an agent refuses this coordinator".to_owned(),
+            place: format!("host {} ({})", at.host.name, at.host.agent_addresses.join(", ")),
+            why: at.refusal.clone()?,
+            next: "if a newer coordinator exists, use that one; otherwise move agent-0 and \
+                   agent-1 out of the agent's directory, and `systemctl reload outrigger-agent`"
+                .to_owned(),
+        })
+    }));
     let votes = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
     found.extend(votes.map(|vote| Finding {
         subject: Subject::Vote(vote.host.clone()),

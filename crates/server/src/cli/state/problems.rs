@@ -55,6 +55,7 @@ const SILENT: &[Label] = &[
     ("Unreachable at", "silent_at"),
 ];
 const HOSTS: &[Label] = &[("Host", "host"), ("Agent", "agent")];
+const REFUSALS: &[Label] = &[("Host", "host"), ("Reason", "reason")];
 const CAVEATS: &[Label] = &[("Dbid", "dbid"), ("Finding", "finding")];
 
 const CORRUPT: &[Label] = &[
@@ -203,6 +204,10 @@ fn add_problems(state: &ClusterState, page: &mut Page) -> bool {
         Row::new([host.host.name.as_str().into(), host.host.agent_addresses.join(" ").into()])
     });
     table("hosts_without_agent", "Hosts whose agent is not connected", HOSTS, silent.collect());
+    let refusing = state.hosts.iter().filter_map(|host| {
+        Some(Row::new([host.host.name.as_str().into(), host.refusal.as_deref()?.into()]))
+    });
+    table("refusing_agents", "Agents that refuse this coordinator", REFUSALS, refusing.collect());
     let missing = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
     table(
         "missing_votes",

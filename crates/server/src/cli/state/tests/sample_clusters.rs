@@ -101,6 +101,7 @@ pub(in crate::cli) fn healthy() -> ClusterState {
             ..Host::default()
         },
         agent_connected: true,
+        refusal: None,
     };
     ClusterState {
         cluster: ClusterId(5),

@@ -1,0 +1,241 @@
+//! Proof that a data directory belongs to an instance, and the removal of what that instance owns.
+//!
+//! The proof is the control file. Because that is written last and can be lost, a marker with the
+//! instance id backs it up. A marker is only ever written into an empty directory or next to a
+//! control file with the same id, so a directory of unrelated files never gets one.
+
+use std::ffi::OsStr;
+use std::fs::{self, DirEntry, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+use outrigger_archive::restore;
+use outrigger_replica::runtime::Replica;
+use outrigger_wal::InstanceId;
+use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
+use outrigger_wal::disk::method_cache::METHOD_FILE_NAME;
+use outrigger_wal::disk::probe::PROBE_NAME;
+use outrigger_wal::disk::{Dir, FileId, plain, private};
+
+use crate::error::Error;
+
+/// Holds the instance id while `--init` is unfinished. The file is durable before the id is sent to
+/// anybody.
+pub(crate) const INIT_MARKER: &str = "newborn";
+/// Holds the instance id for as long as the directory has files of that instance.
+pub(crate) const OWNER_MARKER: &str = "owned-by";
+/// The size of the largest marker or lock file.
+const MAX_MARKER_BYTES: u64 = 64;
+/// What an instance keeps in its directory besides `wal/`, in the order of removal.
+// ORDER: the proofs come last, so that an interrupted removal can be repeated.
+const ENTRIES: [&str; 17] = [
+    "store",
+    "rebuilding",
+    "set-aside",
+    restore::STAGING_DIR,
+    "rebuild-new",
+    "rebuild",
+    "archive.new",
+    "archive.json",
+    "release-new",
+    "release",
+    PROBE_NAME,
+    "control-new",
+    "control-0",
+    "control-1",
+    LOCK_NAME,
+    INIT_MARKER,
+    OWNER_MARKER,
+];
+
+/// Returns the instance that a directory belongs to, if anything proves that.
+pub(crate) fn owner(dir: &Path) -> Option<InstanceId> {
+    // Reading a control file opens the log's disk, which is not done in any other directory.
+    let has_control = (0..2).any(|slot| dir.join(FileId::Control(slot).name()).is_file());
+    let identity = has_control.then(|| Replica::read_identity(dir).ok()).flatten();
+    let recorded = identity.map(|identity| identity.instance);
+    recorded.or_else(|| read_marker(dir, INIT_MARKER)).or_else(|| read_marker(dir, OWNER_MARKER))
+}
+
+/// Returns the instance that a marker names.
+pub(crate) fn read_marker(dir: &Path, name: &str) -> Option<InstanceId> {
+    let path = dir.join(name);
+    path.symlink_metadata().ok().filter(is_small_file)?;
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+/// Writes a marker durably.
+pub(crate) fn write_marker(dir: &Path, name: &str, instance: InstanceId) -> Result<(), Error> {
+    let path = dir.join(name);
+    let write = || {
+        let mut file = private::create(&path)?;
+        file.write_all(format!("{instance}\n").as_bytes())?;
+        file.sync_all()?;
+        File::open(dir)?.sync_all()
+    };
+    write().map_err(|cause| Error::file("cannot be written", &path, cause))
+}
+
+fn is_small_file(metadata: &fs::Metadata) -> bool {
+    metadata.is_file() && metadata.len() <= MAX_MARKER_BYTES
+}
+
+/// Returns whether an entry may be in a directory that counts as empty: `lost+found` of a mount
+/// point, or what an instance writes before it has any data.
+pub(crate) fn is_without_data(entry: &DirEntry) -> bool {
+    let name = entry.file_name();
+    let is_marker = [LOCK_NAME, INIT_MARKER, OWNER_MARKER].iter().any(|marker| name == *marker);
+    name == "lost+found" || (is_marker && entry.metadata().is_ok_and(|it| is_small_file(&it)))
+}
+
+/// Checks that an instance may use a directory: it is missing, empty, or already this instance's.
+/// A restore that waits for its instance counts as empty.
+///
+/// # Errors
+/// The directory holds anything else, or cannot be read.
+pub(crate) fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), Error> {
+    let owner = owner(dir);
+    if owner.is_some() && owner == instance {
+        return Ok(());
+    }
+    let unreadable = |cause| Error::file("cannot be read", dir, cause);
+    for entry in entries(dir).map_err(unreadable)? {
+        let name = entry.file_name();
+        let is_restore = name == restore::STAGING_DIR && restore::has_begun(&entry.path());
+        let is_being_created = name == INIT_MARKER && owner.is_some();
+        if is_being_created || !(is_restore || is_without_data(&entry)) {
+            let found = match owner {
+                Some(owner) => format!("it belongs to instance {owner}"),
+                None => format!("it holds {}", name.display()),
+            };
+            return Err(Error::Path {
+                path: dir.to_owned(),
+                cause: format!("is not empty: {found}"),
+                advice: "choose an empty directory, or move these files away",
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Lists a directory; one that does not exist is empty.
+pub(crate) fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
+    match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        listing => listing?.collect(),
+    }
+}
+
+/// What [`remove`] has found.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Removal {
+    /// The directory is gone, or has no data left.
+    Complete,
+    /// The directory has files that are not provably this instance's. They are untouched.
+    OtherFilesRemain,
+}
+
+/// Removes the files of an instance, and then its directory if nothing else is in it.
+///
+/// # Errors
+/// A process uses the directory, or a file cannot be removed. The call can be repeated.
+pub(crate) fn remove(dir: &Path, instance: InstanceId) -> Result<Removal, Error> {
+    let failed = |cause| Error::file("cannot be removed", dir, cause);
+    if owner(dir) == Some(instance) {
+        let _lock = DirLock::acquire(dir)?;
+        remove_log_dir(&dir.join("wal"), Dir::Log).map_err(failed)?;
+        for name in ENTRIES {
+            plain::remove_all(&dir.join(name)).map_err(io::Error::other).map_err(failed)?;
+        }
+        // This fails for a mount point, a link, and a directory with other files, which all stay.
+        fs::remove_dir(dir).ok();
+    }
+    let is_empty = entries(dir).map_err(failed)?.iter().all(is_without_data);
+    Ok(if is_empty { Removal::Complete } else { Removal::OtherFilesRemain })
+}
+
+/// Removes the files that the log has named. `wal/` may be a disk of its own, with other files.
+fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
+    let is_ours = |name: &str| {
+        FileId::parse(kind, name).is_some()
+            || (kind == Dir::Log && [LOCK_NAME, PROBE_NAME, METHOD_FILE_NAME].contains(&name))
+    };
+    // Nothing proves that the target of a link belongs to this instance.
+    if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        return Ok(());
+    }
+    for entry in entries(path)? {
+        let name = entry.file_name();
+        if kind == Dir::Log && name == "saved" {
+            remove_log_dir(&entry.path(), Dir::Saved)?;
+        } else if OsStr::to_str(&name).is_some_and(is_ours) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    fs::remove_dir(path).ok();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_replica::control::Identity;
+
+    use super::*;
+
+    const OWN: InstanceId = InstanceId(7);
+
+    fn create_replica(dir: &Path, instance: InstanceId) {
+        let identity = Identity { instance, segment_bytes: 1 << 20, ..Identity::default() };
+        Replica::init(dir, identity).unwrap();
+        write(dir, "store/table");
+    }
+
+    fn write(dir: &Path, name: &str) {
+        fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
+        fs::write(dir.join(name), "precious").unwrap();
+    }
+
+    #[test]
+    fn nothing_is_removed_without_proof_even_if_the_names_are_ours() {
+        let home = tempfile::tempdir().unwrap();
+        let (foreign, other) = (home.path().join("foreign"), home.path().join("other"));
+        write(&foreign, "store/table");
+        create_replica(&other, InstanceId(8));
+        for dir in [foreign, other] {
+            assert!(check_available(&dir, Some(OWN)).is_err());
+            assert_eq!(remove(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
+            assert!(dir.join("store/table").exists());
+        }
+    }
+
+    #[test]
+    fn only_known_entries_are_removed_and_no_link_is_followed() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("data");
+        create_replica(&dir, OWN);
+        let kept = ["data/notes", "data/wal/notes", "data/lost+found/1", "elsewhere/table"];
+        kept.iter().for_each(|name| write(home.path(), name));
+        std::os::unix::fs::symlink(home.path().join("elsewhere"), dir.join("set-aside")).unwrap();
+        assert_eq!(remove(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
+        assert!(kept.iter().all(|name| home.path().join(name).exists()));
+        assert_eq!(
+            (entries(&dir).unwrap().len(), entries(&dir.join("wal")).unwrap().len()),
+            (3, 1)
+        );
+    }
+
+    #[test]
+    fn the_marker_proves_ownership_after_the_control_file_is_lost() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("data");
+        create_replica(&dir, OWN);
+        write_marker(&dir, OWNER_MARKER, OWN).unwrap();
+        ["control-0", "control-1"].iter().for_each(|name| write(&dir, name));
+        check_available(&dir, Some(OWN)).unwrap();
+        let lock = DirLock::acquire(&dir).unwrap();
+        assert!(remove(&dir, OWN).is_err(), "a process uses it");
+        drop(lock);
+        assert_eq!(remove(&dir, OWN).unwrap(), Removal::Complete);
+        assert!(!dir.exists());
+    }
+}

@@ -1,0 +1,134 @@
+//! Real processes: what a peer that may instruct an agent cannot make it do.
+
+use std::time::Duration;
+
+use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
+use outrigger_cluster::voters::{Acceptor, PaxosRequest, VoterRequest};
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
+use outrigger_node::known_cluster::KnownCluster;
+use outrigger_wal::{Epoch, InstanceId};
+
+use crate::support::hosts::Hosts;
+use crate::support::{BINARY, wait_until};
+
+const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
+
+/// Sends a request to the agent of `sdw2`.
+fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {
+    let addresses = [cluster.localize("sdw2:7070")];
+    let agent = AgentTarget::of_host(&KnownCluster::default(), "sdw2", &addresses);
+    let runtime = outrigger_node::process::runtime().unwrap();
+    runtime.block_on(ask_agent(&agent, request, Duration::from_secs(30))).unwrap()
+}
+
+/// Sends specifications as a coordinator would whose epoch is higher by `epoch_step`.
+fn instruct(cluster: &Hosts, epoch_step: u64, specs: Vec<(Dbid, InstanceSpec)>) -> AgentResponse {
+    let AgentResponse::Inventory { cluster: id, coordinator_epoch, .. } =
+        ask(cluster, &AgentRequest::Inspect)
+    else {
+        panic!("no inventory");
+    };
+    let request = AgentRequest::SetDesiredStates {
+        number: 1,
+        cluster: id,
+        coordinator_epoch: coordinator_epoch.saturating_add(epoch_step),
+        specs,
+        catalog_backup: bytes::Bytes::new(),
+    };
+    ask(cluster, &request)
+}
+
+/// Has the agent carry out a changed copy of a real specification, and returns how that ends.
+fn forge(cluster: &Hosts, dbid: u16, change: impl FnOnce(&mut InstanceSpec)) -> ProcessState {
+    let instances = || match ask(cluster, &AgentRequest::Inspect) {
+        AgentResponse::Inventory { instances, .. } => instances,
+        other => panic!("{other:?}"),
+    };
+    let mut spec = instances().remove(0).spec;
+    change(&mut spec);
+    instruct(cluster, 0, vec![(Dbid(dbid), spec)]);
+    let mut process = ProcessState::Stopped;
+    wait_until(|| {
+        process = instances().into_iter().find(|it| it.dbid == Dbid(dbid)).unwrap().process;
+        matches!(process, ProcessState::Removed | ProcessState::Exited { .. })
+    });
+    process
+}
+
+#[test]
+fn a_forged_removal_deletes_neither_other_files_nor_a_running_replica() {
+    let cluster = Hosts::cluster((2, 2), PATIENT);
+    cluster.shell("mkdir -p /data/other/store && touch /data/other/store/photo").ok();
+    forge(&cluster, 100, |spec| {
+        (spec.desired_state, spec.data_dir) =
+            (DesiredState::Removed, cluster.localize("/data/other"));
+    });
+    assert!(cluster.path("data/other/store/photo").exists());
+    let process = forge(&cluster, 101, |spec| spec.desired_state = DesiredState::Removed);
+    assert!(matches!(process, ProcessState::Exited { .. }), "{process:?}");
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
+    let cluster = Hosts::cluster((2, 2), PATIENT);
+    forge(&cluster, 100, |spec| spec.settings.push(("plaintext = true\ncache_bytes".into(), 1)));
+    let file = cluster.shell("cat /data/sdw2/agent/instances/100.toml").ok();
+    assert!(!file.contains("plaintext"), "{file}");
+    let process = forge(&cluster, 101, |spec| spec.program = vec![BINARY.into(), "cert".into()]);
+    assert!(format!("{process:?}").contains("named with arguments"), "{process:?}");
+}
+
+#[test]
+fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
+    let cluster = Hosts::cluster((2, 2), PATIENT);
+    let answer = instruct(&cluster, u64::MAX, Vec::new());
+    assert!(matches!(answer, AgentResponse::Denied(_)), "{answer:?}");
+    let voter = || match ask(&cluster, &AgentRequest::ReadVoter) {
+        AgentResponse::Voted { body } => Acceptor::decode(&body).unwrap(),
+        other => panic!("{other:?}"),
+    };
+    wait_until(|| voter().promised().number > 0);
+    let before = voter();
+    let request = VoterRequest {
+        cluster: before.cluster(),
+        voter: before.id(),
+        from: InstanceId(7),
+        op: 1,
+        request: PaxosRequest::Prepare { epoch: Epoch { number: u64::MAX, nonce: 1 } },
+    };
+    ask(&cluster, &AgentRequest::Vote { body: request.encode().unwrap() });
+    assert_eq!(voter().promised(), before.promised());
+}
+
+#[test]
+fn an_agent_that_follows_a_forged_epoch_is_named_and_can_be_reset() {
+    let mut cluster = Hosts::cluster((3, 3), PATIENT);
+    instruct(&cluster, 1000, Vec::new());
+    cluster.wait_for_state("-e", "an agent refuses this coordinator");
+    // The instances of a test die with their agent, so they need a recovery.
+    cluster.kill_host(2);
+    cluster.shell("mv /data/sdw2/agent/agent-? /data/sdw2/etc/").ok();
+    cluster.start_agent(2);
+    wait_until(|| {
+        cluster.ask("recover -a");
+        cluster.ask("recover -r -a");
+        cluster.ask("state -e").code == Some(0)
+    });
+    cluster.ask("restart -a").ok();
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
+
+#[test]
+fn a_coordinator_that_waits_for_a_forged_epoch_can_be_forced_past_it() {
+    let mut cluster = Hosts::cluster((2, 2), PATIENT);
+    instruct(&cluster, 1000, Vec::new());
+    cluster.kill(1);
+    wait_until(|| cluster.ask("activate-standby --standby sdw1:7000 --force -a").code == Some(0));
+    wait_until(|| !cluster.ask("state -e").out.contains("refuses"));
+    cluster.ask("restart -a").ok();
+    cluster.write(20);
+    cluster.assert_all_rows();
+}
