@@ -23,7 +23,7 @@ struct HostileClient {
 }
 
 impl HostileClient {
-    fn connect(address: &str) -> Self {
+    fn connect(address: &str, instance: InstanceId) -> Self {
         let mut stream = TcpStream::connect(address).unwrap();
         // A router that accepts nothing for this long has stopped reading. The limit is this test's
         // own.
@@ -32,7 +32,7 @@ impl HostileClient {
             addresses: Vec::new(),
             cluster: CLUSTER,
             shard: ShardId(-1),
-            instance: InstanceId(1),
+            instance,
             role: Role::Client,
         };
         let (envelope, hello) = hello(&target).unwrap();
@@ -90,8 +90,9 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
     let blocked_write = blocked_write.encode().unwrap();
     let nonsense = Bytes::from_static(b"\x02\xff");
     let floods = [(gets, 2_000), (blocked_write, 40), (nonsense, 20_000)];
+    let instance = cluster.routing_table().instance;
     let mut hostile: Vec<_> =
-        (0..CLIENTS).map(|_| HostileClient::connect(&cluster.router.address)).collect();
+        (0..CLIENTS).map(|_| HostileClient::connect(&cluster.router.address, instance)).collect();
     let router = std::sync::Arc::clone(&cluster.router.router);
     let (pending, unread) = std::thread::scope(|scope| {
         let clients = hostile.iter_mut().zip(floods.iter().cycle());
