@@ -248,12 +248,12 @@ impl NodeConfig {
         if self.sync_level < SyncLevel::Durable {
             return Err(invalid("a reply needs the sync level durable or applied".to_owned()));
         }
-        let listen = [self.listen().to_owned()];
+        let listen = [self.listen_address().to_owned()];
         crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
         super::archive::open(self).map(drop)
     }
 
-    pub(super) fn listen(&self) -> &str {
+    pub(super) fn listen_address(&self) -> &str {
         self.listen.as_ref().unwrap_or(&self.address)
     }
 

@@ -98,7 +98,8 @@ impl<S: ReplicatedState> Shared<S> {
             let identity = directory::identity(local.group().unwrap_or_default(), local.instance);
             let requests = NodeRequests::new(Arc::clone(local), self.control.handle().clone());
             let handler = RequestDispatcher::new(requests);
-            let opened = RequestPort::open(local.config.listen(), settings, identity, handler);
+            let opened =
+                RequestPort::open(local.config.listen_address(), settings, identity, handler);
             *port = Some(opened.map_err(|error| replica_error(&local.config.data_dir, error))?);
         }
         Ok(())

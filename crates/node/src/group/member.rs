@@ -86,7 +86,7 @@ impl Member {
         let value = Arc::new(watch::Sender::new(None));
         let voters = voter_client(config, identity, Arc::clone(&value))?;
         let dispatcher = RequestDispatcher::new(requests);
-        let mut options = ReplicaOptions::new(dir, config.listen());
+        let mut options = ReplicaOptions::new(dir, config.listen_address());
         options.core.replica_stall_millis = crate::process::UNWATCHED_STALL_MILLIS;
         // A primary that has just taken over must not wait long for the one that it replaces.
         options.core.startup_grace_millis = options.core.replica_grace_millis;
