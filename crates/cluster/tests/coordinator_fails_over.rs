@@ -441,6 +441,20 @@ fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
 }
 
 #[test]
+fn reports_from_before_the_force_do_not_verify_the_catalog_of_a_living_coordinator() {
+    let mut fleet = pair();
+    fleet.shrinks = false;
+    fleet.fake(0, true).silent = true;
+    // The coordinator hears from the voters before its replica has left the old epoch.
+    let forced = ShardConfig { accepted_loss: Some(loss_in(4)), ..own_config_in(4) };
+    fleet.world.step(Input::CatalogConfig { config: forced.clone() });
+    fleet.run(100);
+    fleet.begin_epoch(4, forced);
+    fleet.run(5_000);
+    assert!(fleet.is_unproved());
+}
+
+#[test]
 fn a_report_counts_only_once_the_coordinator_epoch_is_durable() {
     // An epoch that is not durable is forgotten in a crash, and the earlier coordinator may still
     // be active.

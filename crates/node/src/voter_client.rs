@@ -43,6 +43,8 @@ pub(crate) enum VoterEvent {
     Deposed(String),
     /// No configuration contains this process's replica; the text says what to do.
     NotAReplica(String),
+    /// This process's replica lacks commits that the voters know of, so it does not take over.
+    RolledBack(String),
 }
 
 /// Measures how long a replica has not heard its primary.
@@ -351,7 +353,10 @@ impl VoterTask {
             Event::TakeoverFailed { text } => {
                 tracing::warn!(%text, "could not take over; trying again");
             }
-            Event::RolledBack { text } => tracing::error!("this replica does not serve: {text}"),
+            Event::RolledBack { text } => {
+                tracing::error!("this replica does not serve: {text}");
+                (self.on_event)(VoterEvent::RolledBack(text));
+            }
             // This is repeated until the change is decided.
             Event::Undecided => tracing::debug!("the voters have not decided a change yet"),
             Event::Recorded { version, epoch } => {

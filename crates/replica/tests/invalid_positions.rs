@@ -1,6 +1,6 @@
 //! Impossible log positions from a peer lead to a refusal of that peer, and to nothing else.
 
-use outrigger_net::message::{Capabilities, Envelope, Message, SessionId};
+use outrigger_net::message::{Capabilities, Envelope, Message, RebuildRisk, SessionId};
 use outrigger_replica::core::{Action, Event, Input, LinkId, Role};
 use outrigger_wal::{Epoch, Lsn};
 
@@ -29,7 +29,9 @@ fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
         history: world.history(world.within()),
     };
     world.hear(link, envelope.unwrap(), welcome);
-    let refused = |out: &Action| matches!(out, Action::Event(Event::NeedsBaseBackup { .. }));
+    let refused = |out: &Action| {
+        matches!(out, Action::Event(Event::NeedsBaseBackup { risk: RebuildRisk::Unproven, .. }))
+    };
     assert!(world.said.iter().any(refused), "{:?}", world.said.last());
     assert_eq!(world.member.role(), Role::Primary);
     let commit = world.member.commit();

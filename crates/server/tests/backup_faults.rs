@@ -115,6 +115,9 @@ fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
     wait_archived(&old);
     let mut new = site(&shared, (3, 3), "");
     new.rows.clone_from(&old.rows);
+    new.shell("mkdir -p /data/sdw2/mirror/gpseg0 && touch /data/sdw2/mirror/gpseg0/photo").ok();
+    new.expect_refusal(RESTORE, "is not empty");
+    new.shell("rm /data/sdw2/mirror/gpseg0/photo").ok();
     // The restore of content 0 hangs at a pipe in the place of its log.
     let object = new.shell("ls /backups/prod/shards/0/log/* | head -n 1").ok().trim().to_owned();
     new.shell(&format!("mv {object} saved && mkfifo {object}")).ok();

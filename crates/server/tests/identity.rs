@@ -220,7 +220,10 @@ async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the
     };
     ask(&agent, &order.encode().unwrap()).await.unwrap();
 
-    cluster.ask("rebuild-catalog --cluster cluster.toml --force -a").ok();
+    cluster.shell("mkdir -p /data/other && touch /data/other/photo").ok();
+    let rebuild = "rebuild-catalog --cluster cluster.toml --force -a";
+    cluster.expect_refusal(&format!("{rebuild} --data-dir /data/other"), "/data/other");
+    cluster.ask(rebuild).ok();
     cluster.write(20);
     cluster.assert_all_rows();
 }

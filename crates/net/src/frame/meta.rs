@@ -66,6 +66,15 @@ fn take_role(reader: &mut FieldReader<'_>) -> Result<Role, CodecError> {
     }
 }
 
+fn take_risk(reader: &mut FieldReader<'_>) -> Result<RebuildRisk, CodecError> {
+    match reader.u8()? {
+        0 => Ok(RebuildRisk::None),
+        1 => Ok(RebuildRisk::Unproven),
+        2 => Ok(RebuildRisk::LosesCommits),
+        _ => Err(CodecError::Malformed { what: "the risk of a rebuild is unknown" }),
+    }
+}
+
 /// Returns the code of a message's kind.
 pub(crate) const fn kind(message: &Message) -> u8 {
     match message {
@@ -155,7 +164,11 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
         }
         Message::Ready { at } => out.u64(at.0),
         Message::NeedsBaseBackup { text, risk } => {
-            out.flag(*risk == RebuildRisk::LosesCommits);
+            out.u8(match risk {
+                RebuildRisk::None => 0,
+                RebuildRisk::Unproven => 1,
+                RebuildRisk::LosesCommits => 2,
+            });
             out.truncated_text(TEXT, MAX_TEXT_BYTES, text);
         }
         Message::Fetch { from, to } => {
@@ -262,7 +275,7 @@ fn take_message(kind: u8, reader: &mut FieldReader<'_>) -> Result<Message, Error
         4 => Message::Start { from: reader.lsn()?, hash: reader.hash()?, in_sync: reader.flag()? },
         5 => Message::Ready { at: reader.lsn()? },
         6 => Message::NeedsBaseBackup {
-            risk: if reader.flag()? { RebuildRisk::LosesCommits } else { RebuildRisk::None },
+            risk: take_risk(reader)?,
             text: reader.text(TEXT, MAX_TEXT_BYTES)?,
         },
         7 => Message::Fetch { from: reader.lsn()?, to: reader.lsn()? },

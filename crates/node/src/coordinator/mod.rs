@@ -298,6 +298,7 @@ fn open(
                         );
                     }
                     VoterEvent::NotAReplica(text) => LoopEvent::NotACatalogReplica(text),
+                    VoterEvent::RolledBack(_) => return,
                 };
                 // If the queue is closed, the process is ending.
                 drop(voter_events.send(event));

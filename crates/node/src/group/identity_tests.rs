@@ -28,7 +28,7 @@ async fn wait_until_waiting(node: &Node<Counters>, words: &str) -> NodeStatus {
     status
 }
 
-fn copy_directory(from: &Path, to: &Path) {
+pub(super) fn copy_directory(from: &Path, to: &Path) {
     assert!(
         std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success()
     );

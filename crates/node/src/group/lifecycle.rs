@@ -199,10 +199,18 @@ impl<S: ReplicatedState> Shared<S> {
             });
         }
         tracing::info!(reason = %need.reason, "replacing the replica of this node");
+        if need.risk == RebuildRisk::Unproven {
+            tracing::warn!(
+                "the primary cannot prove that it has every commit of this node; the old files \
+                 stay in `set-aside` until you remove them"
+            );
+        }
         self.local.set_waiting(Some(format!("this node fetches the state from {sources}")));
         self.unless_closed(release(store)).await;
         let shared = Arc::clone(self);
-        let pause = match blocking_task(move || shared.fetch_state(primary.addresses)).await {
+        let pause = match blocking_task(move || shared.fetch_state(primary.addresses, need.risk))
+            .await
+        {
             Ok(()) => Duration::ZERO,
             Err(error) => {
                 tracing::warn!(%error, "the replica could not be replaced; going on with the old one");
@@ -242,7 +250,7 @@ impl<S: ReplicatedState> Shared<S> {
     }
 
     /// Fetches the state of the primary, unless the node is closed meanwhile.
-    fn fetch_state(&self, primary: Vec<String>) -> Result<(), Error> {
+    fn fetch_state(&self, primary: Vec<String>, risk: RebuildRisk) -> Result<(), Error> {
         let (local, dir) = (&self.local, &self.local.config.data_dir);
         let _lock = DirLock::acquire(dir)?;
         let options = rebuild::Options {
@@ -252,7 +260,7 @@ impl<S: ReplicatedState> Shared<S> {
             bytes_per_second: None,
             repair: false,
             identity: local.group().map(|group| directory::identity(group, local.instance)),
-            keep_old: false,
+            keep_old: risk != RebuildRisk::None,
             source_timeout: SOURCE_TIMEOUT,
             on_progress: Arc::new(log_progress),
             open_store: store_opener::<S>(),

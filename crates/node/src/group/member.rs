@@ -52,6 +52,8 @@ pub(super) struct Member {
     voters: Arc<VoterClient>,
     /// The latest value that the voters have recorded, as far as this node knows.
     value: Arc<watch::Sender<Option<RegisterValue>>>,
+    /// Why the voters keep this replica from taking over, until it has a primary again.
+    rollback: Arc<Mutex<Option<String>>>,
     /// A primary, and the address at which it serves clients.
     client_address: Mutex<Option<(Option<String>, Option<String>)>>,
     /// What the voters have recorded of this node; `None` until it has begun to ask them.
@@ -84,7 +86,8 @@ impl Member {
         let archive = super::archive::open(config)?;
         let identity = Replica::read_identity(dir).map_err(failed)?;
         let value = Arc::new(watch::Sender::new(None));
-        let voters = voter_client(config, identity, Arc::clone(&value))?;
+        let rollback = Arc::default();
+        let voters = voter_client(config, identity, Arc::clone(&value), Arc::clone(&rollback))?;
         let dispatcher = RequestDispatcher::new(requests);
         let mut options = ReplicaOptions::new(dir, config.listen_address());
         options.core.replica_stall_millis = crate::process::UNWATCHED_STALL_MILLIS;
@@ -113,6 +116,7 @@ impl Member {
             replica,
             voters,
             value,
+            rollback,
             client_address: Mutex::default(),
             membership: Mutex::default(),
             invited: Mutex::default(),
@@ -318,6 +322,16 @@ impl Member {
         *self.membership.lock() = Some(membership);
     }
 
+    fn show_rollback(&self, status: &Status) {
+        let mut rollback = self.rollback.lock();
+        if rollback.is_some() {
+            if status.serving_epoch.is_some() || status.primary_heard_micros.is_some() {
+                *rollback = None;
+            }
+            self.local.set_waiting(rollback.clone());
+        }
+    }
+
     fn client_address_of(&self, primary: &Option<String>) -> Option<String> {
         let known = self.client_address.lock();
         known.as_ref().filter(|(of, _)| of == primary).and_then(|(_, address)| address.clone())
@@ -385,6 +399,7 @@ fn voter_client(
     config: &NodeConfig,
     identity: Identity,
     value: Arc<watch::Sender<Option<RegisterValue>>>,
+    rollback: Arc<Mutex<Option<String>>>,
 ) -> Result<Arc<VoterClient>, Error> {
     let options = QuorumOptions {
         watch_millis: ALIVE_MILLIS,
@@ -395,6 +410,7 @@ fn voter_client(
         VoterEvent::Recorded(recorded) => drop(value.send_replace(Some(recorded))),
         VoterEvent::Deposed(_) => tracing::info!("another node has become the primary"),
         VoterEvent::NotAReplica(_) => tracing::debug!("this node votes, and holds no data"),
+        VoterEvent::RolledBack(reason) => *rollback.lock() = Some(reason),
     });
     Ok(VoterClient::start(identity, (options, data_dir::random()?), on_event))
 }
@@ -452,6 +468,7 @@ async fn watch_replica(weak: Weak<Member>) {
         if let Some(demand) = rebuild_demand(&status, me) {
             member.rebuild.send_replace(Some(demand));
         }
+        member.show_rollback(&status);
         let role = role(&status, me, member.is_member());
         let mut primary = None;
         member.local.status.send_if_modified(|shown| {

@@ -35,6 +35,8 @@ mod formation;
 mod forwarding;
 mod founding;
 #[cfg(test)]
+mod founding_model;
+#[cfg(test)]
 mod identity_tests;
 mod lifecycle;
 mod local_node;
@@ -106,8 +108,8 @@ pub struct NodeStatus {
     pub role: NodeRole,
     /// The random id of its group; `None` while the node is empty.
     pub group: Option<ClusterId>,
-    /// What the node waits for before it can work: the founding of its group, a peer, or the state
-    /// of its primary.
+    /// What the node waits for before it can work: the founding of its group, a peer, the state of
+    /// its primary, or a replica with the commits that its own disk has lost.
     pub waiting: Option<String>,
     /// The address of the primary, if this node knows it.
     pub primary: Option<String>,

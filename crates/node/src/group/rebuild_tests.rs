@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::admin::GroupState;
+use super::identity_tests::copy_directory;
 use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync};
-use super::{Node, NodeRole, Restore};
+use super::{Node, NodeRole, NodeStatus, Restore};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
 use crate::state_machine::{MachineStore, OnDisk, OnDiskStore, ReplicatedState, Replies};
 
@@ -41,6 +42,40 @@ async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
         assert_eq!(store.read(|state| state.0["only here"]).unwrap(), 1);
     }
     assert_eq!(second.write(add("a")).await, Ok(3));
+}
+
+#[tokio::test]
+async fn a_rolled_back_mirror_does_not_serve_and_says_why_until_its_primary_returns() {
+    let group = Group::new(3);
+    let path = |name: &str| group.dir.path().join(name);
+    let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    wait_for_in_sync(&first, 2).await;
+    second.shutdown().await.unwrap();
+    assert_eq!(first.write(add("a")).await, Ok(1));
+    copy_directory(&path("1"), &path("image"));
+    let second = group.open(1).await;
+    wait_for_in_sync(&first, 2).await;
+    assert_eq!(first.write(add("a")).await, Ok(2));
+    let commit = first.shared.local.member().unwrap().replica.status().commit;
+    while third.shared.local.acceptor().unwrap().commit().lsn < commit {
+        tokio::task::yield_now().await;
+    }
+    // In this order the mirror stays in sync, because the primary has no majority to remove it.
+    for node in [third, second, first] {
+        node.shutdown().await.unwrap();
+    }
+    std::fs::remove_dir_all(path("1")).unwrap();
+    std::fs::rename(path("image"), path("1")).unwrap();
+
+    let (second, _third) = tokio::join!(group.open(1), group.open(2));
+    let mut status = second.status();
+    let has_reason = |it: &NodeStatus| it.waiting.as_ref().is_some_and(|it| it.contains("rolled"));
+    let settled = status.wait_for(|it| it.role == NodeRole::Primary || has_reason(it)).await;
+    assert_ne!(settled.unwrap().role, NodeRole::Primary);
+
+    let _first = group.open(0).await;
+    assert_eq!(second.write_once(7, 1, add("a")).await, Ok(3));
+    status.wait_for(|it| it.waiting.is_none()).await.unwrap();
 }
 
 /// Accounts in a database that cannot be opened twice. The first rebuild in the directory `held`
@@ -99,7 +134,7 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     };
     let (first, second, third) = tokio::join!(open(0, "first"), open(1, "second"), open(2, "held"));
     AT_GATE.notified().await;
-    let is_ready = |it: &super::NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 2;
+    let is_ready = |it: &NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 2;
     second.status().wait_for(is_ready).await.unwrap();
 
     // The new primary needs the third vote, to go on without the old one.
@@ -111,7 +146,7 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     assert!(waiting.is_some_and(|reason| reason.contains("fetches the state")));
 
     drop(gate);
-    let is_ready = |it: &super::NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 2;
+    let is_ready = |it: &NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 2;
     third.status().wait_for(is_ready).await.unwrap();
     second.shutdown().await.unwrap();
     let balance = third.read(ReadLevel::Local, |accounts| accounts.balance(1)).await;

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use outrigger_net::message::{
-    Capabilities, Envelope, Message, RefusalReason, Role as PeerRole, SessionId,
+    Capabilities, Envelope, Message, RebuildRisk, RefusalReason, Role as PeerRole, SessionId,
 };
 use outrigger_wal::{Error, Fetch, InstanceId, Lsn};
 
@@ -269,15 +269,21 @@ impl ReplicaCore {
                 let reason = "the replica's log does not end at a block boundary of this log";
                 self.drop_connection(link, reason, out);
             }
-            Err(error) => self.cannot_start(link, &error, out),
+            Err(error) => self.cannot_continue(link, &error, RebuildRisk::Unproven, out),
         }
     }
 
     /// Requires a base backup for a replica whose log cannot be continued.
-    pub(super) fn cannot_start(&mut self, link: LinkId, error: &Error, out: &mut Vec<Action>) {
+    pub(super) fn cannot_continue(
+        &mut self,
+        link: LinkId,
+        error: &Error,
+        risk: RebuildRisk,
+        out: &mut Vec<Action>,
+    ) {
         let mut output = self.output(out);
         if let Some(peers) = self.phase.peers_mut() {
-            peers.require_base_backup(link, error, &mut output);
+            peers.require_base_backup(link, error, risk, &mut output);
         }
     }
 }

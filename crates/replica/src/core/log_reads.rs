@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use outrigger_net::message::RebuildRisk;
 use outrigger_wal::disk::{DiskError, DiskOp, DiskOutput, FileId, OpId};
 use outrigger_wal::format::Block;
 use outrigger_wal::{Error, Lsn};
@@ -163,13 +164,16 @@ impl ReplicaCore {
     /// another replica needs it, that replica needs a base backup.
     fn on_log_unreadable(&mut self, purpose: ReadPurpose, error: &Error, out: &mut Vec<Action>) {
         match purpose {
-            // The LSN came from a peer. It does not seem to be a block boundary here.
-            ReadPurpose::Start(link, _) => self.cannot_start(link, error, out),
+            // A corrupt block reads like a position inside a block, where the peer's log would not
+            // be a prefix of this one.
+            ReadPurpose::Start(link, _) => {
+                self.cannot_continue(link, error, RebuildRisk::Unproven, out)
+            }
             ReadPurpose::SendTail(link, _) => self.refuse_tail_request(link, error, out),
             ReadPurpose::Ship(link, from) => {
                 let at = if let Error::Corrupt { lsn, .. } = error { *lsn } else { from };
                 out.push(Action::Event(Event::CorruptLog { at, text: error.to_string() }));
-                self.cannot_start(link, error, out);
+                self.cannot_continue(link, error, RebuildRisk::None, out);
             }
             ReadPurpose::Apply(_) => self.fail(FailureCause::Other, error.to_string(), out),
         }

@@ -89,15 +89,13 @@ impl Peers {
         &mut self,
         link: LinkId,
         error: &Error,
+        risk: RebuildRisk,
         output: &mut Output<'_>,
     ) {
         let Some((instance, peer)) = self.by_link(link) else { return };
         let Some(up) = peer.connected() else { return };
         up.require_base_backup();
         let text = format!("replica {instance} cannot continue from the end of its log: {error}");
-        // A log that ends inside one of our blocks is not a prefix of ours.
-        let has_diverged = matches!(error, Error::NotABoundary { .. });
-        let risk = if has_diverged { RebuildRisk::LosesCommits } else { RebuildRisk::None };
         output.send_needs_base_backup(link, up.session, text, risk);
     }
 

@@ -1,0 +1,186 @@
+//! A model check of the founding: three nodes take the shipped steps in every possible order.
+//!
+//! A node learns of each peer at a different moment, or not at all, so it may decide on answers that
+//! are out of date. A restart only forgets answers, which the model covers by letting a node wait
+//! for ever. A disk is lost at any moment, and every node keeps asking for a founding, as if the
+//! flag had stayed in its unit file.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use outrigger_cluster::voters::RegisterValue;
+use outrigger_wal::InstanceId;
+
+use super::formation::{Findings, FormationStep, next_step};
+use super::founding::tests::empty;
+use super::founding::{EntryStep, entry_step, first_value, first_voter};
+use super::protocol::{Description, Survey, VoteState};
+
+const ADDRESSES: [&str; 3] = ["a", "b", "c"];
+
+/// The disks that a founding names, and the node that drew its id. It stands for the random id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+struct Founding {
+    founder: u8,
+    disks: [u8; 3],
+}
+
+impl Founding {
+    fn id(self) -> u128 {
+        let [a, b, c] = self.disks;
+        u32::from_be_bytes([self.founder + 1, a, b, c]).into()
+    }
+
+    fn from_id(id: u128) -> Self {
+        let [.., founder, a, b, c] = id.to_be_bytes();
+        Self { founder: founder - 1, disks: [a, b, c] }
+    }
+
+    fn value(self) -> RegisterValue {
+        let [a, b, c] = [0, 1, 2].map(|at| empty(ADDRESSES[at], self.disks[at].into()));
+        first_value(&[&a, &b, &c], 2)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
+struct Disk {
+    /// How many disks the node has lost before this one.
+    number: u8,
+    vote: Option<Founding>,
+    has_started: bool,
+}
+
+/// What a node has heard of each node. Its own entry is its disk.
+type View = [Option<Disk>; 3];
+
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
+struct World {
+    disks: [Disk; 3],
+    heard: [View; 3],
+    /// The nodes that have ever accepted each founding.
+    accepted: BTreeSet<(Founding, usize)>,
+    /// The groups in which a node has begun to act.
+    begun: BTreeSet<Founding>,
+}
+
+#[derive(Clone, Copy)]
+enum Decision {
+    Wait,
+    Vote(Founding),
+    Begin(Founding),
+}
+
+fn describe(at: usize, disk: Disk) -> Description {
+    let node = empty(ADDRESSES[at], disk.number.into());
+    let vote = disk.vote.map(|founding| VoteState {
+        id: first_voter(InstanceId(node.instance)).0,
+        has_started: disk.has_started,
+        accepted: founding.value().encode().unwrap().to_vec(),
+    });
+    Description { group: disk.vote.map(Founding::id), vote, wants_founding: true, ..node }
+}
+
+fn decide(at: usize, view: View) -> Decision {
+    let mut others: Survey = (0..3)
+        .filter_map(|node| Some((ADDRESSES[node].to_owned(), describe(node, view[node]?))))
+        .collect();
+    let me = others.remove(ADDRESSES[at]).unwrap();
+    if let Some(founding) = view[at].unwrap().vote {
+        let at_own_address = std::slice::from_ref(&me);
+        let findings =
+            Findings { me: &me, others: &others, at_own_address, previous_address: None };
+        let begins = matches!(next_step(&findings), FormationStep::Begin { .. });
+        return if begins { Decision::Begin(founding) } else { Decision::Wait };
+    }
+    match entry_step(&me, &others) {
+        EntryStep::Found { first } => {
+            let disks = view.map(|disk| disk.expect("a founding without a peer").number);
+            let founding = Founding { founder: u8::try_from(at).unwrap(), disks };
+            assert_eq!(first, founding.value());
+            Decision::Vote(founding)
+        }
+        EntryStep::Accept { group, .. } => Decision::Vote(Founding::from_id(group.0)),
+        EntryStep::Wait(_) | EntryStep::Blocked(_) => Decision::Wait,
+        EntryStep::Join { .. } => unreachable!("no node of the model serves"),
+    }
+}
+
+#[derive(Default)]
+struct Model {
+    decisions: HashMap<(usize, View), Decision>,
+}
+
+impl Model {
+    /// Lets a node act on what it has heard, and forget it.
+    fn act(&mut self, world: &mut World, at: usize) {
+        let mut view = std::mem::take(&mut world.heard[at]);
+        view[at] = Some(world.disks[at]);
+        match *self.decisions.entry((at, view)).or_insert_with(|| decide(at, view)) {
+            Decision::Wait => {}
+            Decision::Vote(founding) => {
+                let disk = &mut world.disks[at];
+                assert_eq!(founding.disks[at], disk.number, "a lost vote was created again");
+                disk.vote = Some(founding);
+                world.accepted.insert((founding, at));
+            }
+            Decision::Begin(founding) => {
+                let accepted = |node| world.accepted.contains(&(founding, node));
+                assert!((0..3).all(accepted), "a group began without a peer: {world:?}");
+                world.begun.insert(founding);
+                world.disks[at].has_started = true;
+                assert_eq!(world.begun.len(), 1, "two groups have begun: {world:?}");
+            }
+        }
+    }
+
+    /// Returns every world that can be reached if at most this many disks are lost.
+    fn explore(&mut self, losses: u8) -> HashSet<World> {
+        let (mut seen, mut pending) = (HashSet::new(), vec![World::default()]);
+        while let Some(world) = pending.pop() {
+            if !seen.insert(world.clone()) {
+                continue;
+            }
+            for at in 0..3 {
+                let mut acted = world.clone();
+                self.act(&mut acted, at);
+                pending.push(acted);
+                // A node that has begun takes no further step of the founding.
+                let is_asking = !world.disks[at].has_started;
+                for peer in (0..3).filter(|peer| *peer != at && is_asking) {
+                    if world.heard[at][peer].is_none() {
+                        let mut asked = world.clone();
+                        asked.heard[at][peer] = Some(world.disks[peer]);
+                        pending.push(asked);
+                    }
+                }
+                if world.disks.iter().map(|disk| disk.number).sum::<u8>() < losses {
+                    let mut lost = world.clone();
+                    lost.disks[at] = Disk { number: lost.disks[at].number + 1, ..Disk::default() };
+                    lost.heard[at] = View::default();
+                    pending.push(lost);
+                }
+            }
+        }
+        seen
+    }
+}
+
+#[test]
+fn no_order_of_steps_and_lost_disks_lets_a_group_begin_without_a_peer_or_beside_another() {
+    let worlds = Model::default().explore(1);
+    let has_two_foundings =
+        |world: &World| world.accepted.iter().copied().collect::<BTreeMap<_, _>>().len() > 1;
+    assert!(worlds.iter().any(|world| has_two_foundings(world) && !world.begun.is_empty()));
+}
+
+#[test]
+fn a_founding_finishes_after_any_order_of_steps_once_all_peers_answer() {
+    let mut model = Model::default();
+    for mut world in model.explore(0) {
+        (0..3).for_each(|at| model.act(&mut world, at));
+        for at in (0..3).cycle().take(9) {
+            world.heard[at] = world.disks.map(Some);
+            model.act(&mut world, at);
+        }
+        assert!(world.disks.iter().all(|disk| disk.has_started), "{world:?}");
+    }
+}
