@@ -97,6 +97,19 @@ fn a_failover_adds_history_for_both_instances() {
 }
 
 #[test]
+fn a_row_from_before_a_later_order_changes_the_addresses_but_keeps_that_order() {
+    let mut state = state_with_pair();
+    let before = state.instances[&Dbid(2)].clone();
+    let ordered =
+        Instance { run: before.run + 1, desired_state: DesiredState::Down, ..before.clone() };
+    let moved = Instance { addresses: vec!["new:7001".to_owned()], ..before };
+    for row in [ordered.clone(), moved.clone()] {
+        state.apply(1, &Change::PutInstance { dbid: Dbid(2), row }, Rules::all()).unwrap();
+    }
+    assert_eq!(state.instances[&Dbid(2)], Instance { addresses: moved.addresses, ..ordered });
+}
+
+#[test]
 fn an_instance_needs_a_known_host_and_a_unique_location_and_identity() {
     let mut state = state_with_pair();
     let mut put =

@@ -409,6 +409,13 @@ impl CatalogState {
                 let (shard, host) = (row.shard, &row.host);
                 self.add_history(at, dbid, format!("added for contentid {shard} on host {host}"));
             }
+            // The row was derived before a later order was recorded. Agents ignore lower numbers,
+            // so taking that order back would leave the instance beyond the next one's reach.
+            Some(&Instance { run, desired_state, max_rate_bytes, .. }) if row.run < run => {
+                let row = Instance { run, desired_state, max_rate_bytes, ..row.clone() };
+                self.instances.insert(dbid, row);
+                return Ok(());
+            }
             Some(_) => {}
         }
         self.instances.insert(dbid, row.clone());

@@ -152,7 +152,9 @@ fn unrecorded_forced_epoch(catalog: &ServedCatalog) -> Option<Option<u64>> {
         return Some(None);
     }
     let own = catalog.own_config()?;
-    if catalog.epoch().is_some_and(|serving| own.epoch.number < serving.number) {
+    // A living coordinator that is forced hears of its new epoch while it still serves in the old
+    // one, whose reports prove nothing about the time since.
+    if catalog.epoch().is_some_and(|serving| own.epoch.number != serving.number) {
         return None;
     }
     let noted = catalog.read(|state| settings::value(state, UNVERIFIED_EPOCH));
