@@ -307,6 +307,16 @@ fn voters_save_the_commit_lsn_once_a_second_and_nothing_while_it_stands_still() 
     assert_eq!(group.voters[2].saves, saves);
 }
 
+#[test]
+fn a_voter_that_was_rolled_back_gets_the_value_and_the_commit_lsn_again() {
+    let mut group = Group::new(3);
+    group.start_primary(5_000);
+    group.voters[2] = Group::new(3).voters.remove(2);
+    group.run(3_000);
+    let [_, sound, restored] = [0, 1, 2].map(|at| group.voters[at].voter.acceptor());
+    assert_eq!((restored.accepted(), restored.commit()), (sound.accepted(), sound.commit()));
+}
+
 /// A has committed up to LSN 5,000 in epoch 2 and is dead. B runs at this position.
 fn rolled_back_mirror(position: ReplicaPosition) -> Group {
     let mut group = Group::new(3);

@@ -139,8 +139,8 @@ pub enum RebuildRisk {
     /// The primary has every record that the replica knows to be committed.
     #[default]
     None,
-    /// By their epochs the replica is only behind, but the primary cannot read the block that would
-    /// prove it. Usually that block is corrupt, so the replica is rebuilt, and its old data is kept.
+    /// The replica seems to be only behind, but the primary has forgotten the epoch or cannot read
+    /// the block that would prove it. The replica is rebuilt, and its old data is kept.
     Unproven,
     /// The replica has commits that the primary lacks, or may have them. It can be their last copy,
     /// so only an administrator may give it up.

@@ -49,7 +49,7 @@ fn a_rebuild_is_free_of_risk_only_if_the_replica_is_known_to_be_behind() {
     assert_eq!(risk(&recycled, &committed(&[(1, 7, 1)], 11)), RebuildRisk::LosesCommits);
 
     let forgetful = History { start: lsn(20), ..history(&[(5, 9, 10)], 30) };
-    assert_eq!(risk(&forgetful, &committed(&[(2, 7, 3)], 10)), RebuildRisk::None);
+    assert_eq!(risk(&forgetful, &committed(&[(2, 7, 3)], 10)), RebuildRisk::Unproven);
     assert_eq!(risk(&forgetful, &committed(&[(2, 7, 3)], 11)), RebuildRisk::LosesCommits);
     assert_eq!(risk(&forgetful, &committed(&[(6, 7, 3)], 5)), RebuildRisk::LosesCommits);
 }

@@ -154,6 +154,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         {
             Attempt::Replied(reply) => Ok(reply),
             Attempt::SessionEnded => Err(WriteError::SessionEnded),
+            Attempt::InvalidCommand(reason) => Err(WriteError::InvalidCommand { reason }),
             Attempt::NotWritten(reason) => Err(WriteError::NotWritten { reason }),
             Attempt::InDoubt(reason) | Attempt::ReplyLost(reason) => {
                 Err(WriteError::InDoubt { reason })

@@ -16,6 +16,7 @@ use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
 use outrigger_wal::disk::method_cache::METHOD_FILE_NAME;
 use outrigger_wal::disk::probe::PROBE_NAME;
 use outrigger_wal::disk::{Dir, FileId, plain, private};
+use rustix::fs::CWD;
 
 use crate::error::Error;
 
@@ -28,7 +29,7 @@ pub(crate) const OWNER_MARKER: &str = "owned-by";
 const MAX_MARKER_BYTES: u64 = 64;
 /// What an instance keeps in its directory besides `wal/`, in the order of removal.
 // ORDER: the proofs come last, so that an interrupted removal can be repeated.
-const ENTRIES: [&str; 17] = [
+pub(crate) const ENTRIES: [&str; 17] = [
     "store",
     "rebuilding",
     "set-aside",
@@ -143,6 +144,7 @@ pub(crate) fn remove(dir: &Path, instance: InstanceId) -> Result<Removal, Error>
     let failed = |cause| Error::file("cannot be removed", dir, cause);
     if owner(dir) == Some(instance) {
         let _lock = DirLock::acquire(dir)?;
+        crate::set_aside::preserve_kept(dir)?;
         remove_log_dir(&dir.join("wal"), Dir::Log).map_err(failed)?;
         for name in ENTRIES {
             plain::remove_all(&dir.join(name)).map_err(io::Error::other).map_err(failed)?;
@@ -156,10 +158,6 @@ pub(crate) fn remove(dir: &Path, instance: InstanceId) -> Result<Removal, Error>
 
 /// Removes the files that the log has named. `wal/` may be a disk of its own, with other files.
 fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
-    let is_ours = |name: &str| {
-        FileId::parse(kind, name).is_some()
-            || (kind == Dir::Log && [LOCK_NAME, PROBE_NAME, METHOD_FILE_NAME].contains(&name))
-    };
     // Nothing proves that the target of a link belongs to this instance.
     if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
         return Ok(());
@@ -168,11 +166,41 @@ fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
         let name = entry.file_name();
         if kind == Dir::Log && name == "saved" {
             remove_log_dir(&entry.path(), Dir::Saved)?;
-        } else if OsStr::to_str(&name).is_some_and(is_ours) {
+        } else if is_log_file(kind, &name) {
             fs::remove_file(entry.path())?;
         }
     }
     fs::remove_dir(path).ok();
+    Ok(())
+}
+
+fn is_log_file(kind: Dir, name: &OsStr) -> bool {
+    name.to_str().is_some_and(|name| {
+        FileId::parse(kind, name).is_some()
+            || (kind == Dir::Log && [LOCK_NAME, PROBE_NAME, METHOD_FILE_NAME].contains(&name))
+    })
+}
+
+/// Moves what the log has not named from `wal/` to `found-in-wal/`, because a rebuild replaces
+/// `wal/` as a whole.
+pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
+    let (log, found) = (dir.join("wal"), dir.join("found-in-wal"));
+    // A link is replaced, and its target stays as it is.
+    if !log.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+        return Ok(());
+    }
+    for entry in entries(&log).map_err(|cause| Error::file("cannot be read", &log, cause))? {
+        let name = entry.file_name();
+        if !is_log_file(Dir::Log, &name) && name != "saved" {
+            plain::make_dir(&found).map_err(|cause| {
+                Error::file("cannot be created", &found, io::Error::other(cause))
+            })?;
+            let flags = rustix::fs::RenameFlags::NOREPLACE;
+            rustix::fs::renameat_with(CWD, entry.path(), CWD, found.join(name), flags).map_err(
+                |cause| Error::file("cannot be moved away", &entry.path(), cause.into()),
+            )?;
+        }
+    }
     Ok(())
 }
 
@@ -215,13 +243,23 @@ mod tests {
         create_replica(&dir, OWN);
         let kept = ["data/notes", "data/wal/notes", "data/lost+found/1", "elsewhere/table"];
         kept.iter().for_each(|name| write(home.path(), name));
-        std::os::unix::fs::symlink(home.path().join("elsewhere"), dir.join("set-aside")).unwrap();
+        std::os::unix::fs::symlink(home.path().join("elsewhere"), dir.join("rebuilding")).unwrap();
         assert_eq!(remove(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
         assert!(kept.iter().all(|name| home.path().join(name).exists()));
         assert_eq!(
             (entries(&dir).unwrap().len(), entries(&dir.join("wal")).unwrap().len()),
             (3, 1)
         );
+    }
+
+    #[test]
+    fn what_an_administrator_has_kept_outlives_the_instance() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("data");
+        create_replica(&dir, OWN);
+        write(&dir, "set-aside/store/table");
+        assert_eq!(remove(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
+        assert!(dir.join("set-aside.1/store/table").exists());
     }
 
     #[test]

@@ -109,9 +109,6 @@ pub fn run(config: &InstanceConfig, options: &Options) -> Result<Verdict, Error>
     if let Some(instance) = instance.filter(|instance| ownership::owner(dir) != Some(*instance)) {
         ownership::write_marker(dir, OWNER_MARKER, instance)?;
     }
-    if !dir.join(FileId::Rebuild.name()).exists() {
-        crate::set_aside::preserve_kept(dir)?;
-    }
     runtime.block_on(async {
         tokio::select! {
             done = rebuild(dir, config.tls.as_deref(), options) => done.map(|()| Verdict::Good),
@@ -137,6 +134,8 @@ pub(crate) async fn rebuild(
     if options.repair && try_log_repair(dir, options).await? {
         return Ok(());
     }
+    crate::set_aside::preserve_kept(dir)?;
+    ownership::move_other_files_out_of_log(dir)?;
     let failed = |error: RebuildError| rebuild_error(dir, &error);
     let mut staging = {
         let open = Arc::clone(&options.open_store);
@@ -204,7 +203,10 @@ pub(crate) fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<()
         cause: "holds an interrupted rebuild without an identity".to_owned(),
         advice: "remove the directory, and start the node again",
     })?;
-    let mut target = Target::open(&mut staging, Plan::new(identity)).map_err(failed)?;
+    // Nothing records whether the old data was to be kept, and it may be a last copy.
+    let mut plan = Plan::new(identity);
+    plan.keep_old = true;
+    let mut target = Target::open(&mut staging, plan).map_err(failed)?;
     if target.progress().step < Step::Placing {
         drop(target);
         return staging.discard().map_err(|cause| Error::file("cannot be cleaned up", dir, cause));

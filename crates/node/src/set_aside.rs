@@ -1,13 +1,13 @@
 //! The old data of a replica that a recovery has rebuilt. It stays until the new data is in sync.
 //!
-//! What an administrator keeps with `rebuild --keep-old` has no marker, and no later rebuild
-//! removes it.
+//! What an administrator keeps with `rebuild --keep-old` has no marker, and neither a later
+//! rebuild nor the removal of the instance deletes it.
 
 use std::path::Path;
 use std::time::Duration;
 
 use outrigger_replica::runtime::Replica;
-use outrigger_wal::disk::{plain, private};
+use outrigger_wal::disk::{FileId, plain, private};
 
 use crate::error::Error;
 
@@ -21,12 +21,13 @@ pub(crate) fn keep_until_in_sync(dir: &Path) {
     private::write(dir.join(FOLDER).join(MARKER), "").ok();
 }
 
-/// Renames old data that is not marked for removal to `set-aside.1` and so on, because a rebuild
-/// empties `set-aside/` when it begins.
+/// Renames old data that is not marked for removal to `set-aside.1` and so on, because rebuilds
+/// and removals empty `set-aside/`. During a rebuild, the directory belongs to that rebuild.
 pub(crate) fn preserve_kept(dir: &Path) -> Result<(), Error> {
     let kept = dir.join(FOLDER);
     let is_empty = std::fs::read_dir(&kept).is_ok_and(|mut entries| entries.next().is_none());
-    if !kept.exists() || is_empty || kept.join(MARKER).exists() {
+    let is_rebuilding = dir.join(FileId::Rebuild.name()).exists();
+    if !kept.exists() || is_empty || is_rebuilding || kept.join(MARKER).exists() {
         return Ok(());
     }
     let mut names = (1..u32::MAX).map(|number| kept.with_extension(number.to_string()));

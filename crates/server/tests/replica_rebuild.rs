@@ -173,7 +173,9 @@ fn a_mirror_with_a_corrupt_log_refuses_to_start_until_it_is_rebuilt() {
     assert!(dir.join("set-aside").join("wal").is_dir());
     let unconfirmed = run(&["rebuild", "--config", &config, "--from", &cluster.primary.address]);
     assert!(unconfirmed.error(2).contains("use -a"));
+    std::fs::write(dir.join("wal/notes"), "precious").unwrap();
     rebuild(&mirror, &cluster.primary, &[]);
+    assert!(dir.join("found-in-wal/notes").is_file());
     assert!(dir.join("set-aside.1/wal").is_dir(), "a later rebuild has deleted what was kept");
     check_same(cluster, &mirror);
 }

@@ -53,7 +53,13 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<bool>) ->
         (Some(_), None) => {
             return MemberStep::Voters(VoterChange { remove: Some(node.voter), add });
         }
-        (Some(_), remove) => return MemberStep::Voters(VoterChange { remove, add: None }),
+        // Only a new node proves that the old one at its address is gone. Two members may merely
+        // have each other's disks.
+        (Some(_), Some(_)) => {
+            return MemberStep::Refuse(
+                "another member has this address; move this node to a free one first",
+            );
+        }
         (None, None) if added.is_none() => {
             return MemberStep::Refuse("it is no member of the group; add it first");
         }
@@ -183,6 +189,11 @@ mod tests {
         let value = carry_out(group(), |value| admit(value, &node("new", 2, 1), None)).unwrap();
         assert_eq!(voters(&value), [(0, "a".into()), (1, "new".into()), (2, "c".into())]);
         assert_eq!(value.config.replica(InstanceId(2)).unwrap().addresses, ["new"]);
+    }
+
+    #[test]
+    fn a_member_at_the_address_of_another_one_does_not_evict_it() {
+        assert!(matches!(admit(&group(), &node("c", 2, 1), None), MemberStep::Refuse(_)));
     }
 
     #[test]

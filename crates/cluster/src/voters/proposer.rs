@@ -286,7 +286,7 @@ impl PaxosProposer {
         }
         if op != self.op {
             // On a slow link the reply to every watch arrives after the next one was sent.
-            return self.check_watch_reply(&reply, out);
+            return self.check_watch_reply(voter, &reply, out);
         }
         self.record_reply(voter, reply, out);
         self.ask_new_voters(&known, out);
@@ -495,7 +495,12 @@ impl PaxosProposer {
         }
     }
 
-    fn check_watch_reply(&mut self, reply: &PaxosReply, out: &mut Vec<ProposerAction>) {
+    fn check_watch_reply(
+        &mut self,
+        voter: VoterId,
+        reply: &PaxosReply,
+        out: &mut Vec<ProposerAction>,
+    ) {
         let (PaxosReply::Current { promised, newest }, Some(mine)) = (reply, self.recorded())
         else {
             return;
@@ -504,6 +509,14 @@ impl PaxosProposer {
         if promised.number > mine.epoch.number || foreign {
             let (promised, newest) = (*promised, newest.clone());
             self.preempted(promised, newest, out);
+        } else if let Stage::Accepting { value, replies, .. } = &self.stage
+            && replies.contains(&voter)
+            && newest.order() < value.order()
+        {
+            // The voter was rolled back, unless this reply is late. With its old value it would
+            // ignore the commit LSN, and help a replica that has left the in-sync set to take over.
+            let request = PaxosRequest::Accept { value: value.clone() };
+            out.push(ProposerAction::Send(self.request_for(voter, self.op, request)));
         }
     }
 

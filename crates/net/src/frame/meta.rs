@@ -69,8 +69,8 @@ fn take_role(reader: &mut FieldReader<'_>) -> Result<Role, CodecError> {
 fn take_risk(reader: &mut FieldReader<'_>) -> Result<RebuildRisk, CodecError> {
     match reader.u8()? {
         0 => Ok(RebuildRisk::None),
-        1 => Ok(RebuildRisk::Unproven),
-        2 => Ok(RebuildRisk::LosesCommits),
+        1 => Ok(RebuildRisk::LosesCommits),
+        2 => Ok(RebuildRisk::Unproven),
         _ => Err(CodecError::Malformed { what: "the risk of a rebuild is unknown" }),
     }
 }
@@ -166,8 +166,8 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
         Message::NeedsBaseBackup { text, risk } => {
             out.u8(match risk {
                 RebuildRisk::None => 0,
-                RebuildRisk::Unproven => 1,
-                RebuildRisk::LosesCommits => 2,
+                RebuildRisk::LosesCommits => 1,
+                RebuildRisk::Unproven => 2,
             });
             out.truncated_text(TEXT, MAX_TEXT_BYTES, text);
         }

@@ -94,18 +94,19 @@ impl RebuildReason {
     /// [`compare`] was given.
     #[must_use]
     pub fn risk(&self, primary: &History, replica: &History) -> RebuildRisk {
-        // Without a common epoch, the replica is only known to be behind if its whole history
-        // precedes the oldest epoch that the primary remembers.
-        let is_older = match (replica.epochs.last(), primary.epochs.first()) {
-            (Some(last), Some(first)) => {
-                last.epoch.number < first.epoch.number && replica.commit <= first.start
-            }
-            _ => replica.commit == Lsn::ZERO,
+        // Without a common epoch, a replica whose whole history precedes the oldest epoch that the
+        // primary remembers is probably behind. But it may have diverged in a forgotten epoch.
+        let is_older = |(last, first): (&EpochEntry, &EpochEntry)| {
+            last.epoch.number < first.epoch.number && replica.commit <= first.start
         };
-        if self.is_alarm() || (*self == Self::NoCommonEpoch && !is_older) {
+        if self.is_alarm() {
             RebuildRisk::LosesCommits
-        } else {
+        } else if *self != Self::NoCommonEpoch || replica.commit == Lsn::ZERO {
             RebuildRisk::None
+        } else if replica.epochs.last().zip(primary.epochs.first()).is_some_and(is_older) {
+            RebuildRisk::Unproven
+        } else {
+            RebuildRisk::LosesCommits
         }
     }
 }

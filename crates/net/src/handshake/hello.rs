@@ -141,10 +141,12 @@ pub fn check_welcome(
 
 fn check_cluster_and_shard(local: &LocalIdentity, envelope: &Envelope) -> Result<(), Refusal> {
     if envelope.cluster != local.cluster {
-        return refuse(
-            RefusalReason::WrongCluster,
-            format!("this is cluster {}, not {}", local.cluster, envelope.cluster),
-        );
+        let text = if local.cluster == ClusterId::default() {
+            format!("this process belongs to no cluster yet, so not to {}", envelope.cluster)
+        } else {
+            format!("this is cluster {}, not {}", local.cluster, envelope.cluster)
+        };
+        return refuse(RefusalReason::WrongCluster, text);
     }
     if envelope.shard != local.shard {
         return refuse(

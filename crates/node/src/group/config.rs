@@ -34,9 +34,9 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// The address of this node, `host:port`, as `peers` has it.
     pub address: String,
-    /// The address that the group knows, if this node has moved. A node that has moved waits until
-    /// the primary has recorded its new address. It needs this only if no primary can start
-    /// without it. Default: none.
+    /// The address that the group knows, if this node has moved. By setting it you promise that the
+    /// node is no copy. Without it, a node that has moved waits until it is added at its new
+    /// address. Default: none.
     #[serde(default)]
     pub previous_address: Option<String>,
     /// The addresses of all nodes, this one included, in the same order on each node. Three or more

@@ -7,13 +7,12 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_archive::restore::STAGING_DIR;
 use outrigger_cluster::dual_slot_file::FileSlots;
 use outrigger_cluster::voters::{Acceptor, VoterFile};
 use outrigger_replica::control::{ControlError, Identity};
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{Replica, ReplicaError};
-use outrigger_wal::disk::lock::DirLock;
+use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
 use outrigger_wal::disk::{plain, private};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
@@ -25,15 +24,12 @@ use crate::application::OpenStore;
 use crate::error::Error;
 use crate::process::replica_error;
 use crate::voter_host::VoterHost;
-use crate::{data_dir, rebuild, release};
+use crate::{data_dir, ownership, rebuild, release};
 
 const VOTE_DIR: &str = "vote";
 /// The file in [`VOTE_DIR`] with the instance id and the address of a node that has no replica yet.
 /// A founding names the id, so it has to survive a restart.
 const INSTANCE_FILE: &str = "instance";
-/// The entries of its directory that a node may replace or remove as a whole.
-const REPLACED_ENTRIES: [&str; 7] =
-    ["wal", "store", "rebuild", "rebuilding", "set-aside", STAGING_DIR, FOUNDING_DIR];
 
 /// What a node finds in its directory.
 pub(super) struct NodeFiles {
@@ -48,11 +44,12 @@ pub(super) struct NodeFiles {
 pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFiles, Error> {
     let (dir, vote_dir) = (&config.data_dir, config.data_dir.join(VOTE_DIR));
     data_dir::create_dir(dir)?;
-    let _replica_lock = DirLock::acquire(dir)?;
-    release::check(dir)?;
+    // ORDER: locking writes a file, so the names are checked first.
     if !vote_dir.exists() && !dir.join("control-0").exists() {
         check_names_are_free(dir)?;
     }
+    let _replica_lock = DirLock::acquire(dir)?;
+    release::check(dir)?;
     data_dir::create_dir(&vote_dir)?;
     let lock = DirLock::acquire(&vote_dir)?;
     rebuild::settle_interrupted(dir, OpenStore::clone(open_store))?;
@@ -94,7 +91,12 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>, Error> {
 
 /// Refuses a new directory in which somebody else uses a name whose contents a node replaces.
 fn check_names_are_free(dir: &Path) -> Result<(), Error> {
-    let Some(name) = REPLACED_ENTRIES.iter().find(|name| is_in_use(&dir.join(name))) else {
+    // A start that failed early leaves its lock, which holds a process id.
+    let is_pid = |text: String| text.trim().bytes().all(|byte| byte.is_ascii_digit());
+    let is_own_lock = std::fs::read_to_string(dir.join(LOCK_NAME)).is_ok_and(is_pid);
+    let mut names = ownership::ENTRIES.into_iter().chain(["wal", FOUNDING_DIR]);
+    let is_taken = |name: &&str| is_in_use(&dir.join(name)) && !(*name == LOCK_NAME && is_own_lock);
+    let Some(name) = names.find(is_taken) else {
         return Ok(());
     };
     Err(Error::Path {
@@ -157,6 +159,15 @@ pub(super) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, E
     let slots = Box::new(FileSlots::new(dir.join(VOTE_DIR), "voter"));
     let file = VoterFile::create(slots, acceptor, Rules::all());
     file.map(VoterHost::new).map_err(|error| Error::Catalog { dir: dir.to_owned(), error })
+}
+
+/// Removes a closed vote. The node then counts only after a primary has accepted a new one.
+pub(super) fn discard_vote(dir: &Path) -> Result<(), Error> {
+    ["voter-0", "voter-1"].into_iter().try_for_each(|name| {
+        let path = dir.join(VOTE_DIR).join(name);
+        plain::remove_all(&path)
+            .map_err(|cause| Error::file("cannot be removed", &path, std::io::Error::other(cause)))
+    })
 }
 
 /// Creates the replica of a node that has a vote, unless it exists.

@@ -2,7 +2,9 @@
 //!
 //! From then on it asks the voters, and may start an epoch. So it has to be sure that the founding
 //! is complete, and that it is not a copy of another node: it begins only once a node of its group
-//! has found this very process at its address. Nodes of other groups have no say in any of this.
+//! has found this very process at its address, and at another address only on an administrator's
+//! word, because the silence of the original proves nothing. Nodes of other groups have no say in
+//! any of this.
 //!
 //! These are decisions without I/O, which `member` carries out.
 
@@ -16,8 +18,8 @@ pub(super) enum FormationStep {
     Wait(String),
     /// This node is a copy, and must take no part.
     Refuse(&'static str),
-    /// Ask the primary to record this node, which has moved, before it may begin.
-    Move { from: String },
+    /// The primary was rolled back. Ask it to look at this node, from which it learns that.
+    Contradict(String),
     /// Begin to ask these voters.
     Begin { voters: VoterList, membership: Membership },
 }
@@ -54,6 +56,14 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
     let (Some(vote), Some(value)) = (&me.vote, newest_value(group())) else {
         return FormationStep::Wait("this node has no vote".to_owned());
     };
+    if me.accepted().is_some_and(|own| is_rolled_back_founder(&value, &own)) {
+        let founder = value.voters.iter().find_map(|(_, addresses)| addresses.first());
+        return FormationStep::Contradict(format!(
+            "{} runs on a disk from before this node was added, and lacks the later writes; stop \
+             it, and start it again with an empty directory",
+            founder.map_or("another node", String::as_str)
+        ));
+    }
     let answers = |voter: VoterId| group().any(|node| node.voter() == Some(voter));
     let missing: Vec<_> = value.voters.iter().filter(|(voter, _)| !answers(*voter)).collect();
     let explain = || {
@@ -69,9 +79,25 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
     if let Some(from) = recorded.and_then(<[String]>::first).filter(|_| !is_here)
         && Some(from.as_str()) != previous_address
     {
-        return FormationStep::Move { from: from.clone() };
+        return FormationStep::Wait(format!(
+            "the group knows these files at {from}; if this node has moved and is no copy, set \
+             `previous_address`, or add it to the group at {}",
+            me.address
+        ));
     }
     let is_only_voter = recorded.is_some() && value.voters.len() == 1;
+    // Any other voter that was rolled back still needs a majority, which knows better.
+    let is_silent = |peer: &&String| {
+        let has_vote = |node: &Description| node.group == me.group && node.vote.is_some();
+        **peer != me.address && !others.get(*peer).is_some_and(has_vote)
+    };
+    if let Some(peer) = me.terms.peers.iter().find(is_silent).filter(|_| is_only_voter) {
+        return FormationStep::Wait(format!(
+            "this node knows no other member, but its disk may be from before the group has grown, \
+             and {}; if that is no member, remove it from the peers",
+            absence(peer, others)
+        ));
+    }
     if !is_only_voter && !at_own_address.iter().any(|node| node.process == me.process) {
         return FormationStep::Wait(if group().any(|node| node.process != me.process) {
             format!("the other nodes of the group cannot reach this node at {}", me.address)
@@ -92,6 +118,17 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
     FormationStep::Begin { voters: value.voters, membership }
 }
 
+/// Returns whether `other` proves that the only voter of `value` was rolled back to the time before
+/// its group grew, and has started an epoch there. A sole voter takes part in every change, so a
+/// new epoch of its own never has a lower version than a value of an earlier one. That does not
+/// hold after an administrator has forced a primary.
+pub(super) fn is_rolled_back_founder(value: &RegisterValue, other: &RegisterValue) -> bool {
+    value.voters.len() == 1
+        && value.config.accepted_loss.is_none()
+        && value.config.epoch.number > other.config.epoch.number
+        && value.config.version < other.config.version
+}
+
 fn newest_value<'a>(nodes: impl Iterator<Item = &'a Description>) -> Option<RegisterValue> {
     let values = nodes.filter_map(Description::accepted);
     values.max_by_key(|value| (value.config.epoch.number, value.config.version))
@@ -108,6 +145,9 @@ fn absence(address: &str, others: &Survey) -> String {
 
 #[cfg(test)]
 mod tests {
+    use outrigger_net::shard_config::AcceptedDataLoss;
+    use outrigger_wal::Lsn;
+
     use super::super::founding::tests::{empty, first, member, survey};
     use super::*;
 
@@ -162,6 +202,36 @@ mod tests {
 
         let moved = Description { address: "d".to_owned(), ..copy };
         assert_eq!(step(&moved, &survey([member("a", 1, true), original])), refuse);
-        assert_eq!(step(&moved, &others), FormationStep::Move { from: "b".to_owned() });
+        assert!(matches!(step(&moved, &others), FormationStep::Wait(_)), "the original is down");
+    }
+
+    /// Returns a member whose vote has accepted these voters in this epoch and version.
+    fn holding(address: &str, voters: usize, epoch: u64, version: u64) -> Description {
+        let (mut node, mut value) = (member(address, 1, true), first(1));
+        value.voters = value.voters.iter().take(voters).map(|(id, at)| (id, at.to_vec())).collect();
+        (value.config.epoch.number, value.config.version.0) = (epoch, version);
+        node.vote.as_mut().unwrap().accepted = value.encode().unwrap().to_vec();
+        node
+    }
+
+    #[test]
+    fn a_founder_from_before_the_growth_neither_starts_alone_nor_is_followed() {
+        let waits = |step| matches!(step, FormationStep::Wait(_));
+        let mut founder = holding("a", 1, 1, 2);
+        assert!(waits(step(&founder, &survey([]))));
+        assert!(waits(step(&founder, &survey([empty("b", 2), member("c", 2, true)]))));
+        founder.terms.peers.truncate(1);
+        assert!(!waits(step(&founder, &survey([]))), "nothing tells it of the others");
+
+        let (grown, other) = (holding("b", 3, 1, 9), holding("c", 3, 1, 9));
+        let others = survey([holding("a", 1, 2, 3), other]);
+        assert!(matches!(step(&grown, &others), FormationStep::Contradict(_)));
+        let (mut forced, old) = (holding("a", 1, 2, 3).accepted().unwrap(), grown.accepted());
+        let loss = AcceptedDataLoss { instance: forced.config.primary, epoch: 2, end: Lsn::ZERO };
+        forced.config.accepted_loss = Some(loss);
+        assert!(!is_rolled_back_founder(&forced, &old.unwrap()));
+        // The founder has restarted before it accepted the first value that names this node.
+        let others = survey([holding("a", 1, 2, 3)]);
+        assert!(matches!(step(&holding("b", 2, 1, 3), &others), FormationStep::Begin { .. }));
     }
 }

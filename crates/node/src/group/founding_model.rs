@@ -1,9 +1,9 @@
 //! A model check of the founding: three nodes take the shipped steps in every possible order.
 //!
-//! A node learns of each peer at a different moment, or not at all, so it may decide on answers that
-//! are out of date. A restart only forgets answers, which the model covers by letting a node wait
-//! for ever. A disk is lost at any moment, and every node keeps asking for a founding, as if the
-//! flag had stayed in its unit file.
+//! A node learns of each peer at a different moment, or not at all, so it may decide on answers
+//! that are out of date. A restart only forgets answers, which the model covers by letting a node
+//! wait for ever. A disk is lost at any moment, and every node keeps asking for a founding, as if
+//! the flag had stayed in its unit file.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

@@ -186,12 +186,81 @@ async fn a_copy_that_claims_the_address_of_its_original_does_not_disturb_the_gro
 }
 
 #[tokio::test]
+async fn files_at_another_address_take_part_only_after_an_administrator_has_added_them() {
+    let group = Group::new(4);
+    let (peers, path) = (&group.peers[..3], |name: &str| group.dir.path().join(name));
+    let open_member = |at| group.open_with(at, peers);
+    let (first, second, _third) = tokio::join!(open_member(0), open_member(1), open_member(2));
+    wait_for_in_sync(&first, 2).await;
+    second.shutdown().await.unwrap();
+    wait_for_in_sync(&first, 1).await;
+    copy_directory(&path("1"), &path("3"));
+    let moved = open(&group, 3, &group.peers[3..]).await;
+    wait_until_waiting(&moved, "is no copy").await;
+    first.add_node(&group.peers[3], true).await.unwrap();
+    wait_for_in_sync(&first, 2).await;
+    assert_eq!(first.shared.local.members().len(), 3);
+}
+
+/// Founds a group of one node, and lets it grow to three that have two writes. Then it shuts them
+/// down, and rolls the founder back to the time when it was alone with the first write.
+async fn group_with_a_rolled_back_founder() -> Group {
+    let group = Group::new(3);
+    let path = |name: &str| group.dir.path().join(name);
+    let founder = group.open_with(0, &group.peers[..1]).await;
+    assert_eq!(founder.write(add("a")).await, Ok(1));
+    founder.shutdown().await.unwrap();
+    copy_directory(&path("0"), &path("image"));
+    let founder = open(&group, 0, &group.peers[..1]).await;
+    let (second, third) = (group.open(1).await, group.open(2).await);
+    founder.add_node(&group.peers[1], true).await.unwrap();
+    founder.add_node(&group.peers[2], false).await.unwrap();
+    wait_for_in_sync(&founder, 2).await;
+    assert_eq!(founder.write(add("a")).await, Ok(2));
+    // In this order the mirror stays in sync, because the primary has no majority to remove it.
+    for node in [third, second, founder] {
+        node.shutdown().await.unwrap();
+    }
+    std::fs::remove_dir_all(path("0")).unwrap();
+    std::fs::rename(path("image"), path("0")).unwrap();
+    group
+}
+
+#[tokio::test]
+async fn a_founder_from_before_the_growth_of_its_group_learns_from_its_peers() {
+    let group = group_with_a_rolled_back_founder().await;
+    let founder = open(&group, 0, &group.peers).await;
+    wait_until_waiting(&founder, "before the group has grown").await;
+    let _others = (group.open(1).await, group.open(2).await);
+    assert_eq!(founder.write_once(7, 1, add("a")).await, Ok(3));
+}
+
+#[tokio::test]
+async fn a_rolled_back_founder_that_knows_no_peer_stops_for_good_when_a_member_reaches_it() {
+    let group = group_with_a_rolled_back_founder().await;
+    // With two starts, its epoch is higher than that of the real group.
+    let founder = open(&group, 0, &group.peers[..1]).await;
+    wait_for_role(&founder, NodeRole::Primary).await;
+    founder.shutdown().await.unwrap();
+    let founder = open(&group, 0, &group.peers[..1]).await;
+    wait_for_role(&founder, NodeRole::Primary).await;
+    let (second, _third) = (group.open(1).await, group.open(2).await);
+    let failed = tokio::time::timeout(Duration::from_secs(60), founder.failed()).await;
+    assert!(failed.unwrap().contains("was rolled back"));
+    founder.shutdown().await.unwrap();
+    wait_until_waiting(&open(&group, 0, &group.peers[..1]).await, "has lost its vote").await;
+    assert_eq!(second.write_once(7, 1, add("a")).await, Ok(3));
+}
+
+#[tokio::test]
 async fn a_directory_with_other_data_under_a_name_that_a_node_replaces_is_refused() {
     let group = Group::new(1);
-    for name in ["store", "wal", "rebuilding", "set-aside"] {
-        let dir = group.dir.path().join(format!("with-{name}"));
-        let notes = dir.join(name).join("notes");
-        std::fs::create_dir_all(dir.join(name)).unwrap();
+    let names =
+        ["store/a", "wal/a", "rebuilding/a", "set-aside/a", "release", "control-new", "lock"];
+    for (number, name) in names.into_iter().enumerate() {
+        let dir = group.dir.path().join(number.to_string());
+        let notes = dir.join(name);
+        std::fs::create_dir_all(notes.parent().unwrap()).unwrap();
         std::fs::write(&notes, "mine").unwrap();
         let opened = Node::<Counters>::open(founding_config(dir, &group.peers[0], &group.peers));
         assert!(opened.await.unwrap_err().to_string().contains("has other data"));

@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::NodeStatus;
 use super::config::NodeConfig;
 use super::directory::NodeFiles;
 use super::founding::InitError;
 use super::member::Member;
 use super::protocol::{self, Description, Survey, VoteState, describe_all};
+use super::{NodeStatus, blocking_task};
 use crate::data_dir;
 use crate::error::Error;
 use crate::rpc::RpcTarget;
@@ -107,6 +107,25 @@ impl LocalNode {
             self.status.send_if_modified(|status| status.set_config(Some(config)));
         }
         Some((reply.ok()?.encode().ok()?, request.from == config.primary))
+    }
+
+    /// Adopts the newer values that other votes of the group have accepted, as if their requests
+    /// had arrived late. A vote that was rolled back could otherwise decide with its old list of
+    /// voters.
+    pub(super) async fn catch_up(&self, others: &Survey) {
+        let Some(own) = self.acceptor() else { return };
+        let newer = others.values().filter_map(|node| {
+            let vote = Acceptor::join(node.group()?, node.voter()?, node.accepted()?).ok()?;
+            let is_newer = vote.accepted().config.version > own.accepted().config.version;
+            (vote.cluster() == own.cluster() && is_newer).then_some(vote)
+        });
+        let (newer, vote): (Vec<_>, _) = (newer.collect(), Arc::clone(&self.vote));
+        if !newer.is_empty()
+            && let Some(Err(error)) =
+                blocking_task(move || Some(vote.lock().as_mut()?.catch_up(&newer))).await
+        {
+            tracing::error!(%error, "this node's vote failed, and it no longer votes; restart it");
+        }
     }
 
     pub(super) fn set_member(&self, member: Weak<Member>) {

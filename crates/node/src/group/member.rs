@@ -21,15 +21,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::NodeRole;
 use super::config::NodeConfig;
-use super::formation::{Findings, FormationStep, Membership, next_step};
+use super::formation::{Findings, FormationStep, Membership, is_rolled_back_founder, next_step};
 use super::local_node::LocalNode;
 use super::protocol::{
     DESCRIBE_TIMEOUT, Description, MemberChange, NodeRequest, NodeResponse, Survey, ask,
     ask_to_describe, describe,
 };
 use super::requests::NodeRequests;
+use super::{NodeRole, blocking_task, directory};
 use crate::backup_service::{BackupThread, RequestDispatcher};
 use crate::error::Error;
 use crate::process::{close_replica, replica_error};
@@ -228,6 +228,10 @@ impl Member {
         if node.group.is_some() && node.group() != self.local.group() {
             return MemberStep::Refuse("the node belongs to another group");
         }
+        if node.accepted().is_some_and(|other| is_rolled_back_founder(value, &other)) {
+            self.abandon_old_files(address).await;
+            return MemberStep::Refuse("the primary was rolled back, and has stopped serving");
+        }
         let Some(voter) = node.voter() else {
             return MemberStep::Wait(
                 "the node has not found this group; name a running member among its peers",
@@ -246,20 +250,43 @@ impl Member {
         membership::admit(value, &node, added)
     }
 
-    /// Asks the primary to record this node, which replaces a member or has moved.
-    async fn rejoin(&self, others: &Survey) {
+    /// Fails a primary that was rolled back to the time when it was the only voter. Its vote has
+    /// forgotten promises, so it is discarded; otherwise the node would serve again after a
+    /// restart.
+    async fn abandon_old_files(&self, witness: &str) {
+        let (local, member) = (Arc::clone(&self.local), self.local.member());
+        let refusal = Error::Path {
+            path: local.config.data_dir.clone(),
+            cause: format!("was rolled back to before {witness} was added, and lacks later writes"),
+            advice: "move the directory away, and start the node again with the other members \
+                     among its peers",
+        };
+        blocking_task(move || {
+            local.close_vote();
+            if let Err(error) = directory::discard_vote(&local.config.data_dir) {
+                tracing::error!(%error, "this node may serve old data again; do not restart it");
+            }
+            let closed = member.map(|member| member.close());
+            tracing::info!(?closed, "closed the node");
+            local.fail(refusal.to_string());
+        })
+        .await;
+    }
+
+    /// Asks the primary to record this node, which replaces a member or has moved. Returns why the
+    /// primary refuses, if it does.
+    async fn rejoin(&self, others: &Survey) -> Option<String> {
         let change = MemberChange::Rejoin { address: self.local.config.address.clone() };
-        if self.is_serving() {
-            let changed = self.change_members(&change).await;
-            return tracing::debug!(?changed, "recorded the new address of this primary");
-        }
-        let mut group = others.iter().filter(|(_, node)| node.group() == self.local.group());
-        let primary = group.find(|(_, node)| node.is_serving);
-        if let Some(primary) = primary.and_then(|(address, node)| node.target(address)) {
-            let request = NodeRequest::Change(change);
-            let answer = timeout(self.local.config.write_timeout(), ask(&primary, &request)).await;
-            tracing::debug!(?answer, "asked the primary to record this node");
-        }
+        let answer = if self.is_serving() {
+            self.change_members(&change).await
+        } else {
+            let mut group = others.iter().filter(|(_, node)| node.group() == self.local.group());
+            let (address, primary) = group.find(|(_, node)| node.is_serving)?;
+            let (primary, request) = (primary.target(address)?, NodeRequest::Change(change));
+            timeout(self.local.config.write_timeout(), ask(&primary, &request)).await.ok()?.ok()?
+        };
+        tracing::debug!(?answer, "asked the primary to record this node");
+        if let NodeResponse::Refused(reason) = answer { Some(reason) } else { None }
     }
 
     /// Asks the others in the group whom they reach at the address of this node.
@@ -293,20 +320,21 @@ impl Member {
                     advice: "the node takes no part in the group until then",
                 });
             }
-            FormationStep::Move { from } => {
+            FormationStep::Contradict(reason) => {
                 self.rejoin(&others).await;
-                format!("this node has moved from {from}, and waits for a primary to record that")
+                reason
             }
             FormationStep::Begin { voters, membership } => {
+                self.local.catch_up(&others).await;
                 // Repeated, because more nodes may answer by now.
                 self.begin(voters, membership, &others);
                 match membership {
                     Membership::Confirmed => return Ok(None),
                     Membership::Presumed => "no majority of the group answers".to_owned(),
-                    Membership::Missing => {
-                        self.rejoin(&others).await;
-                        "this node waits for a primary to record it as a member".to_owned()
-                    }
+                    Membership::Missing => match self.rejoin(&others).await {
+                        Some(reason) => format!("the primary does not record this node: {reason}"),
+                        None => "this node waits for a primary to record it as a member".to_owned(),
+                    },
                 }
             }
         };

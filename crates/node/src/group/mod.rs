@@ -57,7 +57,6 @@ use std::time::Duration;
 use outrigger_archive::{ArchiveError, ArchiveStatus};
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::runtime::{ReadLevel, ReplicaError, RequestPort};
-use outrigger_replica::store::StateStore;
 use outrigger_wal::ClusterId;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -122,7 +121,7 @@ pub struct NodeStatus {
     pub in_sync: usize,
     /// Why the log cannot grow, as text for people. Writes wait until the disk has space again.
     pub disk_full: Option<String>,
-    /// Why the node's latest periodic snapshot could not be read back. The node keeps serving, but
+    /// Why the node's latest snapshot could not be read back. The node keeps serving, but
     /// its log grows until a snapshot succeeds.
     pub snapshot_refused: Option<String>,
     /// Why this node has failed, as text for people.
@@ -361,7 +360,7 @@ impl<S: ReplicatedState> Node<S> {
     pub async fn take_snapshot(&self) -> Result<(), ReplicaError> {
         let closed = || ReplicaError::Down("this node has no open replica".to_owned());
         let running = self.shared.running().ok_or_else(closed)?;
-        blocking_task(move || running.store.checkpoint()).await?;
+        blocking_task(move || running.member.replica.checkpoint(&*running.store)).await?;
         Ok(())
     }
 
@@ -459,7 +458,10 @@ impl<S: ReplicatedState> Shared<S> {
                 Attempt::Replied(reply) => return Ok(reply),
                 Attempt::ReplyLost(reason) => return Err(WriteError::InDoubt { reason }),
                 Attempt::SessionEnded => return Err(WriteError::SessionEnded),
-                Attempt::NotWritten(reason) => reason,
+                Attempt::InvalidCommand(reason) if !may_be_written => {
+                    return Err(WriteError::InvalidCommand { reason });
+                }
+                Attempt::NotWritten(reason) | Attempt::InvalidCommand(reason) => reason,
                 Attempt::InDoubt(reason) => {
                     may_be_written = true;
                     reason
@@ -495,6 +497,7 @@ impl<S: ReplicatedState> Shared<S> {
             },
             NodeResponse::ReplyLost(reason) => Attempt::ReplyLost(reason),
             NodeResponse::SessionEnded => Attempt::SessionEnded,
+            NodeResponse::Refused(reason) => Attempt::InvalidCommand(reason),
             NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
             NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
             _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),

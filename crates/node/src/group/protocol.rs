@@ -82,7 +82,7 @@ pub(super) enum NodeResponse {
     SessionEnded,
     /// The members, or their roles, are as requested.
     Changed,
-    /// They cannot change in this way.
+    /// They cannot change in this way, or the command of a write cannot be decoded.
     Refused(String),
     Report(NodeReport),
 }

@@ -52,6 +52,7 @@ async fn a_rolled_back_mirror_does_not_serve_and_says_why_until_its_primary_retu
     wait_for_in_sync(&first, 2).await;
     second.shutdown().await.unwrap();
     assert_eq!(first.write(add("a")).await, Ok(1));
+    wait_for_in_sync(&first, 1).await;
     copy_directory(&path("1"), &path("image"));
     let second = group.open(1).await;
     wait_for_in_sync(&first, 2).await;

@@ -74,6 +74,7 @@ impl<S: ReplicatedState> NodeService for Running<S> {
                 },
                 Attempt::ReplyLost(reason) => NodeResponse::ReplyLost(reason),
                 Attempt::SessionEnded => NodeResponse::SessionEnded,
+                Attempt::InvalidCommand(reason) => NodeResponse::Refused(reason),
                 Attempt::NotWritten(reason) => NodeResponse::NotWritten(reason),
                 Attempt::InDoubt(reason) => NodeResponse::InDoubt(reason),
             }

@@ -11,8 +11,6 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::admin::GroupState;
-use super::protocol::NodeResponse;
-use super::requests::NodeService;
 use super::{InitError, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 use crate::state_machine::StateMachine;
 
@@ -497,11 +495,59 @@ async fn a_group_serves_again_after_all_nodes_have_moved() {
 #[tokio::test]
 async fn a_command_that_cannot_be_decoded_is_not_written() {
     let group = Group::new(3);
-    let (first, _second, _third) = tokio::join!(group.open(0), group.open(1), group.open(2));
-    assert_eq!(first.write(add("a")).await, Ok(1));
-    let garbage = first.shared.running().unwrap().write_encoded(None, vec![0xFF; 3]).await;
-    assert!(matches!(garbage, NodeResponse::NotWritten(_)), "{garbage:?}");
-    assert_eq!(first.write(add("a")).await, Ok(2));
+    let [first, _second, third] = open_notes(&group).await;
+    assert_eq!(first.write(Note::Set(Some(Some(1)))).await, Ok(1));
+    for node in [&first, &third] {
+        let written = node.write(Note::Json(serde_json::json!({ "a": 1 }))).await;
+        assert!(matches!(written, Err(WriteError::InvalidCommand { .. })), "{written:?}");
+    }
+    assert_eq!(third.write(Note::Set(None)).await, Ok(2));
+}
+
+#[tokio::test]
+async fn the_status_tells_whether_the_latest_snapshot_was_refused() {
+    let group = Group::new(3);
+    let [first, _second, _third] = open_notes(&group).await;
+    let mut status = first.status();
+    for (value, is_refused) in [(Some(None), true), (None, false)] {
+        first.write(Note::Set(value)).await.unwrap();
+        assert_eq!(first.take_snapshot().await.is_err(), is_refused);
+        status.wait_for(|it| it.snapshot_refused.is_some() == is_refused).await.unwrap();
+    }
+}
+
+/// A state machine whose commands and states can be beyond their encodings.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Notes {
+    count: u64,
+    last: Option<Option<u8>>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Note {
+    Set(Option<Option<u8>>),
+    Json(serde_json::Value),
+}
+
+impl StateMachine for Notes {
+    type Command = Note;
+    type Reply = u64;
+
+    fn apply(&mut self, note: Note) -> u64 {
+        if let Note::Set(value) = note {
+            self.last = value;
+        }
+        self.count += 1;
+        self.count
+    }
+}
+
+async fn open_notes(group: &Group) -> [Node<Notes>; 3] {
+    let open = async |at: usize| {
+        let dir = group.dir.path().join(at.to_string());
+        Node::open(founding_config(dir, &group.peers[at], &group.peers)).await.unwrap()
+    };
+    [open(0).await, open(1).await, open(2).await]
 }
 
 #[test]

@@ -32,6 +32,17 @@ pub enum WriteError {
          a new session"
     )]
     SessionEnded,
+    /// The command cannot be encoded, or the primary cannot decode it. Nothing was written, and
+    /// repeating the write does not help.
+    #[error(
+        "the command cannot be encoded and decoded again ({reason}); a command cannot contain \
+         `serde_json::Value`, untagged enums or flattened fields, and the primary's release has to \
+         know it"
+    )]
+    InvalidCommand {
+        /// What the codec has reported.
+        reason: String,
+    },
     /// The command is too large, so it can never be written.
     #[error("the command has {bytes} bytes, more than {MAX_MESSAGE_BYTES}")]
     TooLarge {
@@ -46,7 +57,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 1_000_000;
 /// Encodes a command.
 pub(crate) fn encode_command(command: &impl Serialize) -> Result<Vec<u8>, WriteError> {
     let encoded = encode_message(command)
-        .map_err(|error| WriteError::NotWritten { reason: error.to_string() })?;
+        .map_err(|error| WriteError::InvalidCommand { reason: error.to_string() })?;
     let bytes = encoded.len();
     if bytes > MAX_MESSAGE_BYTES { Err(WriteError::TooLarge { bytes }) } else { Ok(encoded) }
 }
@@ -57,6 +68,7 @@ pub(crate) enum Attempt<R> {
     /// The command took effect, but its reply is lost. Repeating it does not help.
     ReplyLost(String),
     SessionEnded,
+    InvalidCommand(String),
     NotWritten(String),
     InDoubt(String),
 }
@@ -72,7 +84,7 @@ pub(crate) async fn write<S: ReplicatedState>(
 ) -> Attempt<S::Reply> {
     let (ticket, record) = match S::replies(store).prepare::<S::Command>(name, command) {
         Ok(prepared) => prepared,
-        Err(error) => return Attempt::NotWritten(error.to_string()),
+        Err(error) => return Attempt::InvalidCommand(error.to_string()),
     };
     let pending = match replica.append(&record) {
         Ok(pending) => pending,

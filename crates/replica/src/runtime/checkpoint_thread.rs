@@ -115,8 +115,7 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
         match result {
             Ok(at) => shared.on_checkpoint(at),
             Err(error @ StoreError::UnreadableSnapshot { .. }) => {
-                tracing::error!("{error}");
-                shared.on_checkpoint_refused(error.to_string());
+                shared.on_checkpoint_refused(&error)
             }
             Err(StoreError::DiskFull { .. }) => {
                 drop(shared);

@@ -60,7 +60,7 @@ pub use crate::core::{
     SwitchoverRequest, SyncLevel,
 };
 use crate::core::{BackupGrant, BackupRefused, CoreOptions, Counters, Event, Input, Role};
-use crate::store::StateStore;
+use crate::store::{StateStore, StoreError};
 use crate::transfer::UnrepairedRange;
 use driver::Shared;
 
@@ -541,6 +541,23 @@ impl Replica {
     /// log. Log from there on is retained when this returns.
     pub fn retain_log(&self, reason: RetainReason, from: Option<Lsn>) -> Lsn {
         self.shared.retain_log(reason, from)
+    }
+
+    /// Writes a checkpoint of this replica's `store` on the calling thread, and shows the outcome
+    /// in [`Status::checkpoint_refused`].
+    ///
+    /// # Errors
+    /// Those of [`StateStore::checkpoint`].
+    pub fn checkpoint(&self, store: &dyn StateStore) -> Result<(), StoreError> {
+        match store.checkpoint() {
+            Ok(_) => self.shared.on_checkpoint(store.checkpointed()),
+            Err(error @ StoreError::UnreadableSnapshot { .. }) => {
+                self.shared.on_checkpoint_refused(&error);
+                return Err(error);
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Marks the store as corrupt from now on. [`ReplicaOptions::store_corruption`] describes the

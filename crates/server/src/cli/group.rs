@@ -88,7 +88,7 @@ impl Group {
             }
             Verb::RemoveNode { address } => {
                 runtime.block_on(state.remove_node(address.clone(), limit))?;
-                format!("{address} is no member")
+                format!("{address} was removed from the group")
             }
         };
         Page::default().remark("notes", done).print(self.json)?;
@@ -113,9 +113,17 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
     }
     let members = &state.newest.members;
     let voting = state.reports().filter(|node| members.contains(&node.address)).count();
+    let reports = members.iter().filter_map(|address| state.nodes.get(address)?.as_ref().ok());
+    let emptied = reports.filter(|node| node.group().is_none()).count();
     if state.newest.group().is_none() {
         let advice = "if they are new, found a group with `outrigger group init`";
         warnings.push(format!("these nodes are empty; {advice}"));
+    } else if emptied * 2 >= members.len() {
+        warnings.push(format!(
+            "{emptied} of {} members have lost their files, so no primary can start; mount their \
+             disks, or call `Node::force_primary` on a node that has the data",
+            members.len()
+        ));
     } else if voting <= members.len() / 2 {
         warnings.push(format!(
             "{voting} of {} nodes answer, so nothing fails over and writes may wait; start the \
@@ -144,6 +152,9 @@ fn problem(
     report: &Result<NodeReport, String>,
 ) -> Option<String> {
     match report {
+        Err(cause) if state.newest.group().is_none() => {
+            Some(format!("does not answer: {cause}; a founding needs every peer, so start it"))
+        }
         Err(cause) => Some(format!(
             "does not answer: {cause}; start it, or remove it with `outrigger group remove-node \
              {address}`"
@@ -154,10 +165,13 @@ fn problem(
             node.group().unwrap_or_default()
         )),
         Ok(NodeReport { trouble: Some(cause), .. }) => Some(format!("cannot write: {cause}")),
-        Ok(_) if !state.newest.members.contains(address) => {
+        Ok(node) if !state.newest.members.contains(address) && node.group().is_none() => {
             Some(format!("is no member; add it with `outrigger group add-node {address}`"))
         }
         Ok(NodeReport { waiting: Some(reason), .. }) => Some(format!("is waiting: {reason}")),
+        Ok(_) if !state.newest.members.contains(address) => {
+            Some(format!("is no member; add it with `outrigger group add-node {address}`"))
+        }
         Ok(node) if node.role == NodeRole::Starting => Some("is starting; wait for it".to_owned()),
         Ok(_) if state.newest.replicas.get(address) == Some(&false) => {
             Some("is not in sync, so it cannot take over; it catches up by itself".to_owned())
@@ -180,7 +194,8 @@ fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
         _ => "starting",
     });
     let report = report.filter(|node| !is_stranger(state, node));
-    let in_sync = state.newest.replicas.get(address).copied();
+    let is_empty = report.is_some_and(|node| node.group().is_none());
+    let in_sync = state.newest.replicas.get(address).map(|in_sync| *in_sync && !is_empty);
     let cells = [
         in_sync.map(Cell::from),
         report.map(|node| node.epoch.into()),

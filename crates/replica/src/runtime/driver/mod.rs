@@ -524,8 +524,9 @@ impl Shared {
         self.push(Input::Checkpointed(at));
     }
 
-    pub(super) fn on_checkpoint_refused(&self, reason: String) {
-        self.status.lock().checkpoint_refused = Some(reason);
+    pub(super) fn on_checkpoint_refused(&self, error: &crate::store::StoreError) {
+        tracing::error!("{error}");
+        self.status.lock().checkpoint_refused = Some(error.to_string());
         self.notify_status();
     }
 
