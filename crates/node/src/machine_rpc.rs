@@ -51,6 +51,8 @@ pub struct MachineReport {
     pub incarnation: u128,
     /// Why the machine stays out of its cluster, if it does.
     pub stays_out: Option<String>,
+    /// Whether another machine has answered as its host.
+    pub is_copy: bool,
     /// What the addresses of the requested host mean on this machine.
     pub resolved: Vec<IpAddr>,
     /// The agents of the cluster that answer at the addresses which this one has recorded.

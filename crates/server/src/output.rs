@@ -84,9 +84,8 @@ pub fn announce(address: SocketAddr) {
 /// Standard input is not a terminal.
 pub fn confirm(question: &str) -> Result<bool, Error> {
     if !io::stdin().is_terminal() {
-        return Err(Error::Option {
-            option: "-a",
-            cause: "nothing was done: cannot ask for confirmation without a terminal; use -a to \
+        return Err(Error::Denied {
+            text: "nothing was done: cannot ask for confirmation without a terminal; use -a to \
                     skip the question"
                 .to_owned(),
         });

@@ -23,6 +23,11 @@ fn history_is_given_up_only_after_a_plan_and_a_confirmation() {
     assert!(cluster.ask("backup configure --keep 30d").ok().contains("it keeps 30days"));
     cluster.ask("backup configure --keep 1h -a").ok();
     assert_eq!(keep_seconds(), 3600);
+
+    // It may be an earlier archive of this cluster, which only the hosts can read.
+    let refused = cluster.ask("backup configure --archive file:///backups/earlier");
+    assert!(refused.out.contains("cannot be read from here"), "{}", refused.out);
+    assert!(refused.error(2).contains("use -a"));
 }
 
 #[test]

@@ -123,9 +123,50 @@ fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
     let readdress = "start --cluster copy.toml --readdress --timeout 10";
     cluster.expect_refusal(readdress, "still answers at its old address");
     cluster.expect_refusal("start --cluster cluster.toml --new-id", "is not a copy");
+    // The copies have kept the addresses of a second network, which lead to production from here.
+    let file = |name: &str| std::fs::read_to_string(cluster.path(name)).unwrap();
+    let (copy, original) = (file("copy.toml"), file("cluster.toml"));
+    let with_both = |(new, old): (&str, &str)| match (
+        new.strip_prefix("agent = "),
+        old.strip_prefix("agent = "),
+    ) {
+        (Some(new), Some(old)) => format!("agent = [{new}, {old}]\n"),
+        _ => format!("{new}\n"),
+    };
+    let shared: String = copy.lines().zip(original.lines()).map(with_both).collect();
+    std::fs::write(cluster.path("shared.toml"), shared).unwrap();
+    cluster.expect_refusal("start --cluster shared.toml --new-id -a", "of the original");
+    cluster.expect_refusal("restart --cluster shared.toml -a", "stays out");
+    // The environment names production's coordinator.
+    for command in ["state", "start", "restart -a", "restart --content 0 -a", "recover -a"] {
+        cluster.expect_refusal(&format!("{command} --cluster copy.toml"), "stays out");
+    }
     cluster.write(20);
     cluster.wait_in_sync();
     assert_eq!(cluster.state().unwrap()["cluster"], before["cluster"]);
+}
+
+#[test]
+fn the_file_of_another_cluster_changes_nothing_in_production() {
+    let mut cluster = production();
+    let mut test = Hosts::new((3, 3), &format!("{PATIENT}\n{STANDBY}"));
+    let file = test.path("cluster.toml").display().to_string();
+    let commands = ["restart -a --cluster", "add-mirrors -a --cluster", "expand -a"];
+    for command in commands {
+        cluster.expect_refusal(&format!("{command} {file}"), "none of the agents");
+    }
+    (1..=3).for_each(|host| test.start_agent(host));
+
+    // One address of production was left in the file.
+    let (own, foreign) = (test.localize("sdw3:"), cluster.localize("sdw3:"));
+    let (own, foreign) = (own.trim_end_matches(':'), foreign.trim_end_matches(':'));
+    test.shell(&format!("sed s/{own}/{foreign}/ cluster.toml > mixed.toml")).ok();
+    test.expect_refusal("init mixed.toml -a --timeout 10", "belongs to cluster");
+
+    test.ask("init cluster.toml -a").ok();
+    cluster.expect_refusal(&format!("restart -a --cluster {file}"), "belongs to cluster");
+    cluster.write(20);
+    cluster.wait_in_sync();
 }
 
 /// Sockets at the addresses that a cluster has left.
@@ -172,6 +213,7 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     let (archive, old_addresses) = (cluster.shell(list).ok(), OldAddresses::watch(&old));
     (1..=3).for_each(|host| cluster.start_agent(host));
 
+    cluster.expect_refusal("start --cluster copy.toml --new-id", "use -a");
     let mut copy = situation("Copy a cluster");
     copy.run(&mut cluster, "--new-id");
     copy.run(&mut cluster, "recover -a");
@@ -222,7 +264,7 @@ async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the
 
     cluster.shell("mkdir -p /data/other && touch /data/other/photo").ok();
     let rebuild = "rebuild-catalog --cluster cluster.toml --force -a";
-    cluster.expect_refusal(&format!("{rebuild} --data-dir /data/other"), "/data/other");
+    cluster.expect_refusal(&format!("{rebuild} --data-dir /data/other"), "the agent of host");
     cluster.ask(rebuild).ok();
     cluster.write(20);
     cluster.assert_all_rows();

@@ -83,6 +83,7 @@ fn no_password_in_a_url_is_printed_or_logged() {
         format!("{s3} AWS_ENDPOINT_URL=http://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
         format!("{s3} AWS_ENDPOINT_URL=http://user:a/HUSH@127.0.0.1:1 {list} s3://a/b"),
         format!("{s3} AWS_ENDPOINT_URL_S3=https://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
+        format!("{s3} AWS_ENDPOINT_URL=user:HUSH@localhost:1 {list} s3://a/b"),
         format!("{s3} AWS_PROXY_URL=http://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
         format!("{azure} AZURE_STORAGE_ENDPOINT=http://user:HUSH@127.0.0.1:1 {list} az://a/b"),
         format!("{list} s3://id:a/HUSH@bucket/prefix"),

@@ -105,6 +105,10 @@ fn s3_builder() -> Result<AmazonS3Builder> {
     // As for those tools, an endpoint with http:// is consent to plaintext.
     Ok(match builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
         Some(endpoint) if endpoint.starts_with("http://") => builder.with_allow_http(true),
+        // The client would panic. The value is not shown, because it may hold a password.
+        Some(endpoint) if !endpoint.starts_with("https://") => {
+            return Err("the endpoint of S3 must begin with http:// or https://".into());
+        }
         _ => builder,
     })
 }

@@ -150,7 +150,8 @@ pub enum CatalogRecoveryError {
     /// A replica knows of a newer configuration than any replica that reported.
     #[error(
         "content {shard}: {instance} knows of version {} (epoch {epoch}), but the newest \
-         configuration that was found is version {}: start the agents of all its hosts",
+         configuration that was found is version {}: start the agents of all its hosts. If they \
+         all run, that instance has followed a copy of its primary: move its data directory aside",
         heard.0, newest.0
     )]
     NewerVersionKnown {

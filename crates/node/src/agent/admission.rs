@@ -5,16 +5,22 @@
 //! IP addresses. So a machine that has lost those needs evidence that the host has really moved.
 //! The silence of the original is none, because it may be rebooting.
 
+use std::net::IpAddr;
+
 /// What an agent has found out about its machine, after it missed a recorded address.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Evidence {
-    /// Whether the machine has another one of the recorded addresses, as when one network is down.
-    pub(super) has_recorded_address: bool,
+pub(crate) struct Evidence {
+    /// Where another agent has answered as this host, now or earlier.
+    pub(super) original: Option<String>,
     /// Whether an address of the host in the catalog resolves to this machine, here.
     pub(super) has_catalog_address: bool,
-    /// Where another agent answers as this host.
-    pub(super) original: Option<String>,
-    /// One entry for each other host.
+    /// Whether one still resolves to an address that this machine has lost.
+    pub(super) is_expected_elsewhere: bool,
+    /// Whether the machine has another recorded address, and no new one from which it would reach
+    /// the lost ones. A copy in that state cannot reach its original yet.
+    pub(super) only_lacks_a_network: bool,
+    /// One entry for each other host. If the machine is expected elsewhere, they are asked only
+    /// from its addresses in the catalog, so that an answer proves that those lead here.
     pub(super) witnesses: Vec<Witness>,
 }
 
@@ -23,6 +29,8 @@ pub(super) struct Evidence {
 pub(super) enum Witness {
     /// Its agent does not answer.
     Silent,
+    /// Its own machine is known to be a copy.
+    Copy,
     /// They lead to another machine.
     Denies,
     /// They lead to this machine. An agent that stays out itself may be a copy as well.
@@ -33,25 +41,45 @@ pub(super) enum Witness {
 pub(super) fn objection(evidence: &Evidence) -> Option<String> {
     let Evidence { witnesses, .. } = evidence;
     if let Some(address) = &evidence.original {
-        return Some(format!("another machine answers as this host at {address}"));
+        return Some(format!("another machine has answered as this host at {address}"));
     }
-    if evidence.has_recorded_address {
+    if evidence.only_lacks_a_network {
         return None;
     }
-    if !evidence.has_catalog_address {
-        return Some("the addresses in the catalog lead elsewhere".to_owned());
-    }
-    if witnesses.contains(&Witness::Denies) {
-        return Some("its name leads elsewhere on other hosts".to_owned());
-    }
-    let is_confirmed = witnesses.contains(&Witness::Confirms { stays_out: false })
-        || !witnesses.contains(&Witness::Silent);
-    (!is_confirmed).then(|| "too few hosts confirm that its name leads here".to_owned())
+    let has_member = witnesses.contains(&Witness::Confirms { stays_out: false });
+    let reason = if !evidence.has_catalog_address {
+        "the addresses in the catalog lead elsewhere"
+    } else if witnesses.contains(&Witness::Denies) {
+        "its name leads elsewhere on other hosts"
+    } else if has_member {
+        return None;
+    } else if witnesses.contains(&Witness::Copy) {
+        "the machines around it are copies"
+    } else if evidence.is_expected_elsewhere {
+        "no host that takes part answers in the network that it still has"
+    } else if witnesses.contains(&Witness::Silent) {
+        "too few hosts confirm that its name leads here"
+    } else {
+        // All hosts have moved with their names, as after a power failure under DHCP.
+        return None;
+    };
+    Some(reason.to_owned())
+}
+
+/// Returns whether an address belongs to a network in which the machine has lost its own. The
+/// netmask went with the address, so the longest common prefix decides.
+pub(super) fn is_in_lost_network(ip: IpAddr, kept: &[IpAddr], missing: &[IpAddr]) -> bool {
+    let common_bits = |own: &IpAddr| match (ip, *own) {
+        (IpAddr::V4(ip), IpAddr::V4(own)) => Some((ip.to_bits() ^ own.to_bits()).leading_zeros()),
+        (IpAddr::V6(ip), IpAddr::V6(own)) => Some((ip.to_bits() ^ own.to_bits()).leading_zeros()),
+        _ => None,
+    };
+    missing.iter().filter_map(common_bits).max() > kept.iter().filter_map(common_bits).max()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Witness::{Confirms, Denies, Silent};
+    use super::Witness::{Confirms, Copy, Denies, Silent};
     use super::*;
 
     const MEMBER: Witness = Confirms { stays_out: false };
@@ -61,15 +89,36 @@ mod tests {
         Evidence { has_catalog_address: true, witnesses: witnesses.to_vec(), ..Evidence::default() }
     }
 
+    /// The machine has its address in one network, and a new one that leads into the other.
+    fn half_moved(witnesses: &[Witness]) -> Evidence {
+        Evidence { is_expected_elsewhere: true, ..renamed(witnesses) }
+    }
+
     #[test]
     fn a_copy_stays_out_whatever_its_names_mean() {
         assert!(objection(&Evidence::default()).is_some());
-        for witnesses in [[Denies, MEMBER], [Silent, Silent], [MOVED, Silent], [MOVED, Denies]] {
+        let around = [[Denies, MEMBER], [Silent, Silent], [MOVED, Silent], [MOVED, Denies]];
+        for witnesses in around.into_iter().chain([[MOVED, Copy]]) {
             assert!(objection(&renamed(&witnesses)).is_some(), "{witnesses:?}");
         }
         let original = Some("10.0.0.1:7070".to_owned());
-        let beside = Evidence { original, has_recorded_address: true, ..renamed(&[MOVED, MOVED]) };
+        let beside = Evidence { original, only_lacks_a_network: true, ..renamed(&[MEMBER]) };
         assert!(objection(&beside).is_some());
+    }
+
+    #[test]
+    fn copies_that_keep_the_addresses_of_one_network_stay_out_while_their_originals_are_silent() {
+        for witnesses in [&[MOVED, MOVED][..], &[Silent, Silent], &[]] {
+            assert!(objection(&half_moved(witnesses)).is_some(), "{witnesses:?}");
+        }
+    }
+
+    #[test]
+    fn only_addresses_near_the_lost_one_count_as_its_network() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let is_lost = |text| is_in_lost_network(ip(text), &[ip("10.0.2.1")], &[ip("10.0.1.1")]);
+        let addresses = ["10.0.1.1", "10.0.1.200", "10.0.2.7", "192.168.0.1", "fd00::1"];
+        assert_eq!(addresses.map(is_lost), [true, true, false, false, false]);
     }
 
     #[test]
@@ -77,7 +126,8 @@ mod tests {
         for witnesses in [&[MEMBER, Silent][..], &[MOVED, MOVED], &[]] {
             assert_eq!(objection(&renamed(witnesses)), None, "{witnesses:?}");
         }
-        let one_network = Evidence { has_recorded_address: true, ..Evidence::default() };
+        assert_eq!(objection(&half_moved(&[MEMBER, Silent])), None);
+        let one_network = Evidence { only_lacks_a_network: true, ..Evidence::default() };
         assert_eq!(objection(&one_network), None);
     }
 }

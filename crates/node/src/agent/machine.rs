@@ -5,7 +5,7 @@
 //! but starts no process and does not vote.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -16,9 +16,10 @@ use outrigger_cluster::catalog::{CatalogBackup, CatalogState};
 use outrigger_net::transport::{Resolver, join_address, split_address};
 use outrigger_replica::runtime::Replica;
 use outrigger_wal::ClusterId;
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::admission::{Evidence, Witness, objection};
+use super::admission::{Evidence, Witness, is_in_lost_network, objection};
 use crate::agent_rpc::AgentTarget;
 use crate::archive::{InstanceArchive, load, save};
 use crate::error::Error;
@@ -30,6 +31,24 @@ use crate::machine_rpc::{
 use crate::process::replica_error;
 
 const FILE_NAME: &str = "machine.json";
+/// Addresses that are reserved for documentation, so that only a default route leads to them.
+const ELSEWHERE: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+/// The contents of [`FILE_NAME`].
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+struct Record {
+    /// The addresses of this host that the machine had when it last took part.
+    addresses: BTreeSet<IpAddr>,
+    /// The addresses from which it took its default routes then, as in a management network.
+    default_sources: BTreeSet<IpAddr>,
+    /// The addresses that its processes must not contact until it has all of its own again.
+    withheld: BTreeSet<String>,
+    /// Where another machine has answered as this host. This outlasts that machine's silence.
+    original: Option<String>,
+}
 
 #[derive(Clone)]
 pub(super) struct Machine {
@@ -37,8 +56,7 @@ pub(super) struct Machine {
     /// The IP addresses on which the agent listens.
     listen: Vec<IpAddr>,
     incarnation: u128,
-    /// The addresses of this host that the machine had when it last took part.
-    recorded: BTreeSet<IpAddr>,
+    recorded: Record,
     stays_out: Option<String>,
     cluster: ClusterId,
     host: String,
@@ -70,8 +88,54 @@ impl Machine {
     }
 
     /// Takes the result of [`Self::examine`].
-    pub(super) fn set_objection(&mut self, objection: Option<String>) {
-        let recorded: Vec<_> = self.recorded.iter().map(IpAddr::to_string).collect();
+    pub(super) fn judge(&mut self, evidence: Option<&Evidence>) {
+        let original = evidence.and_then(|evidence| evidence.original.clone());
+        let objection = evidence.and_then(objection);
+        let is_unproven = objection.is_none() && evidence.is_some_and(|it| it.only_lacks_a_network);
+        let saved = self.set_record(Record { original, ..self.recorded.clone() });
+        if let Err(error) = saved.and_then(|()| self.withhold_lost_network(is_unproven)) {
+            tracing::warn!(%error, "what is known of this machine is not saved; check the disk");
+        }
+        self.set_objection(objection);
+    }
+
+    /// Keeps the processes of a machine that lacks a network away from it, because a copy looks the
+    /// same until it gets a new address there. That ends when the recorded address is back.
+    fn withhold_lost_network(&mut self, is_unproven: bool) -> Result<(), Error> {
+        let (kept, missing) = self.kept_and_missing();
+        if missing.is_empty() && !self.recorded.withheld.is_empty() {
+            known_addresses::retire(&self.dir, BTreeSet::new(), &self.recorded.withheld)?;
+            self.set_record(Record { withheld: BTreeSet::new(), ..self.recorded.clone() })?;
+        } else if is_unproven {
+            let is_lost = |address: &String| {
+                let resolved = Resolver::system().last_known(address).unwrap_or_default();
+                !resolved.is_empty()
+                    && resolved.iter().all(|at| is_in_lost_network(at.ip(), &kept, &missing))
+            };
+            let mut withheld = self.recorded.withheld.clone();
+            withheld.extend(addresses_in_use(&self.rows).into_iter().filter(is_lost));
+            // ORDER: they are recorded first, so that a crash cannot leave them retired for good.
+            self.set_record(Record { withheld: withheld.clone(), ..self.recorded.clone() })?;
+            known_addresses::retire(&self.dir, withheld, &BTreeSet::new())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the recorded addresses that the machine has, and those that it lacks.
+    fn kept_and_missing(&self) -> (Vec<IpAddr>, Vec<IpAddr>) {
+        self.recorded.addresses.iter().partition(|ip| self.has(**ip))
+    }
+
+    fn set_record(&mut self, record: Record) -> Result<(), Error> {
+        if record != self.recorded {
+            save(&self.dir.join(FILE_NAME), &record)?;
+            self.recorded = record;
+        }
+        Ok(())
+    }
+
+    fn set_objection(&mut self, objection: Option<String>) {
+        let recorded: Vec<_> = self.recorded.addresses.iter().map(IpAddr::to_string).collect();
         let reason = objection.map(|objection| {
             format!(
                 "this machine stays out of the cluster: host {} was at {}, and {objection}. If it \
@@ -89,26 +153,31 @@ impl Machine {
         self.stays_out = reason;
     }
 
-    /// Returns why the machine must stay out, if it must. Only a machine that lacks a recorded
-    /// address asks other agents, and it gives them no orders.
-    pub(super) async fn examine(self) -> Option<String> {
+    /// Looks into why the machine lacks a recorded address; `None` if it has them all. It asks
+    /// other agents, but gives them no orders.
+    pub(super) async fn examine(self) -> Option<Evidence> {
         let host = self.rows.hosts.get(&self.host)?;
-        let missing: Vec<_> = self.recorded.iter().filter(|ip| !self.has(**ip)).copied().collect();
+        let (kept, missing) = self.kept_and_missing();
         if missing.is_empty() {
             return None;
         }
+        let in_catalog = resolve(host);
+        let claimed: Vec<_> = in_catalog.iter().copied().filter(|ip| self.has(*ip)).collect();
+        let is_new = |own| !kept.contains(&own) && !self.recorded.default_sources.contains(&own);
+        let has_new_route = |ip: &IpAddr| source_for(*ip).is_some_and(is_new);
         let mut evidence = Evidence {
-            has_recorded_address: missing.len() < self.recorded.len(),
-            has_catalog_address: resolve(host).into_iter().any(|ip| self.has(ip)),
-            ..Evidence::default()
+            original: self.recorded.original.clone(),
+            has_catalog_address: !claimed.is_empty(),
+            is_expected_elsewhere: missing.iter().any(|ip| in_catalog.contains(ip)),
+            only_lacks_a_network: !kept.is_empty() && !missing.iter().any(has_new_route),
+            witnesses: Vec::new(),
         };
-        if evidence.has_recorded_address {
-            evidence.original = self.find_original(host, &missing).await;
-        } else if evidence.has_catalog_address {
+        if evidence.original.is_none() && (evidence.has_catalog_address || !kept.is_empty()) {
+            let sources = evidence.is_expected_elsewhere.then_some(claimed.as_slice());
             (evidence.original, evidence.witnesses) =
-                tokio::join!(self.find_original(host, &missing), self.ask_witnesses());
+                tokio::join!(self.find_original(host, &missing), self.ask_witnesses(sources));
         }
-        objection(&evidence)
+        Some(evidence)
     }
 
     async fn find_original(&self, host: &Host, ips: &[IpAddr]) -> Option<String> {
@@ -126,17 +195,36 @@ impl Machine {
         asked.join_all().await.into_iter().flatten().min()
     }
 
-    async fn ask_witnesses(&self) -> Vec<Witness> {
+    /// Asks the other hosts about this one. With `sources`, they are asked only where this machine
+    /// reaches them from one of those addresses, and have to know them all as this host's.
+    async fn ask_witnesses(&self, sources: Option<&[IpAddr]>) -> Vec<Witness> {
         let cluster = KnownCluster::from(self.cluster);
         let ask = |other: &Host| {
-            let agent = AgentTarget::of_host(&cluster, &other.name, &other.agent_addresses);
+            let mut addresses = other.agent_addresses.clone();
+            if let Some(sources) = sources {
+                let resolved = addresses.iter().flat_map(|at| Resolver::system().last_known(at));
+                let is_usable = |at: &SocketAddr| {
+                    at.ip().is_loopback()
+                        || source_for(at.ip()).is_some_and(|own| sources.contains(&own))
+                };
+                addresses = resolved.flatten().filter(is_usable).map(|at| at.to_string()).collect();
+            }
+            let agent = AgentTarget::of_host(&cluster, &other.name, &addresses);
             let request = MachineRequest::Describe { resolve: Some(self.host.clone()) };
             async move { ask_machine(&agent, &request, PROBE_TIMEOUT).await }
         };
         let others = self.rows.hosts.values().filter(|other| other.name != self.host);
         let asked: JoinSet<_> = others.map(ask).collect();
+        let leads_here = |resolved: &[IpAddr]| {
+            resolved.iter().any(|ip| self.has(*ip))
+                && sources
+                    .unwrap_or_default()
+                    .iter()
+                    .all(|ip| ip.is_loopback() || resolved.contains(ip))
+        };
         let witness = |answer: Result<MachineReport, Error>| match answer {
-            Ok(report) if report.resolved.iter().any(|ip| self.has(*ip)) => {
+            Ok(report) if report.is_copy => Witness::Copy,
+            Ok(report) if leads_here(&report.resolved) => {
                 Witness::Confirms { stays_out: report.stays_out.is_some() }
             }
             Ok(report) if !report.resolved.is_empty() => Witness::Denies,
@@ -147,7 +235,7 @@ impl Machine {
 
     /// Returns the agents that answer wherever this one has known an agent.
     pub(super) async fn neighbours(self) -> Vec<Neighbour> {
-        let recorded: Vec<_> = self.recorded.iter().copied().collect();
+        let recorded: Vec<_> = self.recorded.addresses.iter().copied().collect();
         let own = self.rows.hosts.get(&self.host).map(|host| agent_addresses_at(host, &recorded));
         let mut addresses = own.unwrap_or_default();
         addresses.extend(self.rows.hosts.values().flat_map(|host| host.agent_addresses.clone()));
@@ -160,6 +248,7 @@ impl Machine {
         MachineReport {
             incarnation: if is_claimed { self.incarnation } else { 0 },
             stays_out: self.stays_out.clone(),
+            is_copy: self.recorded.original.is_some(),
             resolved: host.map(resolve).unwrap_or_default().into_iter().collect(),
             neighbours: Vec::new(),
         }
@@ -169,7 +258,8 @@ impl Machine {
     pub(super) fn update(&mut self, state: &AgentState) {
         self.cluster = state.cluster;
         self.host.clone_from(&state.host);
-        if let Err(error) = self.follow_backup(state).and_then(|()| self.record()) {
+        let saved = self.follow_backup(state).and_then(|()| self.record());
+        if let Err(error) = saved.and_then(|()| self.withhold_lost_network(false)) {
             tracing::warn!(%error, "the addresses of this machine are not saved; check the disk");
         }
     }
@@ -202,12 +292,15 @@ impl Machine {
         if ips.iter().any(|ip| !ip.is_loopback()) {
             ips.retain(|ip| !ip.is_loopback());
         }
-        ips.retain(|ip| self.recorded.contains(ip) || self.has(*ip));
-        if !ips.is_empty() && ips != self.recorded {
-            save(&self.dir.join(FILE_NAME), &ips)?;
-            self.recorded = ips;
+        ips.retain(|ip| self.recorded.addresses.contains(ip) || self.has(*ip));
+        if ips.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let mut record = Record { addresses: ips, original: None, ..self.recorded.clone() };
+        if record.addresses.iter().all(|ip| self.has(*ip)) {
+            record.default_sources = ELSEWHERE.into_iter().filter_map(source_for).collect();
+        }
+        self.set_record(record)
     }
 
     /// Lets the machine take part, in a cluster that has moved from `old` to `new` addresses.
@@ -219,8 +312,7 @@ impl Machine {
         old.extend(addresses_in_use(&self.rows));
         // ORDER: the old addresses are out of reach before any process can start.
         known_addresses::retire(&self.dir, old, new)?;
-        save(&self.dir.join(FILE_NAME), &BTreeSet::<IpAddr>::new())?;
-        self.recorded.clear();
+        self.set_record(Record::default())?;
         self.set_objection(None);
         Ok(())
     }
@@ -258,6 +350,15 @@ impl Machine {
     }
 }
 
+/// Returns the address from which this machine would reach `ip`, if it has a route. Nothing is
+/// sent.
+fn source_for(ip: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((ip, 1)).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+}
+
 /// Returns what the addresses of a host mean here. It waits for no look-up.
 fn resolve(host: &Host) -> BTreeSet<IpAddr> {
     let instances = host.addresses.iter().map(|name| join_address(name, 0));
@@ -275,4 +376,20 @@ fn agent_addresses_at(host: &Host, ips: &[IpAddr]) -> BTreeSet<String> {
     ports
         .flat_map(|port| ips.iter().map(move |ip| SocketAddr::new(*ip, port).to_string()))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_remembers_its_original_until_an_administrator_lets_it_in() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Machine::open(dir.path(), &[], &AgentState::default()).unwrap();
+        let original = Some("10.0.0.1:7070".to_owned());
+        open().judge(Some(&Evidence { original, ..Evidence::default() }));
+        assert!(open().report(None).is_copy);
+        open().relocate(BTreeSet::new(), &BTreeSet::new()).unwrap();
+        assert!(!open().report(None).is_copy);
+    }
 }

@@ -30,6 +30,7 @@ mod obstacles;
 mod restores;
 mod voter;
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use outrigger_cluster::agent::{
@@ -69,8 +70,8 @@ pub(crate) enum AgentEvent {
     OtherVoters(Vec<Acceptor>),
     /// A request about the machine, and where its answer goes.
     Machine(MachineRequest, oneshot::Sender<Result<MachineReport, String>>),
-    /// The machine was examined again; this is the objection to it, if there still is one.
-    Examined(Option<String>),
+    /// The machine was examined again.
+    Examined(Option<admission::Evidence>),
 }
 
 /// Runs an agent until it is told to stop. With `die_with_agent` its instances are killed when it
@@ -125,8 +126,8 @@ pub fn run(
         events: events.clone(),
     };
     runtime.block_on(async {
-        let objection = agent_loop.machine.clone().examine().await;
-        agent_loop.machine.set_objection(objection);
+        let evidence = agent_loop.machine.clone().examine().await;
+        agent_loop.machine.judge(evidence.as_ref());
         let listener = AgentListener::open(config, agent_loop.agent.state(), events).await?;
         on_listening(listener.local_addr());
         agent_loop.listener = Some(listener);
@@ -157,6 +158,12 @@ impl AgentLoop {
         let memory = self.agent.state();
         self.children.set_cluster(memory.cluster);
         let found = self.children.adopt_running(&memory.specs);
+        for (dbid, _) in &found {
+            let dir = memory.specs.get(dbid).map(|spec| Path::new(&spec.data_dir));
+            if let Some(Err(error)) = dir.map(|dir| self.children.data_dirs.check_permitted(dir)) {
+                tracing::warn!(%dbid, %error, "an instance runs on; it will not be started again");
+            }
+        }
         let mut out = Vec::new();
         self.agent.start(&found, &mut out);
         match self.machine.stays_out() {
@@ -201,8 +208,8 @@ impl AgentLoop {
                     Some(AgentEvent::Machine(request, answer)) => self.ask_machine(request, answer),
                     // An administrator may have moved the machine during the examination.
                     Some(AgentEvent::Examined(_)) if self.machine.stays_out().is_none() => {}
-                    Some(AgentEvent::Examined(objection)) => {
-                        self.machine.set_objection(objection);
+                    Some(AgentEvent::Examined(evidence)) => {
+                        self.machine.judge(evidence.as_ref());
                         if self.machine.stays_out().is_some() {
                             self.examine_later();
                         }

@@ -168,7 +168,7 @@ impl InstanceArchive {
 
     fn start_missing(&self, state: &mut State) {
         let (replica, store) = (&self.replica, || Arc::clone(&self.store));
-        let ArchiveSettings { location, options, follow } = state.settings.clone();
+        let ArchiveSettings { location, options, follow, .. } = state.settings.clone();
         if let (Some(location), None) = (location, &state.archiver) {
             let archiver = Archive::open(&location)
                 .and_then(|it| Archiver::start_with(replica, store(), it, options, false));

@@ -18,6 +18,9 @@ pub struct ArchiveSettings {
     pub options: ArchiveOptions,
     /// Only at a second site.
     pub follow: Option<FollowSettings>,
+    /// Whether the retention was ever lowered, so that an earlier archive of the cluster may hold
+    /// more history than it permits.
+    pub was_shortened: bool,
 }
 
 /// The archive that a second site follows.

@@ -200,9 +200,8 @@ impl Confirm {
             return if json { Ok(()) } else { plan.print(false) };
         }
         if json {
-            return Err(Error::Option {
-                option: "-a",
-                cause: "nothing was done: cannot ask for confirmation with --json; use -a to \
+            return Err(Error::Denied {
+                text: "nothing was done: cannot ask for confirmation with --json; use -a to \
                         skip the question"
                     .to_owned(),
             });

@@ -15,7 +15,9 @@ use outrigger_node::process;
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{check_data_dirs, claim_agents, hosts_from_file, new_hosts};
+use super::hosts::{
+    check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
+};
 use super::layout::{addresses_of, existing_layout, new_row, next_dbid};
 use super::page::{Cell, Label, Page, Row};
 use super::state::findings;
@@ -61,6 +63,7 @@ impl Expand {
         let client = &self.client;
         let (config, listed) = hosts_from_file(&self.file)?;
         let state = client.state().await?;
+        check_file_is_of_cluster(client, &state, Some(&self.file)).await?;
         let mut before = existing_layout(&state);
         before.directories = config.layout_request().directories;
         let (planned, hosts): (Vec<HostSpec>, Vec<_>) = listed.into_iter().unzip();

@@ -11,6 +11,9 @@ use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::config::{self, ClusterConfig};
 use outrigger_node::error::Error;
 use outrigger_node::known_cluster::KnownCluster;
+use outrigger_node::machine_rpc::{MachineRequest, PROBE_TIMEOUT, ask_machine};
+use outrigger_wal::ClusterId;
+use tokio::task::JoinSet;
 
 use super::admin_client::AdminClient;
 
@@ -45,6 +48,85 @@ pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<tables::Host>) -> Vec<t
     let program = state.hosts.first().map(|at| at.host.program.clone()).unwrap_or_default();
     let new = hosts.into_iter().filter(|host| !known(&host.name));
     new.map(|host| tables::Host { program: program.clone(), ..host }).collect()
+}
+
+/// Checks that the hosts which a command names belong to the coordinator that has answered. That
+/// coordinator often comes from the environment, and may be production's while the hosts are not.
+///
+/// # Errors
+/// One of their agents belongs to another cluster or to a copy, or none belongs to this one.
+pub(super) async fn check_same_cluster(
+    client: &AdminClient,
+    state: &ClusterState,
+    named: &[tables::Host],
+) -> Result<(), Error> {
+    if is_same_cluster(client, state, named).await? {
+        Ok(())
+    } else {
+        Err(other_cluster(client, state, "none of the agents that were named answers for it"))
+    }
+}
+
+/// Like [`check_same_cluster`], but returns `false` if the agents prove nothing either way.
+pub(super) async fn is_same_cluster(
+    client: &AdminClient,
+    state: &ClusterState,
+    named: &[tables::Host],
+) -> Result<bool, Error> {
+    let listed: Vec<_> = state.hosts.iter().flat_map(|at| &at.host.agent_addresses).collect();
+    let (mut has_member, mut asked) = (named.is_empty() || listed.is_empty(), JoinSet::new());
+    for host in named {
+        // A copy may have one address of its original, so only the others say who it is.
+        let mut addresses = host.agent_addresses.clone();
+        addresses.retain(|at| !listed.contains(&at));
+        if addresses.is_empty() {
+            has_member = true;
+            continue;
+        }
+        asked.spawn(async move {
+            let (cluster, request) =
+                (KnownCluster::default(), MachineRequest::Describe { resolve: None });
+            let agent = AgentTarget::at(&cluster, &addresses);
+            let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await;
+            (addresses.join(", "), cluster.id(), report.ok().and_then(|report| report.stays_out))
+        });
+    }
+    for answer in asked.join_all().await {
+        let reason = match answer {
+            (address, _, Some(reason)) => format!("at {address}, {reason}"),
+            (address, cluster, _) if ![state.cluster, ClusterId::default()].contains(&cluster) => {
+                format!("the agent at {address} belongs to cluster {cluster}")
+            }
+            (_, cluster, _) => {
+                has_member |= cluster == state.cluster;
+                continue;
+            }
+        };
+        return Err(other_cluster(client, state, &reason));
+    }
+    Ok(has_member)
+}
+
+fn other_cluster(client: &AdminClient, state: &ClusterState, reason: &str) -> Error {
+    Error::Denied {
+        text: format!(
+            "the coordinator at {} is that of cluster {}, but {reason}. Nothing was changed; if \
+             you mean another cluster, name its coordinator with --coordinator",
+            client.address.coordinator, state.cluster
+        ),
+    }
+}
+
+/// Like [`check_same_cluster`], for a file that may add hosts. It need not list the present ones.
+pub(super) async fn check_file_is_of_cluster(
+    client: &AdminClient,
+    state: &ClusterState,
+    path: Option<&Path>,
+) -> Result<(), Error> {
+    let Some(path) = path else { return Ok(()) };
+    let mut hosts: Vec<_> = hosts_from_file(path)?.1.into_iter().map(|(_, row)| row).collect();
+    hosts.retain(|host| state.hosts.iter().any(|at| at.host.name == host.name));
+    check_same_cluster(client, state, &hosts).await
 }
 
 /// Returns the agent of a host. A host that was given by an address alone has that as its name.

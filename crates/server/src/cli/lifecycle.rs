@@ -17,7 +17,7 @@ use outrigger_node::process;
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
-use super::hosts::{ask_host, hosts_from_file};
+use super::hosts::{ask_host, check_same_cluster, hosts_from_file};
 use super::page::Page;
 use super::readdress::{Machines, readdress};
 use super::rolling_restart::restart;
@@ -44,6 +44,8 @@ pub(super) struct Start {
     new_id: bool,
     #[command(flatten)]
     agents: Agents,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     client: AdminClient,
 }
@@ -203,20 +205,23 @@ impl Start {
         if self.readdress || self.new_id {
             let machines = if self.new_id { Machines::Copied } else { Machines::Moved };
             let hosts = self.agents.hosts()?;
-            process::runtime()?.block_on(readdress(&mut self.client, hosts, machines))?;
+            process::runtime()?.block_on(readdress(
+                &mut self.client,
+                self.confirm,
+                hosts,
+                machines,
+            ))?;
         }
         process::runtime()?.block_on(start(&self.client, &self.agents))
     }
 }
 
 async fn start(client: &AdminClient, agents: &Agents) -> Result<Verdict, Error> {
-    let first = client.state().await;
-    if let Err(error) = first {
-        let hosts = agents.hosts()?;
-        if hosts.is_empty() {
-            return Err(no_coordinator_error(&error));
-        }
-        start_coordinators(client, &hosts).await?;
+    let hosts = agents.hosts()?;
+    match client.state().await {
+        Ok(state) => check_same_cluster(client, &state, &hosts).await?,
+        Err(error) if hosts.is_empty() => return Err(no_coordinator_error(&error)),
+        Err(_) => start_coordinators(client, &hosts).await?,
     }
     bring_up(client).await
 }
@@ -522,6 +527,10 @@ impl Restart {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         process::runtime()?.block_on(async {
             let (client, confirm) = (&self.client, self.confirm);
+            let named = self.agents.hosts()?;
+            if !named.is_empty() {
+                check_same_cluster(client, &client.state().await?, &named).await?;
+            }
             if let Some(shard) = self.shard {
                 let name = format!("content {shard}");
                 return restart(client, confirm, &name, |it| it.row.shard.0 == shard).await;
@@ -542,7 +551,7 @@ impl Restart {
             let mut hosts: Vec<_> =
                 rows.filter(|host| names.contains(&host.name)).cloned().collect();
             if hosts.is_empty() {
-                hosts = self.agents.hosts()?;
+                hosts = named;
             }
             start_coordinators(&self.client, &hosts).await?;
             bring_up(&self.client).await

@@ -21,7 +21,9 @@ use outrigger_node::process;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{check_data_dirs, claim_agents, hosts_from_file, new_hosts};
+use super::hosts::{
+    check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
+};
 use super::layout::{addresses_of, existing_layout, new_row, place_of, with_dbids};
 use super::page::{Cell, Label, Page, Row};
 use super::recover::follow::{FULL, ProgressMode, RecoveryResult, follow};
@@ -92,6 +94,7 @@ impl AddMirrors {
     async fn add(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let state = client.state().await?;
+        check_file_is_of_cluster(client, &state, self.cluster.as_deref()).await?;
         let mut before = existing_layout(&state);
         let mut mirroring = if self.spread { Mirroring::Spread } else { Mirroring::Group };
         let mut hosts = Vec::new();

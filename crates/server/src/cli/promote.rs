@@ -46,7 +46,7 @@ impl Promote {
         if loss != LossPolicy::None {
             let mut plan = Page::default();
             plan.line(format!(
-                "content {shard}: a mirror that may lack commits becomes the primary"
+                "content {shard}: a replica that may lack commits serves as the primary"
             ));
             let state = runtime.block_on(self.client.state())?;
             for pair in data_pairs(&state).iter().filter(|pair| pair.shard == shard) {
@@ -56,7 +56,7 @@ impl Promote {
                     plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
                 }
             }
-            plan.line("every commit after the end of that mirror's log is lost");
+            plan.line("every commit after the end of that replica's log is lost");
             self.confirm.plan(&plan, self.client.json, "Accept the loss of these commits?")?;
         }
         let request = Request::Promote { shard, loss };

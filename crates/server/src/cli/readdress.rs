@@ -31,8 +31,9 @@ use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admin_client::AdminClient;
+use super::admin_client::{AdminClient, Confirm};
 use super::network_check;
+use super::page::Page;
 use crate::output::print_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,6 +54,7 @@ pub(super) enum Machines {
 /// at its old addresses, or no coordinator starts.
 pub(super) async fn readdress(
     client: &mut AdminClient,
+    confirm: Confirm,
     hosts: Vec<Host>,
     machines: Machines,
 ) -> Result<(), Error> {
@@ -72,6 +74,20 @@ pub(super) async fn readdress(
         Machines::Moved => check_moved(client, &agents, &old).await?,
         Machines::Copied => check_copied(&agents, &old)?,
     };
+    if agents.iter().all(|agent| agent.cluster != cluster) {
+        // An order that falls back to such an address would reach the original, which has the same
+        // names until the copies are renamed.
+        if let Some(address) = addresses_in_use(&new).intersection(&addresses_in_use(&old)).next() {
+            return Err(denied(format!(
+                "{address} is also an address of the original; list only addresses that belong to \
+                 the copies alone"
+            )));
+        }
+        let mut plan = Page::default();
+        plan.line("plan: give these machines a new cluster id, and detach them from their archive");
+        plan.line("this cannot be undone; if the cluster has merely moved, use --readdress");
+        confirm.plan(&plan, client.json, "Are these machines copies?")?;
+    }
     client.cluster = cluster.into();
     client.address.coordinator = coordinators(&new).join(",");
     let takes_part = agents.iter().all(|agent| agent.machine.stays_out.is_none());

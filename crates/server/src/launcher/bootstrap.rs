@@ -11,7 +11,10 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, InstanceState, Request};
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
-use outrigger_cluster::catalog::tables::{DesiredState, Host, Instance, PreferredRole};
+use outrigger_cluster::catalog::CatalogBackup;
+use outrigger_cluster::catalog::tables::{
+    ClusterRunState, DesiredState, Host, Instance, PreferredRole,
+};
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
 use outrigger_cluster::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_cluster::{Denial, DenialReason};
@@ -137,20 +140,42 @@ fn exit_reason(instance: &InstanceState) -> Option<String> {
     Some(format!("{} is down: {text}", instance.label()))
 }
 
-/// Returns the cluster that the agents already belong to, or a new one.
+/// Returns the cluster whose interrupted creation the agents remember, or a new one.
+///
+/// # Errors
+/// The agents belong to several clusters, or only some of them belong to one that has run.
 async fn existing_or_new_cluster(
     config: &ClusterConfig,
     timeout: Duration,
 ) -> Result<ClusterId, Error> {
-    let mut found = BTreeSet::new();
+    let (mut found, mut unclaimed, mut in_use) = (BTreeSet::new(), None, None);
     for host in &config.hosts {
         let agent = AgentTarget::at(&KnownCluster::default(), &host.agent);
-        match ask_agent(&agent, &AgentRequest::Watch { known_generation: 0 }, timeout).await? {
-            AgentResponse::Status { cluster, .. } if cluster != ClusterId::default() => {
+        match ask_agent(&agent, &AgentRequest::Inspect, timeout).await? {
+            AgentResponse::Inventory { cluster, catalog_backup, .. }
+                if cluster != ClusterId::default() =>
+            {
                 found.insert(cluster);
+                let backup = CatalogBackup::decode(&catalog_backup.body);
+                if backup.is_ok_and(|it| it.rows.run_state != ClusterRunState::Creating) {
+                    in_use = Some((host, cluster));
+                }
             }
-            _ => {}
+            _ => unclaimed = Some(host),
         }
+    }
+    // That cluster exists already. Going on would start a second coordinator with the identity of
+    // its own.
+    if let (Some((used, cluster)), Some(new)) = (in_use, unclaimed) {
+        return Err(Error::Denied {
+            text: format!(
+                "the agent at {} belongs to cluster {cluster}, but the one at {} does not; nothing \
+                 was changed. Give a new cluster its own agents, or use `outrigger recover` for a \
+                 host that was replaced",
+                used.agent.join(", "),
+                new.agent.join(", ")
+            ),
+        });
     }
     let mut found = found.into_iter();
     match (found.next(), found.next()) {
@@ -213,6 +238,7 @@ impl<'a> ClusterCreation<'a> {
             location: self.config.archive(),
             options: self.config.archive_options(),
             follow,
+            was_shortened: false,
         };
         // A repeated command must not undo what an administrator has changed since.
         if wanted != ArchiveSettings::default()

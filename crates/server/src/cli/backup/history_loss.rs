@@ -17,6 +17,10 @@ pub(super) fn retention(options: &ArchiveOptions) -> String {
     format!("{keep} and at least {} snapshots", options.keep_snapshots)
 }
 
+pub(super) fn is_shorter(new: &ArchiveOptions, old: &ArchiveOptions) -> bool {
+    new.keep < old.keep || new.keep_snapshots < old.keep_snapshots
+}
+
 /// Returns what a change of the settings gives up, if anything. `before` is `None` for a cluster
 /// that never had an archive.
 pub(super) async fn of_change(
@@ -25,7 +29,7 @@ pub(super) async fn of_change(
 ) -> Option<Page> {
     let before = before?;
     let (old, new) = (&before.options, &after.options);
-    let is_shorter = new.keep < old.keep || new.keep_snapshots < old.keep_snapshots;
+    let is_shorter = is_shorter(new, old);
     let old_url = before.location.as_ref().map(|location| &location.url);
     let mut plan = Page::default();
     let Some(location) = &after.location else {
@@ -40,7 +44,8 @@ pub(super) async fn of_change(
     }
     // An archive that the cluster returns to may have been written with a longer retention.
     let preview = preview(location.clone(), new.clone()).await;
-    if !is_shorter && preview.as_ref().is_none_or(|(now, later)| now == later) {
+    let may_lose = preview.as_ref().map_or(before.was_shortened, |(now, later)| now != later);
+    if !is_shorter && !may_lose {
         return None;
     }
     plan.line(format!("plan: keep {} in {}", retention(new), location.url));

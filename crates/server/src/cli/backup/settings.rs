@@ -64,7 +64,8 @@ impl Configure {
         )
         .await?;
         let before = before.map(|report| report.settings);
-        let ArchiveSettings { location, mut options, follow } = before.clone().unwrap_or_default();
+        let ArchiveSettings { location, mut options, follow, was_shortened } =
+            before.clone().unwrap_or_default();
         let (url, key_file) = location.map(|it| (it.url, it.key_file)).unzip();
         let location = match self.archive.or(url) {
             _ if self.off => None,
@@ -81,7 +82,9 @@ impl Configure {
         options.keep_snapshots = self.keep_snapshots.unwrap_or(options.keep_snapshots);
         options.check().and_then(|()| location.iter().try_for_each(Location::check))?;
         archive::check_free(location.clone(), client.state().await?.cluster).await?;
-        let wanted = ArchiveSettings { location, options, follow };
+        let was_shortened = was_shortened
+            || before.as_ref().is_some_and(|it| history_loss::is_shorter(&options, &it.options));
+        let wanted = ArchiveSettings { location, options, follow, was_shortened };
         if let Some(plan) = history_loss::of_change(before.as_ref(), &wanted).await {
             self.confirm.plan(&plan, client.json, "Change the archive?")?;
         }

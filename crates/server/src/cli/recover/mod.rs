@@ -38,7 +38,7 @@ use self::follow::{ProgressMode, RecoveryResult, follow};
 use self::plan::Plan;
 use self::removal::wait_until_removed;
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{check_data_dirs, claim_agents, hosts_from_file};
+use super::hosts::{check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file};
 use super::page::{Cell, Label, Page, Row};
 use super::rolling_restart::restart_coordinator;
 use super::state::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
@@ -120,6 +120,7 @@ impl Recover {
 
     async fn recover(self) -> Result<Verdict, Error> {
         let state = self.client.state().await?;
+        check_file_is_of_cluster(&self.client, &state, self.cluster.as_deref()).await?;
         if state.instances.is_empty() {
             return without_agents::wait_in_sync(&self.client, ShardId(self.shard.unwrap_or(0)))
                 .await;

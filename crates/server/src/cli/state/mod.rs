@@ -32,6 +32,7 @@ use outrigger_node::process;
 use serde_json::{Map, Value, json};
 
 use super::admin_client::AdminClient;
+use super::hosts::is_same_cluster;
 use super::lifecycle::Agents;
 use super::page::{Page, Row};
 use crate::output::print_json;
@@ -120,6 +121,13 @@ impl State {
                 without_coordinator::print(&self.client, self.agents.hosts()?).await?;
             }
             let state = state?;
+            if !is_same_cluster(&self.client, &state, &self.agents.hosts()?).await? {
+                crate::output::print_error(format_args!(
+                    "warning: none of the agents that were named answers for cluster {}, which is \
+                     shown here",
+                    state.cluster
+                ));
+            }
             let corrupt_ranges =
                 if self.view.problems { corruption::rows(&state).await } else { Vec::new() };
             Ok::<_, Error>((state, corrupt_ranges))
