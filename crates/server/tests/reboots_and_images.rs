@@ -122,6 +122,8 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     let mut cluster = Hosts::cluster((3, 3), KEYS);
     cluster.kill_host(2);
     cluster.shell("cp -a data/sdw2/standby image").ok();
+    // Until its loss is recorded, the state would pass for that of the restarted standby.
+    wait_until(|| cluster.replicas(-1).iter().filter(|it| it["in_sync"] == true).count() == 1);
     cluster.start_agent(2);
     wait_for_standby(&cluster);
     // The first save of the voter may still hold a commit LSN that the image reaches.
