@@ -93,8 +93,12 @@ impl ShardSim {
         let (change, quorum) = (self.group.change?, self.group.nodes[primary].quorum.as_ref()?);
         let (config, voters) = (quorum.recorded()?.clone(), quorum.recorded_voters()?.clone());
         let value = RegisterValue { config, voters };
-        let (nodes, stats) = (&self.group.nodes, &mut self.stats);
+        let (nodes, dead, stats) = (&self.group.nodes, &self.dead, &mut self.stats);
         let admit = |node: usize, added| {
+            // A primary admits only a node that answers. A dead voter more could cost the majority.
+            if dead.contains(&node) {
+                return MemberStep::Wait("the node does not answer");
+            }
             let (address, voter) = (nodes[node].address.clone(), nodes[node].acceptor().id());
             let identity = NodeIdentity { address, instance: instance(node), voter };
             membership::admit(&value, &identity, added)
