@@ -97,10 +97,8 @@ pub const fn is_allowed(principal: Principal, command: &Command<'_>) -> bool {
         Command::DescribeMachine => !client,
         Command::Coordinator(request) => match request {
             Request::State | Request::LookUp { .. } => operator || instance || client,
-            Request::Register(_) => operator || instance,
             Request::HeartbeatKey { .. } => instance,
             Request::Promote { .. }
-            | Request::RecoveryStatus { .. }
             | Request::CreateCluster(_)
             | Request::RecoverReplicas { .. }
             | Request::Rebalance

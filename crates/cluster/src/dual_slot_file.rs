@@ -35,8 +35,6 @@ const ALLOCATION_BYTES: usize = 64 << 10;
 pub enum FileKind {
     /// A checkpoint of the catalog.
     Catalog,
-    /// The register of a catalog without voters.
-    Register,
     /// The persistent state of an agent.
     Agent,
     /// The promises and the accepted value of a voter.
@@ -47,7 +45,6 @@ impl FileKind {
     const fn format(self) -> SlotFormat {
         let magic = match self {
             Self::Catalog => *b"\x89ORK\r\n\x1a\n",
-            Self::Register => *b"\x89ORR\r\n\x1a\n",
             Self::Agent => *b"\x89ORA\r\n\x1a\n",
             Self::Voter => *b"\x89ORV\r\n\x1a\n",
         };

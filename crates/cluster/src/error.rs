@@ -43,12 +43,6 @@ pub enum Error {
         /// The decoding error.
         cause: CodecError,
     },
-    /// The files do not exist.
-    #[error("{place}: not found; this coordinator was never initialized, or its disk was lost")]
-    Missing {
-        /// The two files.
-        place: String,
-    },
     /// A voter's file is missing. Its promises are unknown, so it must not vote.
     #[error(
         "{place}: not found; the voter of this host was never initialized, or its file was lost. \
@@ -64,7 +58,4 @@ pub enum Error {
         /// The two files.
         place: String,
     },
-    /// The register refused a change of the catalog's own configuration.
-    #[error("the catalog's own configuration: {0}")]
-    Conflict(#[from] crate::register::Conflict),
 }

@@ -29,7 +29,6 @@ pub mod agent;
 pub mod authorization;
 pub mod catalog;
 pub mod catalog_recovery;
-pub mod config_store;
 pub mod coordinator;
 mod denial;
 pub mod detect;

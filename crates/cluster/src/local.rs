@@ -22,8 +22,7 @@ use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
 
-use crate::config_store::first_config;
-use crate::register::{Conflict, DurableReport, Initiator, Register};
+use crate::register::{Conflict, DurableReport, Initiator, Register, first_config};
 
 /// The time a replica has to join the in-sync set.
 const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(30);

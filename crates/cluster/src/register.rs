@@ -622,3 +622,22 @@ fn validate_epoch_order(current: &ShardConfig, new: &ShardConfig) -> Result<(), 
     }
     Ok(())
 }
+
+/// Returns the first configuration of a shard: one replica, which is the primary.
+#[must_use]
+pub fn first_config(instance: InstanceId, addresses: Vec<String>) -> ShardConfig {
+    ShardConfig {
+        version: ConfigVersion(1),
+        epoch: Epoch::NONE,
+        primary: instance,
+        replicas: vec![ReplicaInfo {
+            instance,
+            addresses,
+            in_sync: true,
+            excluded: false,
+            durable: DurableMark::NONE,
+        }],
+        commit_rule: CommitRule::AllInSync,
+        accepted_loss: None,
+    }
+}

@@ -1,7 +1,7 @@
 //! Tests of authorization: every command for every principal.
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{ClusterSpec, LossPolicy, RecoverMode, Registration, Request};
+use outrigger_cluster::admin::{ClusterSpec, LossPolicy, RecoverMode, Request};
 use outrigger_cluster::agent::AgentRequest;
 use outrigger_cluster::authorization::{Command, Principal, is_allowed};
 use outrigger_cluster::catalog::tables::Dbid;
@@ -28,15 +28,11 @@ fn allowed(command: &Command<'_>) -> String {
 #[test]
 fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
     let (shard, body) = (ShardId(1), Bytes::new());
-    let registration =
-        Registration { shard, instance: InstanceId(1), addresses: Vec::new(), segment_bytes: 0 };
     let (mode, max_rate_bytes) = (RecoverMode::Auto, 0);
     let coordinator = [
         (Request::Promote { shard, loss: LossPolicy::None }, "o"),
-        (Request::RecoveryStatus { shard }, "o"),
         (Request::State, "oic"),
         (Request::LookUp { shard }, "oic"),
-        (Request::Register(registration), "oi"),
         (Request::CreateCluster(ClusterSpec::default()), "o"),
         (Request::RecoverReplicas { shards: Vec::new(), mode, max_rate_bytes }, "o"),
         (Request::Rebalance, "o"),

@@ -5,9 +5,8 @@
 use bytes::Bytes;
 use outrigger_cluster::admin::{
     Answer, Caveat, CaveatKind, CertificateEnd, ClusterSpec, ClusterState, Diagnostics, HostState,
-    Incident, InstanceCondition, InstanceState, LossPolicy, RecoverMode, Registration, ReplicaRole,
-    ReplicaState, Request, ShardCondition, ShardLocation, ShardState, Subject, VoteState,
-    VoteStatus,
+    Incident, InstanceCondition, InstanceState, LossPolicy, RecoverMode, ReplicaRole, ReplicaState,
+    Request, ShardCondition, ShardLocation, ShardState, Subject, VoteState, VoteStatus,
 };
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::state::SegmentStatus;
@@ -206,7 +205,6 @@ fn a_request() -> impl Strategy<Value = Request> {
     let shard = any::<i32>().prop_map(ShardId);
     prop_oneof![
         (shard.clone(), a_loss()).prop_map(|(shard, loss)| Request::Promote { shard, loss }),
-        shard.clone().prop_map(|shard| Request::RecoveryStatus { shard }),
         Just(Request::State),
         a_founding().prop_map(Request::CreateCluster),
         a_founding().prop_map(Request::Expand),
@@ -232,11 +230,6 @@ fn a_request() -> impl Strategy<Value = Request> {
         any::<u32>().prop_map(|limit| Request::History { limit }),
         ("\\PC{0,20}", any::<u64>()).prop_map(|(key, value)| Request::Set { key, value }),
         shard.clone().prop_map(|shard| Request::LookUp { shard }),
-        (shard, an_instance(), addresses(), any::<u64>()).prop_map(
-            |(shard, instance, addresses, segment_bytes)| {
-                Request::Register(Registration { shard, instance, addresses, segment_bytes })
-            }
-        ),
     ]
 }
 
@@ -412,18 +405,11 @@ fn an_answer() -> impl Strategy<Value = Answer> {
                 version: ConfigVersion(version)
             }
         ),
-        (any::<bool>(), "\\PC{0,50}", a_shard()).prop_map(|(done, text, shard)| Answer::Recovery {
-            done,
-            text,
-            shard
-        }),
         a_state().prop_map(Answer::State),
         "\\PC{0,50}".prop_map(|text| Answer::Done { text }),
         diagnostics().prop_map(Answer::Diagnostics),
         vec(a_history(), 0..4).prop_map(Answer::History),
-        (any::<bool>(), place).prop_map(|(found, place)| {
-            if found { Answer::Location(place) } else { Answer::Registered(place) }
-        }),
+        place.prop_map(Answer::Location),
     ]
 }
 
@@ -520,27 +506,10 @@ fn another_version_is_refused_as_such() {
 
 #[test]
 fn oversized_values_are_refused_and_long_texts_truncated() {
-    let registration = |addresses| Registration { addresses, ..support::registration(support::A) };
-    let many = Request::Register(registration(vec!["a:1".to_owned(); 17]));
-    assert!(matches!(many.encode(), Err(CodecError::TooLong { found: 17, cap: 16, .. })));
-    let long = Request::Register(registration(vec!["x".repeat(256)]));
-    assert!(matches!(long.encode(), Err(CodecError::TooLong { found: 256, .. })));
     let text = "\u{e9}".repeat(3_000);
     let bytes = Answer::Denied(text.into()).encode().unwrap();
     let Ok(Answer::Denied(Denial { text, .. })) = Answer::decode(&bytes) else {
         panic!("unreadable")
     };
     assert_eq!(text.len(), 4_096);
-}
-
-#[test]
-fn an_impossible_count_allocates_nothing() {
-    // A registration that claims 16 addresses, and ends there.
-    let mut bytes = vec![1, 5];
-    bytes.extend_from_slice(&[0; 28]);
-    bytes.extend_from_slice(&16_u32.to_le_bytes());
-    assert_eq!(Request::decode(&bytes), Err(CodecError::Short));
-    let end = bytes.len() - 4;
-    bytes[end..].copy_from_slice(&u32::MAX.to_le_bytes());
-    assert!(matches!(Request::decode(&bytes), Err(CodecError::TooLong { .. })));
 }

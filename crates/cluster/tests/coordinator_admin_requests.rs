@@ -1,17 +1,14 @@
 //! Tests of the coordinator's service for operators, clients and new instances.
 
 use outrigger_cluster::Denial;
-use outrigger_cluster::admin::{Answer, LossPolicy, Registration, ReplicaRole, Request};
+use outrigger_cluster::admin::{Answer, LossPolicy, ReplicaRole, Request};
 use outrigger_cluster::coordinator::{CATALOG, Input};
 use outrigger_net::message::{Envelope, Message, Role};
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
 
-use crate::support;
-use crate::support::{
-    A, B, C, CLUSTER, OPERATOR, SHARD, World, create, epoch, next, pair, registration,
-};
+use crate::support::{self, A, B, C, CLUSTER, OPERATOR, SHARD, World, create, epoch, next, pair};
 
 const PROMOTE: Request = Request::Promote { shard: SHARD, loss: LossPolicy::None };
 
@@ -115,7 +112,7 @@ fn promotion_without_a_candidate_is_refused() {
     );
     let unknown = Request::Promote { shard: ShardId(8), loss: LossPolicy::None };
     assert!(world.denied(&unknown).contains("no content 8"));
-    let single = outrigger_cluster::config_store::first_config(A, vec!["a:1".to_owned()]);
+    let single = outrigger_cluster::register::first_config(A, vec!["a:1".to_owned()]);
     let mut world = World::new(vec![create(single)]);
     assert!(world.denied(&PROMOTE).contains("no other replica"));
 }
@@ -139,74 +136,6 @@ fn a_promotion_that_conflicts_with_another_change_is_refused() {
 }
 
 #[test]
-fn the_first_registered_instance_becomes_primary_and_the_second_a_mirror() {
-    let mut world = World::new(vec![]);
-    let Answer::Registered(first) = world.register(A) else { panic!("not admitted") };
-    assert_eq!((first.cluster, first.segment_bytes), (CLUSTER, 1 << 20));
-    assert_eq!((first.config.primary, first.config.version), (A, ConfigVersion(1)));
-    assert_eq!(first.coordinator_epoch, 3);
-    let Answer::Registered(second) = world.register(B) else { panic!("not admitted") };
-    assert_eq!(second.log, first.log, "replicas of the same log");
-    assert!(second.config.is_in_sync(A) && !second.config.is_in_sync(B));
-    assert_eq!(second.config.version, ConfigVersion(2));
-    let again = world.register(B);
-    assert_eq!(again, Answer::Registered(second), "repeating the request changes nothing");
-    let text = match world.register(C) {
-        Answer::Denied(Denial { text, .. }) => text,
-        other => panic!("{other:?}"),
-    };
-    assert!(text.contains("has its 2 replicas"), "{text}");
-}
-
-#[test]
-fn two_instances_that_register_at_once_are_both_admitted() {
-    let mut world = World::new(vec![]);
-    world.hello(OPERATOR, Role::Operator, InstanceId::default());
-    for (op, instance) in [(101, A), (102, B)] {
-        let body = Request::Register(registration(instance)).encode().unwrap();
-        world.say(OPERATOR, Message::Request { op, body });
-    }
-    assert_eq!(world.waiting.len(), 2);
-    world.apply();
-    assert!(matches!(world.answer(101), Some(Answer::Registered(_))));
-    assert!(matches!(world.answer(102), Some(Answer::Registered(_))));
-    assert_eq!(world.config().replicas.len(), 2);
-}
-
-#[test]
-fn an_instance_that_moved_registers_its_new_addresses() {
-    let mut world = World::with_pair();
-    let a = world.connect(A);
-    let addresses = vec!["new-host:1".to_owned(), "new-host:2".to_owned()];
-    let moved = Registration { addresses: addresses.clone(), ..registration(B) };
-    let Answer::Registered(place) = world.ask(&Request::Register(moved)) else {
-        panic!("not admitted")
-    };
-    assert_eq!(place.config.replica(B).unwrap().addresses, addresses);
-    assert!(place.config.is_in_sync(B), "nothing else changes");
-    assert_eq!(world.pushed(a), [5, 6], "its primary learns the new addresses");
-}
-
-#[test]
-fn an_invalid_registration_is_refused() {
-    let mut world = World::with_pair();
-    let registrations = [
-        Registration { shard: CATALOG, ..registration(C) },
-        Registration { instance: InstanceId::default(), ..registration(C) },
-        Registration { addresses: vec![], ..registration(C) },
-        Registration { addresses: vec![String::new()], ..registration(C) },
-        Registration { shard: ShardId(1), ..registration(A) },
-        Registration { segment_bytes: 1 << 21, ..registration(B) },
-        Registration { shard: ShardId(1), segment_bytes: 12345, ..registration(C) },
-    ];
-    let before = world.catalog.read(|state| state.clone());
-    for registration in registrations {
-        world.denied(&Request::Register(registration));
-    }
-    assert_eq!(world.catalog.read(|state| state.clone()), before);
-}
-
-#[test]
 fn the_state_shows_the_progress_of_every_replica() {
     let mut world = World::with_pair();
     world.connect(A);
@@ -223,26 +152,6 @@ fn the_state_shows_the_progress_of_every_replica() {
     assert_eq!((a.durable, a.commit, a.lag_bytes), (Lsn(10_000), Lsn(10_000), 0));
     assert_eq!((b.role, b.in_sync, b.is_reachable), (ReplicaRole::Mirror, true, false));
     assert_eq!((b.durable, b.lag_bytes), (Lsn(4_000), 6_000));
-}
-
-#[test]
-fn recovery_reports_what_it_waits_for() {
-    let alone = next(&pair(), |new| new.replicas[1].in_sync = false);
-    let mut world = World::new(vec![create(alone)]);
-    let recover = Request::RecoveryStatus { shard: SHARD };
-    let said = |world: &mut World| match world.ask(&recover) {
-        Answer::Recovery { done, text, .. } => (done, text),
-        other => panic!("{other:?}"),
-    };
-    let (done, text) = said(&mut world);
-    assert!(!done && text.contains("the primary") && text.contains("start its instance"), "{text}");
-    world.connect(A);
-    world.connect(B);
-    let (done, text) = said(&mut world);
-    assert!(!done && text.contains("is brought in sync by its primary"), "{text}");
-    let (done, text) = said(&mut World::with_pair());
-    assert!(done && text.contains("all replicas are in sync"), "{text}");
-    assert!(world.denied(&Request::RecoveryStatus { shard: ShardId(5) }).contains("no content 5"));
 }
 
 #[test]

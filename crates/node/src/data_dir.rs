@@ -30,34 +30,37 @@ const PARTIAL_ENTRIES: [&str; 3] = ["wal", "store", "control-new"];
 ///
 /// # Errors
 /// The directory holds no instance, or another one, as after disks were mounted in the wrong order.
-pub(crate) fn read_identity(
-    dir: &Path,
-    assigned: Option<IdentityConfig>,
-) -> Result<Identity, Error> {
+pub(crate) fn read_identity(dir: &Path, assigned: IdentityConfig) -> Result<Identity, Error> {
     let found = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
-    match assigned.filter(|assigned| assigned.instance != found.instance) {
-        None => Ok(found),
-        Some(assigned) => Err(Error::File {
-            what: "holds another instance",
-            path: dir.to_owned(),
-            cause: io::Error::other(format!(
-                "{} of content {}, not {} of content {}",
-                found.instance, found.shard, assigned.instance, assigned.shard
-            )),
-            advice: "mount the right disk there; if it is lost, move this directory aside and run \
-                     `outrigger recover`",
-        }),
+    if assigned.instance == found.instance {
+        return Ok(found);
     }
+    Err(Error::File {
+        what: "holds another instance",
+        path: dir.to_owned(),
+        cause: io::Error::other(format!(
+            "{} of content {}, not {} of content {}",
+            found.instance, found.shard, assigned.instance, assigned.shard
+        )),
+        advice: "mount the right disk there; if it is lost, move this directory aside and run \
+                     `outrigger recover`",
+    })
 }
 
-/// Prepares the directory and returns the instance id to use: that of an earlier unfinished
-/// `--init`, else `wanted`, else a new one. Returns `None` if an earlier `--init` had completed
-/// everything but its cleanup.
+/// Creates a replica in a directory that is missing, empty, or has an unfinished creation of the
+/// same instance. Nothing happens if the replica exists already.
 ///
 /// # Errors
-/// The directory holds other files, is in use, or cannot be created or read, or no random numbers
-/// are available.
-pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<InstanceId>, Error> {
+/// The directory holds other files, is in use, or cannot be created or read.
+pub(crate) fn create(dir: &Path, identity: Identity) -> Result<(), Error> {
+    if prepare(dir, identity.instance)? {
+        Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
+    }
+    Ok(())
+}
+
+/// Marks and empties the directory. Returns `false` if it already holds the replica.
+fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     create_dir(dir)?;
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
     // Not even the lock file is written into a directory of unrelated files.
@@ -65,13 +68,13 @@ pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<I
     let _lock = DirLock::acquire(dir)?;
     let marker_id = ownership::read_marker(dir, INIT_MARKER);
     if marker_id.is_some() && has_control_file(dir)? {
-        return Ok(None);
+        return Ok(false);
     }
     // An agent repeats `--init` at each start until the replica is in sync.
-    if Replica::read_identity(dir).is_ok_and(|found| Some(found.instance) == wanted) {
-        return Ok(None);
+    if Replica::read_identity(dir).is_ok_and(|found| found.instance == wanted) {
+        return Ok(false);
     }
-    if let (Some(wanted), Some(marker_id)) = (wanted, marker_id)
+    if let Some(marker_id) = marker_id
         && wanted != marker_id
     {
         return Err(Error::Path {
@@ -91,13 +94,9 @@ pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<I
             });
         }
     }
-    let Some(id) = marker_id else {
-        let id = match wanted {
-            Some(wanted) => wanted,
-            None => InstanceId(random()?),
-        };
-        return ownership::write_marker(dir, INIT_MARKER, id).map(|()| Some(id));
-    };
+    if marker_id.is_none() {
+        return ownership::write_marker(dir, INIT_MARKER, wanted).map(|()| true);
+    }
     for path in PARTIAL_ENTRIES.map(|name| dir.join(name)) {
         let removed =
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
@@ -108,7 +107,7 @@ pub(crate) fn prepare(dir: &Path, wanted: Option<InstanceId>) -> Result<Option<I
             _ => {}
         }
     }
-    Ok(Some(id))
+    Ok(true)
 }
 
 /// Creates a directory with mode 0700, and its parents, durably. Existing directories are left as

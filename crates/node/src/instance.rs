@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use outrigger_archive::restore;
 use outrigger_cluster::Denial;
-use outrigger_cluster::admin::{Answer, Registration, Request, ShardLocation};
+use outrigger_cluster::admin::{Answer, Request, ShardLocation};
 use outrigger_net::message::Role as PeerRole;
 use outrigger_net::transport::Dialer;
 use outrigger_replica::compare::Comparison;
@@ -27,14 +27,12 @@ use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::admin_rpc;
 use crate::application::{Application, OnListening, OpenApplication};
 use crate::archive::InstanceArchive;
 use crate::backup_service::{BackupThread, RequestDispatcher};
 use crate::comparison::compare;
 use crate::config::InstanceConfig;
 use crate::coordinator_client::CoordinatorClient;
-use crate::data_dir;
 use crate::disk_probe::DiskProbe;
 use crate::error::{Error, Verdict};
 use crate::heartbeat_auth::HeartbeatKeyring;
@@ -48,12 +46,11 @@ use crate::reserved_ports::ReservedPorts;
 use crate::rpc::RpcTarget;
 use crate::signals::{Signals, Stop};
 use crate::store_check::{self, StoreCheck};
+use crate::{admin_rpc, data_dir};
 
 /// Limit of client writes that are not durable yet. Together with the limits on requests it keeps
 /// an instance below 256 MiB of memory.
 const MAX_PENDING_BYTES: u64 = 16 << 20;
-/// How long `--init` waits for the coordinator.
-const INIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often an instance checks whether it is still connected to a coordinator.
 const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit for locating the point where two logs diverge. The rebuild of the replica waits for
@@ -81,14 +78,8 @@ pub fn run(
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
-    let listen = ports.addresses();
     if mode == StartMode::Init {
-        runtime.block_on(async {
-            tokio::select! {
-                made = create(config, listen) => made,
-                stop = signals.next() => Err(interrupted(stop)),
-            }
-        })?;
+        create(config)?;
     }
     let running = match open(config, config_path, &ports, incarnation, open_application) {
         Err(error) if is_log_corruption(&error) && is_sole_in_sync(dir) => {
@@ -101,7 +92,6 @@ pub fn run(
     let ended_by = runtime.block_on(async {
         tokio::select! {
             () = keep_connected(config, config_path, &running.coordinator) => Ok(Stop::Terminated),
-            () = keep_registered(config, &running) => Ok(Stop::Terminated),
             () = crate::set_aside::remove_when_in_sync(dir, &running.replica) => Ok(Stop::Terminated),
             removed = data_dir::removed(dir) => Err(removed),
             () = keep_reporting(&running) => Ok(Stop::Terminated),
@@ -138,8 +128,6 @@ async fn repair_log(dir: &Path, corruption: Error) -> Result<(), Error> {
 
 struct Running {
     replica: Replica,
-    /// The addresses on which the instance listens.
-    listen: Vec<String>,
     coordinator: Arc<CoordinatorClient>,
     identity: Identity,
     rebuild_signal: RebuildSignal,
@@ -167,14 +155,12 @@ struct RebuildSignal {
 }
 
 impl RebuildSignal {
-    /// Returns the reason once the primary demands a rebuild. Without an agent, which would start
-    /// the rebuild, this never returns.
+    /// Returns the reason once the primary demands a rebuild.
     async fn wait(&self, config: &InstanceConfig, replica: &Replica) -> Error {
         loop {
             let status = replica.status();
             // The primary may have said so before the event handler was installed.
-            if config.identity.is_some()
-                && status.role == Role::Mirror
+            if status.role == Role::Mirror
                 && let Some(mut cause) = status.needs_base_backup.map(|need| need.reason)
             {
                 if let Some(difference) = describe_divergence(replica).await {
@@ -209,65 +195,6 @@ async fn describe_divergence(replica: &Replica) -> Option<String> {
     let found = compare(Comparison::logs_only(), [&one, &other], DIVERGENCE_TIMEOUT);
     let report = tokio::time::timeout(DIVERGENCE_TIMEOUT, found).await.ok()?.ok()?;
     Some(report.difference?.describe(["the primary", "this replica"]))
-}
-
-/// An instance that runs inside another command's process, with a new data directory.
-pub struct EmbeddedInstance {
-    dir: PathBuf,
-    running: Running,
-    dialer: Dialer,
-}
-
-impl EmbeddedInstance {
-    /// Creates the data directory and opens the instance. Its connection to the coordinator runs on
-    /// `runtime`.
-    ///
-    /// # Errors
-    /// As for [`run`].
-    pub fn start(
-        runtime: &Runtime,
-        config: &InstanceConfig,
-        open_application: OpenApplication<'_>,
-    ) -> Result<Self, Error> {
-        let ports = ReservedPorts::reserve(&config.listen)?;
-        let listen = ports.addresses();
-        runtime.block_on(create(config, listen))?;
-        let running = open(config, Path::new(""), &ports, None, open_application)?;
-        let _within = runtime.enter();
-        let dialer = running.coordinator.connect(config.coordinator.clone());
-        Ok(Self { dir: config.data_dir.clone(), running, dialer })
-    }
-
-    /// Returns the instance's replica.
-    pub const fn replica(&self) -> &Replica {
-        &self.running.replica
-    }
-
-    /// Serves base backups from this store instead of the instance's own.
-    ///
-    /// # Errors
-    /// The operating system's.
-    pub fn with_backup_store(mut self, state: Arc<dyn StateStore>) -> Result<Self, Error> {
-        let Running { replica, repair_worker, .. } = &self.running;
-        let (replica, repairs) = (replica.clone(), repair_worker.queue());
-        // ORDER: the old thread ends before the new one starts, because ending it removes the
-        // dispatcher's queue.
-        let dispatcher = self.running.backup_thread.stop();
-        self.running.backup_thread = dispatcher.start_backups(&replica, state, repairs, 0)?;
-        Ok(self)
-    }
-
-    /// Closes the instance.
-    ///
-    /// # Errors
-    /// Something could not be written.
-    pub fn close(self) -> Result<(), Error> {
-        drop(self.dialer);
-        // ORDER: as in `run`.
-        self.running.archive.stop();
-        drop((self.running.repair_worker, self.running.backup_thread));
-        close_replica(&self.dir, &self.running.replica)
-    }
 }
 
 fn open(
@@ -362,7 +289,6 @@ fn open(
     let rebuild_needed = RebuildSignal { notify: rebuild_needed };
     Ok(Running {
         replica,
-        listen: ports.addresses().to_vec(),
         coordinator,
         identity,
         rebuild_signal: rebuild_needed,
@@ -409,91 +335,23 @@ fn heartbeat_keys(
     })
 }
 
-/// Creates the data directory: its identity, then its log. Unless an agent has assigned the
-/// identity, the instance registers with the coordinator first.
-async fn create(config: &InstanceConfig, listen: &[String]) -> Result<(), Error> {
-    let dir = &config.data_dir;
-    let assigned = config.identity;
-    let restored = config.replica_identity().filter(|it| it.shard.0 < config.restored_contents);
-    if let Some(identity) = restored {
+/// Creates the data directory, with the identity that the agent has assigned.
+fn create(config: &InstanceConfig) -> Result<(), Error> {
+    let (dir, identity) = (&config.data_dir, config.replica_identity());
+    if identity.shard.0 < config.restored_contents {
         if restore::is_staged(dir) {
-            return Ok(restore::create_replica(
-                dir,
-                Identity { segment_bytes: config.segment_bytes, ..identity },
-            )?);
+            return Ok(restore::create_replica(dir, identity)?);
         }
         // An empty primary would hide that the restored rows are gone.
         if Replica::read_identity(dir).is_err() {
-            let cause = "has lost its restored data".to_owned();
             return Err(Error::Path {
                 path: dir.clone(),
-                cause,
+                cause: "has lost its restored data".to_owned(),
                 advice: "run `outrigger recover`, or restore again",
             });
         }
     }
-    let Some(instance) = data_dir::prepare(dir, assigned.map(|assigned| assigned.instance))? else {
-        return Ok(());
-    };
-    identity::init(config.tls.as_deref(), ProcessKind::Instance(instance))?;
-    if let Some(assigned) = assigned {
-        let identity = Identity {
-            cluster: assigned.cluster,
-            shard: ShardId(assigned.shard),
-            instance,
-            log: assigned.log,
-            segment_bytes: config.segment_bytes,
-        };
-        return Replica::init(dir, identity).map_err(|error| replica_error(dir, error));
-    }
-    let registration = Registration {
-        shard: ShardId(i32::from(config.shard)),
-        instance,
-        addresses: advertised_addresses(config, listen),
-        segment_bytes: config.segment_bytes,
-    };
-    let place = register(config, registration).await?;
-    let identity = Identity {
-        cluster: place.cluster,
-        shard: place.shard,
-        instance,
-        log: place.log,
-        segment_bytes: place.segment_bytes,
-    };
-    Replica::init(dir, identity).map_err(|error| replica_error(dir, error))
-}
-
-async fn register(
-    config: &InstanceConfig,
-    mut registration: Registration,
-) -> Result<ShardLocation, Error> {
-    let until = Instant::now() + INIT_TIMEOUT;
-    let cluster = KnownCluster::default();
-    // The first instance of a shard chooses the segment size; the others adopt it.
-    let mut coordinators = config.coordinator.iter().cycle();
-    let mut next = || coordinators.next().map(String::as_str).unwrap_or_default();
-    if let Ok(place) =
-        admin_rpc::locate_shard(&cluster, next(), registration.shard, REQUEST_TIMEOUT).await
-    {
-        registration.segment_bytes = place.segment_bytes;
-    }
-    let shard = registration.shard;
-    let request = Request::Register(registration);
-    loop {
-        match admin_rpc::ask(&cluster, next(), &request, REQUEST_TIMEOUT).await {
-            Ok(Answer::Registered(place)) => return Ok(place),
-            Ok(Answer::Denied(Denial { text, .. })) => {
-                return Err(Error::Refused { shard, text });
-            }
-            Ok(_) => {
-                let text = "the coordinator sent an unexpected answer; is it of another release?"
-                    .to_owned();
-                return Err(Error::Refused { shard, text });
-            }
-            Err(error) if Instant::now() >= until => return Err(error),
-            Err(_) => sleep(Duration::from_millis(100)).await,
-        }
-    }
+    data_dir::create(dir, identity)
 }
 
 /// Keeps the instance connected to a coordinator; never returns. While there is no connection, the
@@ -531,40 +389,6 @@ async fn keep_reporting(running: &Running) {
     }
 }
 
-/// Registers this instance's address until the coordinator accepts it; never returns. An instance
-/// started by an agent does not register, because the coordinator assigned its address.
-async fn keep_registered(config: &InstanceConfig, running: &Running) {
-    if config.identity.is_some() {
-        return std::future::pending().await;
-    }
-    let request = Request::Register(Registration {
-        shard: running.identity.shard,
-        instance: running.identity.instance,
-        addresses: advertised_addresses(config, &running.listen),
-        segment_bytes: running.identity.segment_bytes,
-    });
-    for coordinator in config.coordinator.iter().cycle() {
-        match admin_rpc::ask_once(
-            &running.identity.cluster.into(),
-            coordinator,
-            &request,
-            REQUEST_TIMEOUT,
-        )
-        .await
-        {
-            Ok(Answer::Registered(_)) => break,
-            Ok(Answer::Denied(Denial { text, .. })) => {
-                tracing::warn!(%text, "the coordinator rejected this instance's address; retrying");
-            }
-            Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "the coordinator cannot be reached to register \
-                                                   this instance's address"),
-        }
-        sleep(Duration::from_millis(500)).await;
-    }
-    std::future::pending().await
-}
-
 /// Returns the reason when the replica fails.
 async fn wait_for_failure(dir: &Path, replica: &Replica) -> Error {
     // Nothing is ever applied up to this LSN, so the wait ends only with the replica.
@@ -575,16 +399,6 @@ async fn wait_for_failure(dir: &Path, replica: &Replica) -> Error {
         cause: failure.or_else(|| ended.err().map(|error| error.to_string())).unwrap_or_default(),
         advice: "check the disk, then start the instance again",
     }
-}
-
-/// Returns the addresses that others are told.
-fn advertised_addresses(config: &InstanceConfig, listen: &[String]) -> Vec<String> {
-    if config.advertise.is_empty() { listen.to_vec() } else { config.advertise.clone() }
-}
-
-fn interrupted(_: Stop) -> Error {
-    let left = "start it with --init again to finish".to_owned();
-    Error::Interrupted { left }
 }
 
 /// Returns the first eight digits of an instance id, for people.

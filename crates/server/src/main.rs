@@ -4,8 +4,8 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: outrigger_server::Allocator = mimalloc::MiMalloc;
+static ALLOCATOR: crate::Allocator = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    outrigger_server::main()
+    crate::main()
 }

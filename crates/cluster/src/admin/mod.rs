@@ -66,12 +66,6 @@ pub enum Request {
     },
     /// Return since when something is wrong, and why.
     Diagnostics,
-    /// Return what keeps the replicas of a shard from being in sync. The primary brings returning
-    /// replicas in sync without a request.
-    RecoveryStatus {
-        /// The shard.
-        shard: ShardId,
-    },
     /// Return the state of all shards, hosts and instances.
     State,
     /// Return the primary of a shard and its addresses.
@@ -79,9 +73,6 @@ pub enum Request {
         /// The shard.
         shard: ShardId,
     },
-    /// Register a new instance, or new addresses of a known one. The first instance of a shard
-    /// becomes its primary. Repeating the request changes nothing.
-    Register(Registration),
     /// Create the cluster: its hosts, instances and settings. Repeating the request changes
     /// nothing.
     CreateCluster(ClusterSpec),
@@ -221,19 +212,6 @@ pub struct ClusterSpec {
     pub settings: Vec<(String, u64)>,
 }
 
-/// A new instance that registers itself.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Registration {
-    /// The shard that it will serve.
-    pub shard: ShardId,
-    /// Its identity, which it has drawn at random.
-    pub instance: InstanceId,
-    /// The addresses where it will listen, `host:port`, in order of preference.
-    pub addresses: Vec<String>,
-    /// The segment size in bytes; 0 takes the size of the shard, or the default.
-    pub segment_bytes: u64,
-}
-
 /// An answer of the coordinator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -251,23 +229,12 @@ pub enum Answer {
         /// The version of the configuration.
         version: ConfigVersion,
     },
-    /// The progress of a shard's replicas.
-    Recovery {
-        /// Whether all replicas are in sync.
-        done: bool,
-        /// The remaining steps, as text.
-        text: String,
-        /// The state of the shard.
-        shard: ShardState,
-    },
     /// The state of the cluster.
     State(ClusterState),
     /// The background of that state.
     Diagnostics(Diagnostics),
     /// The location of a shard.
     Location(ShardLocation),
-    /// The instance is registered.
-    Registered(ShardLocation),
     /// The request was carried out or started; `outrigger state` shows the progress.
     Done {
         /// A description for people.
@@ -324,21 +291,10 @@ impl Request {
                 put.u8(43);
                 map.put(&mut put);
             }
-            Self::RecoveryStatus { shard } => {
-                put.u8(2);
-                put.i32(shard.0);
-            }
             Self::State => put.u8(3),
             Self::LookUp { shard } => {
                 put.u8(4);
                 put.i32(shard.0);
-            }
-            Self::Register(registration) => {
-                put.u8(5);
-                put.i32(registration.shard.0);
-                put.u128(registration.instance.0);
-                put.u64(registration.segment_bytes);
-                put.addresses(&registration.addresses);
             }
             Self::CreateCluster(spec) => {
                 put.u8(6);
@@ -440,15 +396,8 @@ impl Request {
                     }
                 },
             },
-            2 => Self::RecoveryStatus { shard: take.shard()? },
             3 => Self::State,
             4 => Self::LookUp { shard: take.shard()? },
-            5 => Self::Register(Registration {
-                shard: take.shard()?,
-                instance: take.instance()?,
-                segment_bytes: take.u64()?,
-                addresses: take.addresses()?,
-            }),
             6 => Self::CreateCluster(take_cluster_spec(&mut take)?),
             7 => Self::RecoverReplicas {
                 shards: take.list(SHARDS, MAX_SHARDS, 4, FieldReader::shard)?,
@@ -515,12 +464,6 @@ impl Answer {
                 put.epoch(*epoch);
                 put.u64(version.0);
             }
-            Self::Recovery { done, text, shard } => {
-                put.u8(3);
-                put.flag(*done);
-                put_text(&mut put, text);
-                put_shard(&mut put, shard);
-            }
             Self::State(state) => {
                 put.u8(4);
                 put_state(&mut put, state);
@@ -531,10 +474,6 @@ impl Answer {
             }
             Self::Location(location) => {
                 put.u8(5);
-                put_location(&mut put, location);
-            }
-            Self::Registered(location) => {
-                put.u8(6);
                 put_location(&mut put, location);
             }
             Self::Done { text } => {
@@ -563,14 +502,8 @@ impl Answer {
                 epoch: take.epoch()?,
                 version: take.version()?,
             },
-            3 => Self::Recovery {
-                done: take.flag()?,
-                text: take.text(TEXT, MAX_TEXT_BYTES)?,
-                shard: take_shard(&mut take)?,
-            },
             4 => Self::State(take_state(&mut take)?),
             5 => Self::Location(take_location(&mut take)?),
-            6 => Self::Registered(take_location(&mut take)?),
             7 => Self::Done { text: take.text(TEXT, MAX_TEXT_BYTES)? },
             8 => Self::History(rows::take_histories(&mut take)?),
             40 => Self::Diagnostics(Diagnostics::take(&mut take)?),

@@ -94,10 +94,7 @@ impl Coordinator {
 
     pub(super) fn append_failed(&mut self, ticket: Ticket, text: &str, out: &mut Vec<Action>) {
         match self.records.take(ticket) {
-            Some(
-                PendingRecord::Promote { requester, .. }
-                | PendingRecord::Register { requester, .. },
-            ) => {
+            Some(PendingRecord::Promote { requester, .. }) => {
                 let text = format!("the catalog accepts no changes at the moment: {text}");
                 self.deny(requester, text, out);
             }
@@ -155,9 +152,6 @@ impl Coordinator {
                 }
                 PendingRecord::Promote { requester, shard, to } => {
                     self.promotion_decided(requester, shard, to, result, out);
-                }
-                PendingRecord::Register { requester, registration, tries } => {
-                    self.registration_decided(requester, registration, tries, result, out);
                 }
             }
         }

@@ -10,7 +10,6 @@ use outrigger_wal::{InstanceId, ShardId};
 
 use super::connections::Requester;
 use super::event::{Action, Event};
-use super::registration::no_shard;
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::admin::{Answer, LossPolicy, Request};
@@ -44,10 +43,6 @@ impl Coordinator {
                     self.deny(requester, text, out);
                 }
             }
-            Request::RecoveryStatus { shard } => match self.recovery_status(shard) {
-                Some(answer) => self.respond(requester, &answer, out),
-                None => self.deny(requester, no_shard(shard), out),
-            },
             Request::State => {
                 let answer = Answer::State(self.cluster_state());
                 self.respond(requester, &answer, out);
@@ -56,9 +51,6 @@ impl Coordinator {
                 Some(location) => self.respond(requester, &Answer::Location(location), out),
                 None => self.deny(requester, no_shard(shard), out),
             },
-            Request::Register(registration) => {
-                self.register_instance(requester, registration, 0, out)
-            }
             Request::CreateCluster(spec) => self.create_cluster(requester, spec, out),
             Request::RecoverReplicas { shards, mode, max_rate_bytes } => {
                 self.recover_replicas(requester, &shards, (mode, max_rate_bytes), out);
@@ -285,4 +277,8 @@ fn no_candidate(
     let why = if why.is_empty() { "it has no other replica".to_owned() } else { why.join("; ") };
     let text = format!("no replica of content {shard} can be promoted without data loss: {why}");
     Denial { reason: DenialReason::DataLoss, text }
+}
+
+pub(super) fn no_shard(shard: ShardId) -> String {
+    CatalogError::NoShard { shard }.to_string()
 }

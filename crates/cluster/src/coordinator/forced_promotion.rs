@@ -14,9 +14,9 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
+use super::commands::no_shard;
 use super::connections::Requester;
 use super::event::Action;
-use super::registration::no_shard;
 use super::step_down_requests::StepDownRequest;
 use super::{Coordinator, PendingRecord};
 use crate::admin::LossPolicy;

@@ -69,7 +69,6 @@ mod primary_changes;
 mod random_bits;
 mod rebalance;
 mod recovery_schedule;
-mod registration;
 mod replica_changes;
 mod replica_recovery;
 mod replica_reports;

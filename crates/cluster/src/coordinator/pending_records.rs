@@ -7,7 +7,6 @@ use outrigger_wal::{InstanceId, ShardId};
 
 use super::connections::Requester;
 use super::event::{Action, Event};
-use crate::admin::Registration;
 use crate::catalog::{Change, Record, Ticket};
 
 /// The purpose of a record in the catalog's log, and the request that waits for it.
@@ -23,7 +22,6 @@ pub(super) enum PendingRecord {
     MarkVerified,
     Swap { requester: Requester, shard: ShardId, new: ShardConfig },
     Promote { requester: Requester, shard: ShardId, to: InstanceId },
-    Register { requester: Requester, registration: Registration, tries: u32 },
 }
 
 /// The pending records of this epoch.

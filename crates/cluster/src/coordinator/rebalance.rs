@@ -5,10 +5,10 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::ShardId;
 
 use super::Coordinator;
+use super::commands::no_shard;
 use super::connections::Requester;
 use super::event::Action;
 use super::lifecycle::{can_stop, reissue};
-use super::registration::no_shard;
 use super::switchover_queue::{
     Conditions, ShardStatus, SwitchoverStep, can_switch_over, preferred_primary,
 };

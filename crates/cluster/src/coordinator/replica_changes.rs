@@ -8,10 +8,10 @@ use outrigger_wal::{InstanceId, ShardId};
 
 use super::agents::Agents;
 use super::change_batches::BatchOrder;
+use super::commands::no_shard;
 use super::connections::Requester;
 use super::event::Action;
 use super::lifecycle::reissue;
-use super::registration::no_shard;
 use super::served_catalog::ServedCatalog;
 use super::standby::can_add_standby;
 use super::{CATALOG, Coordinator};

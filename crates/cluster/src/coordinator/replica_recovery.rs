@@ -13,11 +13,11 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::agents::Agents;
+use super::commands::no_shard;
 use super::connections::Requester;
 use super::event::Action;
 use super::lifecycle::reissue;
 use super::recovery_schedule::{MAX_FULL_REBUILDS, NextStep};
-use super::registration::no_shard;
 use super::replica_changes::set_replicas;
 use super::served_catalog::ServedCatalog;
 use super::standby::standby_recovery;

@@ -236,36 +236,6 @@ impl Coordinator {
             note,
         })
     }
-
-    /// Returns what keeps the replicas of a shard from being in sync.
-    pub(super) fn recovery_status(&self, shard: ShardId) -> Option<Answer> {
-        let state = self.catalog.read(|state| self.shard_state(state, shard))?;
-        let done = state.replicas.iter().all(|replica| replica.in_sync);
-        let primary_here = state
-            .replicas
-            .iter()
-            .any(|replica| replica.role == ReplicaRole::Primary && replica.is_reachable);
-        let mut lines = Vec::new();
-        if !primary_here {
-            let primary = state.primary;
-            lines.push(format!(
-                "the primary {primary} does not respond; start it, or promote a \
-                                mirror"
-            ));
-        }
-        for replica in state.replicas.iter().filter(|replica| !replica.in_sync) {
-            let (instance, lag) = (replica.instance, replica.lag_bytes);
-            lines.push(if replica.is_reachable {
-                format!("{instance} is brought in sync by its primary, {lag} bytes behind")
-            } else {
-                format!("{instance} does not respond; start its instance")
-            });
-        }
-        if done {
-            lines.push("all replicas are in sync".to_owned());
-        }
-        Some(Answer::Recovery { done, text: lines.join("; "), shard: state })
-    }
 }
 
 /// Returns what a rebuild without a backup source waits for. It is retried automatically, so

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_cluster::Denial;
-use outrigger_cluster::admin::{Answer, Registration, Request};
+use outrigger_cluster::admin::{Answer, Request};
 use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
 use outrigger_cluster::coordinator::{
     Action, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Event, Input,
@@ -309,10 +309,6 @@ impl World {
         }
     }
 
-    pub(crate) fn register(&mut self, instance: InstanceId) -> Answer {
-        self.ask(&Request::Register(registration(instance)))
-    }
-
     /// Returns all messages sent on a link so far.
     pub(crate) fn sent(&self, link: LinkId) -> Vec<Message> {
         let sent = self.out.iter().filter_map(|out| match out {
@@ -355,11 +351,6 @@ impl World {
             _ => None,
         })
     }
-}
-
-pub(crate) fn registration(instance: InstanceId) -> Registration {
-    let addresses = vec![format!("host-{instance}:7000")];
-    Registration { shard: SHARD, instance, addresses, segment_bytes: 1 << 20 }
 }
 
 pub(crate) fn hello(role: Role, from: InstanceId) -> Message {

@@ -19,9 +19,8 @@ pub struct CoordinatorConfig {
     /// The addresses that others use; empty: `listen`.
     #[serde(default)]
     pub advertise: Vec<String>,
-    /// The identity, if an agent starts the coordinator.
-    #[serde(default)]
-    pub identity: Option<IdentityConfig>,
+    /// The identity that the agent has assigned.
+    pub identity: IdentityConfig,
     /// The addresses of each voter's agent; empty for a coordinator without voters.
     #[serde(default, deserialize_with = "each_one_or_more")]
     pub voters: Vec<Vec<String>>,

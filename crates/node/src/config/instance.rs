@@ -26,13 +26,8 @@ pub struct InstanceConfig {
     /// The addresses of the coordinator and the standby, `host:port`.
     #[serde(deserialize_with = "one_or_more")]
     pub coordinator: Vec<String>,
-    /// The identity, if an agent starts the instance.
-    #[serde(default)]
-    pub identity: Option<IdentityConfig>,
-    /// The shard that it serves; for `--init` only.
-    #[serde(default)]
-    #[serde(rename = "content")]
-    pub shard: u16,
+    /// The identity that the agent has assigned.
+    pub identity: IdentityConfig,
     /// The number of shards that a restore has filled; for `--init` only.
     #[serde(default)]
     pub restored_contents: i32,
@@ -193,14 +188,15 @@ pub(super) fn log() -> String {
 impl InstanceConfig {
     /// Returns the identity that the agent has assigned to the replica.
     #[must_use]
-    pub fn replica_identity(&self) -> Option<Identity> {
-        self.identity.map(|assigned| Identity {
-            cluster: assigned.cluster,
-            shard: ShardId(assigned.shard),
-            instance: assigned.instance,
-            log: assigned.log,
-            segment_bytes: 0,
-        })
+    pub const fn replica_identity(&self) -> Identity {
+        let IdentityConfig { cluster, shard, instance, log } = self.identity;
+        Identity {
+            cluster,
+            shard: ShardId(shard),
+            instance,
+            log,
+            segment_bytes: self.segment_bytes,
+        }
     }
 
     /// Returns how much log a primary retains for absent replicas.
@@ -248,12 +244,6 @@ impl ConfigFile for InstanceConfig {
             default: "none",
             meaning: "cluster, content, instance and log, set by the agent; without it `--init` \
                       registers with the coordinator",
-        },
-        Key {
-            name: "content",
-            unit: "number",
-            default: "0",
-            meaning: "the content that it serves; used by `--init` only",
         },
         Key {
             name: "restored_contents",
@@ -397,9 +387,6 @@ impl ConfigFile for InstanceConfig {
         if !is_segment_bytes(self.segment_bytes) {
             let cause = format!("{} is not a power of two from 1 MiB to 1 GiB", self.segment_bytes);
             return Err(("segment_bytes", cause).into());
-        }
-        if self.shard > i16::MAX.unsigned_abs() {
-            return Err(("content", format!("{} is too large", self.shard)).into());
         }
         check_range("replica_grace_ms", self.replica_grace_ms, 10, 3_600_000)?;
         check_range("disk_probe_interval_ms", self.disk_probe_interval_ms, 10, 60_000)?;

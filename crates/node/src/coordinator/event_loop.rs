@@ -113,7 +113,7 @@ pub(super) struct EventLoop {
     pub(super) identity: CoordinatorIdentity,
     /// The routing table that the router reads.
     pub(super) routes: RoutingTablePublisher,
-    pub(super) voter_client: Option<Arc<VoterClient>>,
+    pub(super) voter_client: Arc<VoterClient>,
     pub(super) reporter: ReplicaReporter,
     pub(super) primary_silence: PrimarySilence,
     pub(super) agents: AgentConnections,
@@ -197,9 +197,7 @@ impl EventLoop {
     fn report_progress(&mut self, status: &Status) {
         let Status { durable, commit, applied, .. } = *status;
         let instance = self.identity.instance;
-        if let Some(voters) = &self.voter_client {
-            voters.report_primary_silence(self.primary_silence.measure(status, instance));
-        }
+        self.voter_client.report_primary_silence(self.primary_silence.measure(status, instance));
         self.step_coordinator(Input::CatalogReplicaProgress {
             instance,
             connected: true,
@@ -299,16 +297,14 @@ impl EventLoop {
                         }
                         // A coordinator whose majority is lost for good is forced like a standby.
                         // The end of its epoch must not close this connection.
-                        if Request::decode(body) == Ok(Request::Activate { force: true })
-                            && self.voter_client.is_some()
-                        {
+                        if Request::decode(body) == Ok(Request::Activate { force: true }) {
                             self.connections.remove(&link);
                             self.standby_clients.insert(link);
                         }
                     }
                     _ => {}
                 }
-                let passive = self.voter_client.is_some() && self.coordinator.serving().is_none();
+                let passive = self.coordinator.serving().is_none();
                 if (passive || self.standby_clients.contains(&link))
                     && self.handle_as_standby(link, &connection, &envelope, &message)
                 {
@@ -479,15 +475,14 @@ impl EventLoop {
         op: u64,
         body: &Bytes,
     ) {
-        let (Ok(Request::Activate { force }), Some(voting)) =
-            (Request::decode(body), self.voter_client.clone())
-        else {
+        let Ok(Request::Activate { force }) = Request::decode(body) else {
             let text = self.event_log.why_not_serving();
             connection.send(envelope, &Message::Refuse { reason: RefusalReason::NotReady, text });
             connection.hang_up();
             return;
         };
         self.event_log.is_activation_requested = true;
+        let voting = Arc::clone(&self.voter_client);
         let (connection, envelope, events) = (connection.clone(), *envelope, self.events.clone());
         tokio::spawn(async move {
             let answer = match voting.activate(force).await {
@@ -552,15 +547,11 @@ impl EventLoop {
                 log_event(&event);
             }
             Action::SwapCatalogConfig { seen, new } => {
-                if let Some(voting) = &self.voter_client {
-                    voting.swap_as_operator(seen, new);
-                }
+                self.voter_client.swap_as_operator(seen, new)
             }
             Action::ChangeVoters(change) => {
-                if let Some(voting) = &self.voter_client {
-                    tracing::warn!(?change, "changing the voters; see `outrigger votes`");
-                    voting.change_voters(change);
-                }
+                tracing::warn!(?change, "changing the voters; see `outrigger votes`");
+                self.voter_client.change_voters(change);
             }
             Action::ConnectAgents { agents } => self.agents.set_agents(agents),
             Action::AskAgent { host, request: ask } => self.agents.send(&host, &ask),

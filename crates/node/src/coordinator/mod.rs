@@ -3,14 +3,14 @@
 //!
 //! One task steps the coordinator; the network thread and the replica put events into its queue.
 //! Only the applied state of the catalog is reported. SIGTERM and Ctrl-C shut the process down
-//! cleanly. With voters it acts only while they have it as the catalog's primary; otherwise it is
-//! the standby and follows. Without voters it is the only coordinator.
+//! cleanly. It acts only while the voters have it as the catalog's primary; otherwise it is the
+//! standby and follows.
 //!
 //! # Layout
 //! - `event_loop`: steps the coordinator and carries out its actions
 //! - `base_backup`: the state of the catalog for a new standby
 //! - `event_log`: events and their causes, for administrators
-//! - `local_register`: the configuration store of a catalog without voters
+
 //! - `agent_connections`: the connections to the hosts
 //! - `partition_maps`: the service's requests to replace the partition map
 //! - `routes`: the routing table for its router
@@ -19,7 +19,6 @@ mod agent_connections;
 mod base_backup;
 mod event_log;
 mod event_loop;
-mod local_register;
 mod partition_maps;
 mod routes;
 
@@ -28,7 +27,6 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use outrigger_cluster::catalog::Catalog;
-use outrigger_cluster::config_store::FileConfigStore;
 use outrigger_cluster::coordinator::{
     CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Input,
 };
@@ -46,7 +44,6 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use self::agent_connections::AgentConnections;
 use self::event_log::EventLog;
 use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
-use self::local_register::LocalRegister;
 use self::partition_maps::MapRequests;
 use crate::application::{ClientRouter, OnListening, StartRouter};
 use crate::archive::ClusterArchive;
@@ -200,35 +197,11 @@ pub(crate) fn copied_from_path(dir: &std::path::Path) -> std::path::PathBuf {
 
 /// Creates the data directory.
 fn create(config: &CoordinatorConfig) -> Result<(), Error> {
-    let dir = &config.data_dir;
-    let assigned = config.identity;
-    let Some(instance) = data_dir::prepare(dir, assigned.map(|assigned| assigned.instance))? else {
-        return Ok(());
-    };
-    data_dir::create_dir(&dir.join(STORE_DIR))?;
-    if let Some(assigned) = assigned {
-        let identity = Identity {
-            cluster: assigned.cluster,
-            shard: ShardId(assigned.shard),
-            instance,
-            log: assigned.log,
-            segment_bytes: MIN_SEGMENT_BYTES,
-        };
-        return Replica::init(dir, identity).map_err(|error| replica_error(dir, error));
-    }
-    let identity = Identity {
-        cluster: ClusterId(data_dir::random()?),
-        shard: CATALOG,
-        instance,
-        log: LogId(data_dir::random()?),
-        segment_bytes: MIN_SEGMENT_BYTES,
-    };
-    let slots = Box::new(FileSlots::new(dir.join(STORE_DIR), "register"));
-    let addresses = config.listen.clone();
-    FileConfigStore::create(slots, identity.instance, addresses, Rules::all())
-        .map_err(|error| Error::Catalog { dir: dir.clone(), error })?;
-    // The control file comes last: with it the coordinator exists.
-    Replica::init(dir, identity).map_err(|error| replica_error(dir, error))
+    let crate::config::IdentityConfig { cluster, instance, log, .. } = config.identity;
+    let identity =
+        Identity { cluster, shard: CATALOG, instance, log, segment_bytes: MIN_SEGMENT_BYTES };
+    data_dir::create(&config.data_dir, identity)?;
+    data_dir::create_dir(&config.data_dir.join(STORE_DIR))
 }
 
 /// Returns the timing of the voters' client. A coordinator that may be replaced shows the voters
@@ -250,7 +223,7 @@ struct OpenCoordinator {
     catalog: Arc<Catalog>,
     identity: CoordinatorIdentity,
     routes: RoutingTablePublisher,
-    voter_client: Option<Arc<VoterClient>>,
+    voter_client: Arc<VoterClient>,
 }
 
 fn open(
@@ -275,39 +248,34 @@ fn open(
     let failed = |error| Error::slots(dir, error, advice);
     let slots = |stem| Box::new(FileSlots::new(dir.join(STORE_DIR), stem));
     let catalog = Arc::new(Catalog::open(slots("catalog"), Rules::all()).map_err(failed)?);
-    let (config_store, voter_client): (Arc<dyn ConfigStore>, _) = if config.voters.is_empty() {
-        let register = FileConfigStore::open(slots("register"), identity.instance, Rules::all());
-        (LocalRegister::start(register.map_err(failed)?)?, None)
-    } else {
-        let voter_events = events.clone();
-        let voter_client = VoterClient::start(
-            identity,
-            (quorum_options(config.coordinator_takeover_ms), data_dir::random()?),
-            Box::new(move |event| {
-                let event = match event {
-                    VoterEvent::Recorded(value) => {
-                        let config = value.config.clone();
-                        drop(voter_events.send(LoopEvent::Coordinator(Input::Voters(value))));
-                        LoopEvent::Coordinator(Input::CatalogConfig { config })
-                    }
-                    VoterEvent::Deposed(text) => {
-                        return tracing::warn!(
-                            %text,
-                            "another process has become the coordinator; send commands to that \
-                             one, and see `outrigger state -e`"
-                        );
-                    }
-                    VoterEvent::NotAReplica(text) => LoopEvent::NotACatalogReplica(text),
-                    VoterEvent::RolledBack(_) => return,
-                };
-                // If the queue is closed, the process is ending.
-                drop(voter_events.send(event));
-            }),
-        );
-        let voters = VoterList::new(config.voters.iter().cloned());
-        voter_client.begin(voters, None, BTreeMap::new());
-        (Arc::clone(&voter_client) as Arc<dyn ConfigStore>, Some(voter_client))
-    };
+    let voter_events = events.clone();
+    let voter_client = VoterClient::start(
+        identity,
+        (quorum_options(config.coordinator_takeover_ms), data_dir::random()?),
+        Box::new(move |event| {
+            let event = match event {
+                VoterEvent::Recorded(value) => {
+                    let config = value.config.clone();
+                    drop(voter_events.send(LoopEvent::Coordinator(Input::Voters(value))));
+                    LoopEvent::Coordinator(Input::CatalogConfig { config })
+                }
+                VoterEvent::Deposed(text) => {
+                    return tracing::warn!(
+                        %text,
+                        "another process has become the coordinator; send commands to that \
+                         one, and see `outrigger state -e`"
+                    );
+                }
+                VoterEvent::NotAReplica(text) => LoopEvent::NotACatalogReplica(text),
+                VoterEvent::RolledBack(_) => return,
+            };
+            // If the queue is closed, the process is ending.
+            drop(voter_events.send(event));
+        }),
+    );
+    let voters = VoterList::new(config.voters.iter().cloned());
+    voter_client.begin(voters, None, BTreeMap::new());
+    let config_store = Arc::clone(&voter_client) as Arc<dyn ConfigStore>;
     let Identity { cluster, instance, log, segment_bytes, .. } = identity;
     let coordinator_identity = CoordinatorIdentity { cluster, instance, log, segment_bytes };
     let routes = RoutingTablePublisher::new(RoutingTable::not_serving(cluster, instance));

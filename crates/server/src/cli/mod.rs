@@ -110,9 +110,6 @@ enum Verb {
     /// Check that the primary and the mirrors of a content are equal, while the cluster runs
     Compare(compare::Compare),
     /// Recover failed instances, and wait until they are in sync
-    ///
-    /// In a cluster without agents this only waits for the instances of one content, and says what
-    /// they wait for.
     Recover(recover::Recover),
     /// Add a mirror to every content of a running cluster that has none
     AddMirrors(mirrors::AddMirrors),

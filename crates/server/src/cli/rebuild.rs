@@ -47,15 +47,6 @@ pub(super) struct Rebuild {
     keep_old: bool,
     #[command(flatten)]
     confirm: Confirm,
-    /// Id of the instance, if the data directory does not hold it
-    #[arg(long, value_name = "ID", requires = "cluster", requires = "log")]
-    instance: Option<InstanceId>,
-    /// Id of the instance's cluster
-    #[arg(long, value_name = "ID", requires = "instance")]
-    cluster: Option<ClusterId>,
-    /// Id of the instance's log
-    #[arg(long, value_name = "ID", requires = "instance")]
-    log: Option<LogId>,
     #[command(flatten)]
     patience: Timeouts,
     /// Kill this process when its parent, which has this process id, ends
@@ -101,13 +92,6 @@ impl Rebuild {
             let is_quiet = !matches!(self.progress, ProgressArg::Text);
             self.confirm.plan(&plan, is_quiet, "Rebuild this replica?")?;
         }
-        let identity = match (self.cluster, self.instance, self.log) {
-            (Some(cluster), Some(instance), Some(log)) => {
-                let shard = ShardId(i32::from(config.shard));
-                Some(Identity { cluster, shard, instance, log, segment_bytes: 0 })
-            }
-            _ => config.replica_identity(),
-        };
         let options = Options {
             from: self.from,
             primary: self.primary,
@@ -117,7 +101,7 @@ impl Rebuild {
                 ModeArg::Full => Some(Mode::Full),
             },
             bytes_per_second: self.max_rate,
-            identity,
+            identity: Some(config.replica_identity()),
             repair: self.repair,
             keep_old: self.keep_old,
             source_timeout: self.patience.response(),

@@ -10,14 +10,12 @@
 //! - `follow`: waits until each replica is in sync
 //! - `streamed_bytes`: the bytes that this took
 //! - `removal`: waits until replaced replicas are gone
-//! - `without_agents`: recovery in a cluster without agents
 
 mod file;
 pub(super) mod follow;
 mod plan;
 pub(super) mod removal;
 mod streamed_bytes;
-mod without_agents;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -121,13 +119,6 @@ impl Recover {
     async fn recover(self) -> Result<Verdict, Error> {
         let state = self.client.state().await?;
         check_file_is_of_cluster(&self.client, &state, self.cluster.as_deref()).await?;
-        if state.instances.is_empty() {
-            return without_agents::wait_in_sync(&self.client, ShardId(self.shard.unwrap_or(0)))
-                .await;
-        }
-        if self.rebalance {
-            return self.rebalance(state).await;
-        }
         self.check_names(&state)?;
         let plan = Plan::new(&self, &state)?;
         if let Some(path) = &self.output {

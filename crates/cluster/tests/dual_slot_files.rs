@@ -1,59 +1,37 @@
-//! Tests of the configuration stores without a log: the coordinator's own in two slots, and the one
-//! in memory.
+//! Tests of small files that are replaced atomically.
 
 use bytes::Bytes;
 use outrigger_cluster::Error;
-use outrigger_cluster::config_store::{FileConfigStore, MemoryConfigStore};
 use outrigger_cluster::dual_slot_file::{
     DualSlotFile, FileKind, FileSlots, MemorySlots, SlotStorage,
 };
-use outrigger_cluster::register::{Conflict, DurableReport};
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::slot::SlotFormat;
 use outrigger_wal::{Epoch, Lsn};
 
-use crate::support::{A, B, COORDINATOR, SHARD, epoch, next, pair};
-
-fn create(slots: &MemorySlots) -> FileConfigStore {
-    let slots = Box::new(slots.clone());
-    FileConfigStore::create(slots, COORDINATOR, vec!["c:1".to_owned()], Rules::all()).unwrap()
+/// Returns a file with the value `old`.
+fn create(slots: &MemorySlots) -> DualSlotFile {
+    let (mut file, _) = DualSlotFile::open(Box::new(slots.clone()), FileKind::Voter).unwrap();
+    file.save(&Bytes::from("old")).unwrap();
+    file
 }
 
-fn open(slots: &MemorySlots) -> Result<FileConfigStore, Error> {
-    FileConfigStore::open(Box::new(slots.clone()), COORDINATOR, Rules::all())
-}
-
-/// Starts the coordinator, as its replica does (S5).
-fn start(store: &mut FileConfigStore, number: u64, nonce: u128) -> Result<(), Error> {
-    let current = store.config().unwrap().clone();
-    let new = next(&current, |new| new.epoch = Epoch { number, nonce });
-    store.compare_and_swap(current.version, &new).map(|_| ())
+fn open(slots: &MemorySlots) -> Result<Bytes, Error> {
+    DualSlotFile::open(Box::new(slots.clone()), FileKind::Voter).map(|(_, value)| value.unwrap())
 }
 
 #[test]
-fn each_coordinator_start_takes_an_epoch_of_its_own() {
-    let slots = MemorySlots::default();
-    start(&mut create(&slots), 1, 11).unwrap();
-    let mut second = open(&slots).unwrap();
-    assert_eq!(second.config().unwrap().epoch, Epoch { number: 1, nonce: 11 });
-    let again = start(&mut second, 1, 12);
-    assert!(matches!(again, Err(Error::Conflict(Conflict::ForeignNonce { .. }))));
-    start(&mut second, 2, 12).unwrap();
-    assert_eq!(open(&slots).unwrap().config().unwrap().epoch.number, 2);
-}
-
-#[test]
-fn the_configuration_survives_the_loss_of_either_slot() {
+fn the_value_survives_the_loss_of_either_slot() {
     for lost in [0, 1] {
         for rotten in [None, Some(Bytes::from_static(b"rot"))] {
             let slots = MemorySlots::default();
-            start(&mut create(&slots), 1, 11).unwrap();
+            create(&slots).save(&Bytes::from("new")).unwrap();
             slots.set(lost, rotten);
-            assert_eq!(open(&slots).unwrap().config().unwrap().epoch.number, 1);
+            assert_eq!(open(&slots).unwrap(), "new");
             slots.set(1 - lost, None);
             let healed = open(&slots).unwrap();
-            assert_eq!(healed.config().unwrap().epoch.number, 1, "opening restored the lost slot");
+            assert_eq!(healed, "new", "opening restored the lost slot");
         }
     }
 }
@@ -64,27 +42,22 @@ fn a_crash_between_the_slot_writes_leaves_one_value() {
         let slots = MemorySlots::default();
         let mut store = create(&slots);
         slots.fail_after(Some(left));
-        let failed = start(&mut store, 1, 11);
+        let failed = store.save(&Bytes::from("new"));
         assert!(matches!(failed, Err(Error::Io { .. })));
         slots.fail_after(None);
-        let poisoned = start(&mut store, 1, 12);
+        let poisoned = store.save(&Bytes::from("newer"));
         assert!(matches!(poisoned, Err(Error::Io { .. })), "a failed write is not retried");
-        let found = open(&slots).unwrap().config().unwrap().epoch.number;
-        assert_eq!(found, u64::from(left));
+        let found = open(&slots).unwrap();
+        assert_eq!(found, if left == 0 { "old" } else { "new" });
         slots.set(0, None);
-        assert_eq!(open(&slots).unwrap().config().unwrap().epoch.number, found);
+        assert_eq!(open(&slots).unwrap(), found);
     }
 }
 
 #[test]
-fn a_missing_corrupt_or_foreign_register_is_refused() {
+fn a_corrupt_file_and_one_of_another_release_are_refused() {
     let slots = MemorySlots::default();
-    assert!(matches!(open(&slots), Err(Error::Missing { .. })));
     create(&slots);
-    let twice = FileConfigStore::create(Box::new(slots.clone()), COORDINATOR, vec![], Rules::all());
-    assert!(matches!(twice, Err(Error::Exists { .. })));
-    let others = FileConfigStore::open(Box::new(slots.clone()), A, Rules::all());
-    assert!(matches!(others, Err(Error::Malformed { .. })));
     let register = slots.clone().read(0).unwrap().unwrap();
     let magic = register[..8].try_into().unwrap();
     for found in [1, 3] {
@@ -138,7 +111,7 @@ fn file_slots_keep_the_last_value_and_check_its_kind() {
         .collect();
     names.sort();
     assert_eq!(names, ["catalog-0", "catalog-1", "catalog-new"]);
-    let other = DualSlotFile::open(slots(), FileKind::Register).unwrap_err();
+    let other = DualSlotFile::open(slots(), FileKind::Voter).unwrap_err();
     assert!(matches!(other, Error::Corrupt { .. }), "a catalog is not a register");
     let lost =
         DualSlotFile::open(Box::new(FileSlots::new("/nonexistent/x", "c")), FileKind::Catalog);
@@ -172,24 +145,4 @@ fn replacing_a_value_allocates_no_disk_space() {
     let (_, found) =
         DualSlotFile::open(Box::new(FileSlots::new(dir.path(), "agent")), FileKind::Agent).unwrap();
     assert_eq!(found.unwrap().len(), 10);
-}
-
-#[test]
-fn the_memory_config_store_decides_like_the_catalog() {
-    let mut store = MemoryConfigStore::new(Rules::all());
-    store.create(SHARD, pair()).unwrap();
-    let report = DurableReport { instance: B, epoch: 1, durable: Lsn(700) };
-    store.report(SHARD, &report).unwrap();
-    store.promote(SHARD, B, 5).unwrap();
-    let config = store.config(SHARD).unwrap().clone();
-    assert_eq!((config.primary, config.replica(B).unwrap().durable.lsn), (B, Lsn(700)));
-    let back = next(&pair(), |new| new.epoch = epoch(2));
-    let late = store.compare_and_swap(SHARD, ConfigVersion(5), &back, A);
-    assert!(matches!(late, Err(Conflict::VersionMoved { .. })));
-    let shrunk = next(&config, |new| new.replicas[0].in_sync = false);
-    store.compare_and_swap(SHARD, ConfigVersion(6), &shrunk, B).unwrap();
-    assert_eq!(store.promote(SHARD, A, 6), Err(Conflict::NotInSync { to: A }));
-    let nowhere = outrigger_wal::ShardId(9);
-    assert_eq!(store.promote(nowhere, A, 6), Err(Conflict::NotCreated));
-    assert!(store.config(nowhere).is_none());
 }
