@@ -2,13 +2,13 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-pub use outrigger_cluster::local::LocalCluster;
 pub use outrigger_node::cluster_instance::ClusterInstance;
 pub use outrigger_node::error::Error;
 pub use outrigger_node::group::{InitError, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 pub use outrigger_node::state_machine::{
     MachineStore, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
 };
+pub use outrigger_replica::config::LocalCluster;
 pub use outrigger_replica::conformance;
 pub use outrigger_replica::runtime::{
     CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, ReplicaOptions, SyncLevel,

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::local::LocalCluster;
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::group::{Node, NodeConfig, NodeStatus};
 use outrigger_node::process;
 use outrigger_node::state_machine::StateMachine;
+use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::kv::{ClientId, Op, Write};
 use outrigger_replica::store::memory::MemoryStore;

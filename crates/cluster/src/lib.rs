@@ -30,17 +30,7 @@ pub mod authorization;
 pub mod catalog;
 pub mod catalog_recovery;
 pub mod coordinator;
-mod denial;
 pub mod detect;
-pub mod dual_slot_file;
-mod error;
 pub mod failover;
-pub mod local;
 pub mod placement;
-pub mod register;
 pub mod settings;
-pub mod voters;
-
-pub use denial::{Denial, DenialReason};
-pub use error::Error;
-pub use outrigger_net::codec::CodecError;

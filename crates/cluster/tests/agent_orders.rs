@@ -1,16 +1,15 @@
 //! Tests of the agent: which orders it executes, how often, and from whom.
 
 use bytes::Bytes;
-use outrigger_cluster::Denial;
 use outrigger_cluster::agent::{
     Action, Agent, AgentRequest, AgentResponse, AgentState, ControlState, DataDirState, ExitCause,
     Input, InstanceInventory, InstanceSpec, ProcessState, StoredCatalogBackup,
 };
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
+use outrigger_replica::config::Denial;
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
-use crate::support;
-use crate::support::CLUSTER;
+use crate::support::{self, CLUSTER};
 
 const ONE: Dbid = Dbid(2);
 

@@ -1,10 +1,10 @@
 //! Replacing the coordinator at the voters, as the recovery of a lost catalog does.
 
-use outrigger_cluster::voters::{
+use outrigger_net::shard_config::ConfigVersion;
+use outrigger_replica::config::voters::{
     Acceptor, CatalogReplacement, Ineligibility, PaxosProposer, ProposerAction, ProposerIdentity,
     RegisterValue, VoterList,
 };
-use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::{Epoch, InstanceId};
 

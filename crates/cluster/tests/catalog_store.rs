@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use outrigger_cluster::catalog::{Catalog, CatalogError, Change};
-use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::register::{Conflict, DurableReport, Initiator};
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::register::{Conflict, DurableReport, Initiator};
 use outrigger_replica::rules::Rules;
 use outrigger_replica::store::{KeyRange, Pair, StateStore, StoreError};
 use outrigger_wal::format::RecordFlag;
@@ -46,7 +46,7 @@ fn sample_log() -> Log {
             shard: ShardId(7),
             log: LogId(7),
             segment_bytes: 1 << 26,
-            config: outrigger_cluster::register::first_config(InstanceId(7), vec![]),
+            config: outrigger_replica::config::register::first_config(InstanceId(7), vec![]),
         },
     );
     log
@@ -113,7 +113,7 @@ fn invalid_changes_are_refused_and_change_nothing() {
         shard: ShardId(shard),
         log: LogId(1),
         segment_bytes,
-        config: outrigger_cluster::register::first_config(instance, vec![]),
+        config: outrigger_replica::config::register::first_config(instance, vec![]),
     };
     log.change(20, Change::CreateCluster { cluster: outrigger_wal::ClusterId(2) });
     log.change(21, create(pair()));

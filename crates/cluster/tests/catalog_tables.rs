@@ -9,9 +9,9 @@ use outrigger_cluster::catalog::tables::{
 use outrigger_cluster::catalog::{
     Catalog, CatalogError, CatalogState, Change, MoveProgress, PartitionMap,
 };
-use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::register::Initiator;
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::register::Initiator;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::store::{KeyRange, StateStore};
 use outrigger_wal::{Epoch, InstanceId, ShardId};

@@ -14,19 +14,18 @@ use outrigger_cluster::catalog::tables::{
     ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, PreferredRole, Rebuild,
 };
 use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
-use outrigger_cluster::dual_slot_file::{DualSlotFile, FileKind, MemorySlots};
-use outrigger_cluster::register::{DurableReport, Initiator};
-use outrigger_cluster::{CodecError, Denial};
+use outrigger_net::codec::CodecError;
 use outrigger_net::shard_config::{
     AcceptedDataLoss as AcceptedLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
 };
+use outrigger_replica::config::Denial;
+use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, MemorySlots};
+use outrigger_replica::config::register::{DurableReport, Initiator};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use proptest::collection::vec;
 use proptest::prelude::*;
-
-use crate::support;
 
 fn an_instance() -> impl Strategy<Value = InstanceId> {
     any::<u128>().prop_map(InstanceId)

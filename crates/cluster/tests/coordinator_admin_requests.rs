@@ -1,14 +1,14 @@
 //! Tests of the coordinator's service for operators, clients and new instances.
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, LossPolicy, ReplicaRole, Request};
 use outrigger_cluster::coordinator::{CATALOG, Input};
 use outrigger_net::message::{Envelope, Message, Role};
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_replica::config::Denial;
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
 
-use crate::support::{self, A, B, C, CLUSTER, OPERATOR, SHARD, World, create, epoch, next, pair};
+use crate::support::{self, A, B, CLUSTER, OPERATOR, SHARD, World, create, epoch, next, pair};
 
 const PROMOTE: Request = Request::Promote { shard: SHARD, loss: LossPolicy::None };
 
@@ -112,7 +112,7 @@ fn promotion_without_a_candidate_is_refused() {
     );
     let unknown = Request::Promote { shard: ShardId(8), loss: LossPolicy::None };
     assert!(world.denied(&unknown).contains("no content 8"));
-    let single = outrigger_cluster::register::first_config(A, vec!["a:1".to_owned()]);
+    let single = outrigger_replica::config::register::first_config(A, vec!["a:1".to_owned()]);
     let mut world = World::new(vec![create(single)]);
     assert!(world.denied(&PROMOTE).contains("no other replica"));
 }

@@ -1,17 +1,16 @@
 //! Tests of failover by the coordinator: when it must act, and when it must not.
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request};
 use outrigger_cluster::catalog::Change;
 use outrigger_cluster::coordinator::{Action, Input};
 use outrigger_net::message::{Envelope, Role};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::Denial;
 use outrigger_replica::core::LinkId;
 use outrigger_wal::ShardId;
 
-use crate::support;
 use crate::support::fleet::{Fleet, cluster_spec, dbid_of, instance_of, loss_in, own};
-use crate::support::{create, epoch, hello, next};
+use crate::support::{self, create, epoch, hello, next};
 
 const SHARD: ShardId = ShardId(0);
 
@@ -111,7 +110,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
         shard: SHARD,
         seen: config.version,
         new,
-        proposer: outrigger_cluster::register::Initiator::Instance(config.primary),
+        proposer: outrigger_replica::config::register::Initiator::Instance(config.primary),
         reports: Vec::new(),
     };
     fleet.world.log.change(999, change);
@@ -253,7 +252,7 @@ fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
         shard: SHARD,
         seen: config.version,
         new,
-        proposer: outrigger_cluster::register::Initiator::Instance(config.primary),
+        proposer: outrigger_replica::config::register::Initiator::Instance(config.primary),
         reports: Vec::new(),
     };
     fleet.world.log.change(999, change);

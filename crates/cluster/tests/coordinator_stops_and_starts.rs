@@ -1,10 +1,10 @@
 //! Tests of stopping, starting and rebalancing a cluster, as a whole or host by host.
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, LossPolicy, Request, ShardCondition};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState};
 use outrigger_cluster::coordinator::{Action, Input};
+use outrigger_replica::config::Denial;
 use outrigger_wal::ShardId;
 
 use crate::support::OPERATOR;

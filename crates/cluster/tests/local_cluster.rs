@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_cluster::local::LocalCluster;
+use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_replica::store::kv::{ClientId, Op, Write};
 use outrigger_replica::store::memory::MemoryStore;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, Request, ShardLocation};
 use outrigger_cluster::agent::AgentResponse;
 use outrigger_net::message::Role;
+use outrigger_replica::config::Denial;
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::Answer;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::voters::Acceptor;
 use outrigger_net::message::Role;
 use outrigger_net::peer_identity::agent_id;
+use outrigger_replica::config::voters::Acceptor;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -51,13 +51,6 @@ pub(crate) struct BackupThread {
     thread: Option<JoinHandle<()>>,
 }
 
-impl BackupThread {
-    /// Stops the thread and returns its dispatcher.
-    pub(crate) fn stop(self) -> Arc<RequestDispatcher> {
-        Arc::clone(&self.dispatcher)
-    }
-}
-
 impl Drop for BackupThread {
     fn drop(&mut self) {
         // ORDER: `stopping` is set before the queue is closed, because that wakes the thread.

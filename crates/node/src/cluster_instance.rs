@@ -258,7 +258,7 @@ impl Arguments {
             mode: Some(if self.full { Mode::Full } else { Mode::Differential }),
             bytes_per_second: self.max_rate,
             repair: self.repair,
-            identity: config.replica_identity(),
+            identity: Some(config.replica_identity()),
             keep_old: false,
             source_timeout: SOURCE_TIMEOUT,
             on_progress: Arc::new(|progress| {

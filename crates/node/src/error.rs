@@ -4,10 +4,9 @@
 //! Exit codes are 0, 1 (wrong or partial result), 2 (error) and 130 (interrupted). Clap words the
 //! errors of the command line itself (exit code 2).
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::{fmt, io};
 
 use outrigger_wal::disk::lock::LockError;
 use outrigger_wal::{Lsn, ShardId};
@@ -156,7 +155,7 @@ pub enum Error {
         /// Its data directory.
         dir: PathBuf,
         /// The cause.
-        error: outrigger_cluster::Error,
+        error: outrigger_replica::config::Error,
     },
     /// The cluster's file asks for an impossible layout.
     #[error("{}: refused: {refusal}", path.display())]
@@ -256,8 +255,12 @@ impl Error {
     }
 
     /// Creates the error for a file with two slots in `dir`. `advice` applies if it is corrupt.
-    pub(crate) fn slots(dir: &Path, error: outrigger_cluster::Error, advice: &'static str) -> Self {
-        use outrigger_cluster::Error::{Corrupt, Malformed};
+    pub(crate) fn slots(
+        dir: &Path,
+        error: outrigger_replica::config::Error,
+        advice: &'static str,
+    ) -> Self {
+        use outrigger_replica::config::Error::{Corrupt, Malformed};
         match error {
             Corrupt { .. } | Malformed { .. } => {
                 Self::Path { path: dir.to_owned(), cause: error.to_string(), advice }

@@ -4,28 +4,24 @@
 //! instance down cleanly, and it ends by itself when its replica fails. It answers heartbeats from
 //! before its log is recovered until it is closed.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use outrigger_archive::restore;
-use outrigger_cluster::Denial;
-use outrigger_cluster::admin::{Answer, Request, ShardLocation};
+use outrigger_cluster::admin::{Answer, Request};
 use outrigger_net::message::Role as PeerRole;
-use outrigger_net::transport::Dialer;
 use outrigger_replica::compare::Comparison;
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::{Event, Role};
 use outrigger_replica::runtime::{
     ClientHandle, ClientService, ConfigStore, Replica, ReplicaError, ReplicaOptions, RequestHandler,
 };
-use outrigger_replica::store::StateStore;
 use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
-use tokio::runtime::Runtime;
+use outrigger_wal::{ClusterId, InstanceId, Lsn};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::application::{Application, OnListening, OpenApplication};
 use crate::archive::InstanceArchive;
@@ -38,7 +34,6 @@ use crate::error::{Error, Verdict};
 use crate::heartbeat_auth::HeartbeatKeyring;
 use crate::heartbeat_responder::HeartbeatResponder;
 use crate::identity::{self, ProcessKind};
-use crate::known_cluster::KnownCluster;
 use crate::monitoring::{self, ReplicaReporter};
 use crate::process::{StartMode, close_replica, exit_result, replica_error};
 use crate::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};

@@ -8,9 +8,9 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_cluster::{admin, agent, voters};
-use outrigger_wal::disk::plain;
-use outrigger_wal::disk::private;
+use outrigger_cluster::{admin, agent};
+use outrigger_replica::config::voters;
+use outrigger_wal::disk::{plain, private};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;

@@ -18,7 +18,6 @@ use crate::port_holder::{self, Protocol};
 /// use it.
 #[derive(Debug)]
 pub(crate) struct ReservedPorts {
-    addresses: Vec<String>,
     bound: Vec<String>,
     _sockets: Vec<OwnedFd>,
 }
@@ -29,12 +28,9 @@ impl ReservedPorts {
     /// # Errors
     /// [`Error::Peer`]: an address is in use or cannot be bound.
     pub(crate) fn reserve(listen: &[String]) -> Result<Self, Error> {
-        let (mut addresses, mut bound, mut sockets) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut bound, mut sockets) = (Vec::new(), Vec::new());
         for address in listen {
             let found = reserve_address(address).map_err(|cause| listen_error(address, &cause))?;
-            // A host name is kept as it is, because other hosts are told this address.
-            let drawn = found.first().filter(|_| address.ends_with(":0"));
-            addresses.push(drawn.map_or_else(|| address.clone(), |(at, _)| at.to_string()));
             for (at, socket) in found {
                 if !bound.contains(&at.to_string()) {
                     bound.push(at.to_string());
@@ -42,12 +38,7 @@ impl ReservedPorts {
                 sockets.push(socket);
             }
         }
-        Ok(Self { addresses, bound, _sockets: sockets })
-    }
-
-    /// Returns the addresses as they were given, with the ports that were drawn.
-    pub(crate) fn addresses(&self) -> &[String] {
-        &self.addresses
+        Ok(Self { bound, _sockets: sockets })
     }
 
     /// Returns the IP addresses to listen on, with their ports.
@@ -103,7 +94,7 @@ mod tests {
     fn a_reserved_port_stays_reserved_until_it_is_used() {
         // A start once failed because another process had drawn the same port in the meantime.
         let ports = ReservedPorts::reserve(&["127.0.0.1:0".to_owned()]).unwrap();
-        let at: SocketAddr = ports.addresses()[0].parse().unwrap();
+        let at: SocketAddr = ports.bound()[0].parse().unwrap();
         assert_ne!(at.port(), 0);
         let stranger =
             socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);

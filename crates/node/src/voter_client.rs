@@ -1,6 +1,6 @@
 //! The voters as the configuration store of this process's replica (S8).
 //!
-//! One task steps the quorum client of the Paxos register in `outrigger_cluster::voters`. Each
+//! One task steps the quorum client of the Paxos register in `outrigger_replica::config::voters`. Each
 //! voter in another process is asked over a connection of its own, at the first address that
 //! answers. A voter keeps its id in the list even if its addresses change. A configuration that the
 //! voters recorded is reported first to the process, and then to its replica.
@@ -10,14 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::register::{DurableReport, Initiator};
-use outrigger_cluster::voters::{
+use outrigger_cluster::agent;
+use outrigger_net::message::Role;
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::Denial;
+use outrigger_replica::config::register::{DurableReport, Initiator};
+use outrigger_replica::config::voters::{
     Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
     VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_cluster::{Denial, agent};
-use outrigger_net::message::Role;
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::control::Identity;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{ConfigSink, ConfigStore, Status};
@@ -319,7 +320,6 @@ impl VoterTask {
             Action::Activated { op, text, .. } => self.finish_activation(op, Ok(text)),
             Action::Denied { op, denial } => self.finish_activation(op, Err(denial)),
             Action::Event(event) => self.on_event(event),
-            _ => {}
         }
     }
 

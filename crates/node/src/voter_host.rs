@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use outrigger_cluster::Error;
-use outrigger_cluster::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
+use outrigger_replica::config::Error;
+use outrigger_replica::config::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
 use outrigger_wal::Micros;
 
 #[derive(Debug)]

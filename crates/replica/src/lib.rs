@@ -19,6 +19,7 @@
 
 pub mod commit_status;
 pub mod compare;
+pub mod config;
 pub mod conformance;
 pub mod control;
 pub mod core;

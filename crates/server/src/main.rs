@@ -4,8 +4,8 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: crate::Allocator = mimalloc::MiMalloc;
+static ALLOCATOR: outrigger_server::Allocator = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    crate::main()
+    outrigger_server::main()
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
-use outrigger_cluster::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::known_cluster::KnownCluster;
+use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_wal::{Epoch, InstanceId};
 
 use crate::support::hosts::Hosts;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use outrigger_sim::archive_sim::{self, EVENTS, RULES};
+
 use super::{Arguments, FULL_SUITE, MIN_COUNT};
-use crate::archive_sim::{self, EVENTS, RULES};
 
 pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     let find = |name: &String| {

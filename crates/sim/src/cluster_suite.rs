@@ -3,8 +3,9 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use outrigger_sim::cluster_sim::{Bug, ClusterPlan, Counts, FAULT_TABLE, run_cluster};
+
 use super::{Arguments, FULL_SUITE};
-use crate::cluster_sim::{Bug, ClusterPlan, Counts, FAULT_TABLE, run_cluster};
 
 /// How often each row of the fault table must happen in a full suite.
 const MIN_COUNT: u64 = 10;

@@ -11,9 +11,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use outrigger_replica::rules::{Rule, Rules};
-
-use crate::shard_sim::{Plan, ShardSim, Stats};
-use crate::suite::{Summary, coverage, group_coverage};
+use outrigger_sim::shard_sim::{Plan, ShardSim, Stats};
+use outrigger_sim::suite::{Summary, coverage, group_coverage};
 
 /// From this many seeds on, a suite fails if it has exercised an event too rarely. A smaller suite
 /// only lists such events.
@@ -135,7 +134,7 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
                 out,
                 "  replay: cargo run --release -p outrigger-sim -- --seed {seed} --trace{rule}{kind}"
             )?;
-            summary.failures.push(crate::suite::Failure {
+            summary.failures.push(outrigger_sim::suite::Failure {
                 seed,
                 trace_hash: outcome.trace_hash,
                 text,

@@ -6,9 +6,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use outrigger_replica::rules::{Rule, Rules};
-
-use crate::model::plans::{PLANS, Plan, with_links_down, without_rule};
-use crate::model::{Exploration, explore};
+use outrigger_sim::model::plans::{PLANS, Plan, with_links_down, without_rule};
+use outrigger_sim::model::{Exploration, explore};
 
 /// The number of distinct states that all explorations together must reach.
 const MIN_STATES: usize = 1_000_000;

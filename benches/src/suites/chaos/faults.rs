@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_node::admin_rpc;
 use outrigger_node::error::Error;
 use outrigger_node::known_cluster::KnownCluster;
+use outrigger_replica::config::Denial;
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};

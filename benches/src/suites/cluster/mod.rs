@@ -10,25 +10,25 @@ mod network;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{
     Answer, ClusterState, InstanceState, RecoverMode, ReplicaRole, Request, ShardState,
 };
 use outrigger_cluster::agent::{AgentRequest, ProcessState};
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_cluster::placement::Layout;
+use outrigger_node::admin_rpc;
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
+use outrigger_node::error::Error;
+use outrigger_node::known_cluster::KnownCluster;
+use outrigger_replica::config::Denial;
+use outrigger_server::launcher::{
+    COORDINATOR_PORT, agent_addresses, create_cluster, plan_cluster, write_cluster_file,
+};
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::hosts::{Hosts, signal};
 pub(super) use self::network::{Endpoint, HostNetwork};
-use outrigger_node::admin_rpc;
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
-use outrigger_server::launcher::{
-    COORDINATOR_PORT, agent_addresses, create_cluster, plan_cluster, write_cluster_file,
-};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

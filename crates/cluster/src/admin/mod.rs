@@ -24,16 +24,18 @@ mod votes;
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::{Denial, put_denial, take_denial};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
+use state::{put_state, take_state};
 
-pub use crate::agent::certificate::CertificateEnd;
 use crate::catalog::record::MAX_RESTORED_BYTES;
 use crate::catalog::state::MAX_SHARDS;
 use crate::catalog::tables::{
     Dbid, HistoryEntry, Host, Instance, MAX_INSTANCES, MAX_ROW_TEXT_BYTES,
 };
 use crate::catalog::{PartitionMap, rows};
-use crate::denial::{Denial, put_denial, take_denial};
+
+pub use crate::agent::certificate::CertificateEnd;
 pub use caveat::{Caveat, CaveatKind};
 pub use diagnostics::{Diagnostics, Incident, Subject};
 pub use journal::{Journal, Notice};
@@ -41,7 +43,6 @@ pub use state::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
     ShardCondition, ShardState,
 };
-use state::{put_shard, put_state, take_shard, take_state};
 pub use votes::{VoteCount, VoteState, VoteStatus};
 
 /// The version of the encoding.

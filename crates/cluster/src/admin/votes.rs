@@ -3,10 +3,10 @@
 use std::fmt;
 
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_replica::config::voters::MAX_VOTERS;
 
 use super::{ClusterState, NAME};
 use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
-use crate::voters::MAX_VOTERS;
 
 const VOTERS: &str = "the number of voters";
 

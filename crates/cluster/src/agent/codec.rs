@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter, truncated};
+use outrigger_replica::config::{put_denial, take_denial};
 use outrigger_replica::control::Identity;
 
 use super::AgentState;
@@ -18,7 +19,6 @@ use super::message::{
 use super::network_view::{NetworkView, put_names, take_names};
 use crate::catalog::rows::{put_desired_state, put_program, take_desired_state, take_program};
 use crate::catalog::tables::{Dbid, MAX_INSTANCES, MAX_ROW_TEXT_BYTES};
-use crate::denial::{put_denial, take_denial};
 
 /// The version of the encoding.
 pub const VERSION: u8 = 2;

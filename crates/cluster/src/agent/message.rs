@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use outrigger_net::codec::CodecError;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::Denial;
 use outrigger_replica::control::Identity;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
@@ -16,7 +17,6 @@ use super::certificate::CertificateEnd;
 use super::codec;
 use super::network_view::NetworkView;
 use crate::catalog::tables::{Dbid, DesiredState};
-use crate::denial::Denial;
 
 /// A request to an agent.
 #[derive(Clone, PartialEq, Eq, Debug)]

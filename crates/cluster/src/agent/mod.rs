@@ -12,7 +12,7 @@
 //! - A specification is durable before it is carried out.
 //! - The agent never runs two processes in one data directory.
 //!
-//! The driver in the server handles processes and files. [`crate::voters`] has the voter of the
+//! The driver in the server handles processes and files. [`outrigger_replica::config::voters`] has the voter of the
 //! host.
 //!
 //! # Layout
@@ -28,7 +28,10 @@ mod network_view;
 
 use std::collections::BTreeMap;
 
+use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
+
+use crate::catalog::tables::{Dbid, DesiredState};
 
 pub use codec::VERSION;
 pub(crate) use codec::{put_process, take_process};
@@ -37,9 +40,6 @@ pub use message::{
     InstanceSpec, InstanceStatus, ProcessState, StoredCatalogBackup,
 };
 pub use network_view::{NetworkView, ResolvedAddress};
-
-use crate::catalog::tables::{Dbid, DesiredState};
-use crate::denial::{Denial, DenialReason};
 
 /// The most by which an epoch may exceed the newest one that a host knows.
 const MAX_EPOCH_STEP: u64 = 1 << 20;
@@ -252,7 +252,9 @@ impl Agent {
     ///
     /// # Errors
     /// A field is too long.
-    pub fn encode_state(state: &AgentState) -> Result<bytes::Bytes, crate::CodecError> {
+    pub fn encode_state(
+        state: &AgentState,
+    ) -> Result<bytes::Bytes, outrigger_net::codec::CodecError> {
         codec::encode_state(state)
     }
 
@@ -260,7 +262,7 @@ impl Agent {
     ///
     /// # Errors
     /// The bytes are malformed.
-    pub fn decode_state(bytes: &[u8]) -> Result<AgentState, crate::CodecError> {
+    pub fn decode_state(bytes: &[u8]) -> Result<AgentState, outrigger_net::codec::CodecError> {
         codec::decode_state(bytes)
     }
 

@@ -7,11 +7,11 @@
 
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_replica::config::voters::MAX_VOTERS;
 use outrigger_wal::Lsn;
 
 use super::image;
 use super::state::CatalogState;
-use crate::voters::MAX_VOTERS;
 
 const VERSION: u8 = 1;
 const VOTERS: &str = "the number of voters";

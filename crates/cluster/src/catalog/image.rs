@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_net::frame::MAX_REPLICAS;
+use outrigger_replica::config::register::Register;
 use outrigger_replica::store::{Pair, StoreError};
 use outrigger_wal::{ClusterId, Lsn, ShardId};
 
@@ -15,7 +16,6 @@ use super::partition_map::PartitionMap;
 use super::rows;
 use super::state::{CatalogState, MAX_SHARDS, ShardEntry};
 use super::tables::{ClusterRunState, Dbid};
-use crate::register::Register;
 
 const VERSION: u8 = 1;
 const SHARD_BYTES: usize = 32;

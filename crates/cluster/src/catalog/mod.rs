@@ -24,14 +24,14 @@ pub mod tables;
 
 use std::collections::VecDeque;
 
+use outrigger_replica::config::Error;
+use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, SlotStorage};
 use outrigger_replica::rules::Rules;
 use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError, run};
 use outrigger_wal::format::Record as LogRecord;
 use outrigger_wal::{Lsn, ShardId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::dual_slot_file::{DualSlotFile, FileKind, SlotStorage};
-use crate::error::Error;
 pub use backup::{CatalogBackup, MAX_BACKUP_BYTES};
 pub(crate) use image::encode as encode_image;
 pub use partition_map::{MoveProgress, PartitionMap};
@@ -236,7 +236,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::dual_slot_file::MemorySlots;
+    use outrigger_replica::config::dual_slot_file::MemorySlots;
 
     #[test]
     fn nested_reads_do_not_deadlock_with_a_waiting_writer() {

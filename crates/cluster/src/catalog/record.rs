@@ -9,12 +9,12 @@ use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_net::frame::MAX_REPLICAS;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::register::{DurableReport, Initiator};
 use outrigger_wal::{ClusterId, LogId, ShardId};
 
 use super::partition_map::PartitionMap;
 use super::rows;
 use super::tables::{ClusterRunState, Dbid, Host, Instance, MAX_ROW_TEXT_BYTES};
-use crate::register::{DurableReport, Initiator};
 
 /// Version of the record format.
 pub const VERSION: u8 = 1;

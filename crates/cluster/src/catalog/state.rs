@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::{Conflict, DurableReport, Register};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
@@ -19,7 +20,6 @@ use super::tables::{
     ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, MAX_HISTORY, MAX_HOSTS,
     MAX_INSTANCES,
 };
-use crate::register::{Conflict, DurableReport, Register};
 
 /// The setting with the last epoch that began with a forced activation or a rebuilt catalog. The
 /// catalog is unverified since then.

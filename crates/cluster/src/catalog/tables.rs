@@ -2,7 +2,7 @@
 //! state of the cluster.
 //!
 //! [`super::state`] decides every change. The current role, mode and status of an instance are not
-//! stored. They follow from the configuration of its shard ([`crate::register`]), so the two cannot
+//! stored. They follow from the configuration of its shard ([`outrigger_replica::config::register`]), so the two cannot
 //! contradict each other.
 
 use outrigger_net::codec::truncated;

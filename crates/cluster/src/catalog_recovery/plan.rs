@@ -7,6 +7,7 @@ use bytes::Bytes;
 use outrigger_net::codec::CodecError;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_net::transport::join_address;
+use outrigger_replica::config::register::Register;
 use outrigger_replica::control::Identity;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
 
@@ -22,7 +23,6 @@ use crate::catalog::tables::{
 };
 use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, ShardEntry as Row, encode_image};
 use crate::coordinator::CATALOG;
-use crate::register::Register;
 
 /// Whether to discard whatever blocks the recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

@@ -1,12 +1,12 @@
 //! Connections and responses of agents.
 
 use bytes::Bytes;
+use outrigger_replica::config::DenialReason;
 
 use super::event::{Action, Event};
 use super::{Coordinator, instance_specs};
 use crate::agent::AgentResponse;
 use crate::catalog::CatalogBackup;
-use crate::denial::DenialReason;
 use crate::detect;
 
 impl Coordinator {

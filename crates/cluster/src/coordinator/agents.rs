@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use super::CATALOG;
@@ -19,7 +20,6 @@ use super::served_catalog::{Revision, ServedCatalog};
 use crate::agent::{AgentRequest, InstanceSpec, InstanceStatus, ProcessState};
 use crate::catalog::CatalogState;
 use crate::catalog::tables::{Dbid, Instance};
-use crate::denial::{Denial, DenialReason};
 use crate::detect;
 
 /// The pause before unaccepted specifications are sent again.

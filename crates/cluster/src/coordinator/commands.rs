@@ -6,6 +6,8 @@
 use bytes::Bytes;
 use outrigger_net::message::{Message, Role};
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::Initiator;
+use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::connections::Requester;
@@ -15,8 +17,6 @@ use super::{CATALOG, Coordinator, PendingRecord};
 use crate::admin::{Answer, LossPolicy, Request};
 use crate::authorization::{Command, Principal, is_allowed};
 use crate::catalog::{CatalogError, Change};
-use crate::denial::{Denial, DenialReason};
-use crate::register::Initiator;
 
 impl Coordinator {
     pub(super) fn handle_request(

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::heartbeat::{FlappingReplica, HeartbeatRequest};
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::Register;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Micros, ShardId};
 
@@ -15,7 +16,6 @@ use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
 use crate::detect::{self, DetectOptions, Detector, Observation};
 use crate::failover::ReplicaView;
-use crate::register::Register;
 
 /// Answers over a connection after which the network is shown to drop datagrams.
 const LINK_ONLY_ANSWERS: u32 = 10;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use outrigger_net::heartbeat::{Heartbeat, HeartbeatRequest};
 use outrigger_net::message::{Envelope, Message};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::voters::{RegisterValue, VoterChange};
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
@@ -13,7 +14,6 @@ use crate::agent::{AgentRequest, AgentResponse};
 use crate::catalog::tables::Dbid;
 use crate::catalog::{PartitionMap, Ticket};
 use crate::detect::Health;
-use crate::voters::{RegisterValue, VoterChange};
 
 /// An event for the coordinator.
 #[derive(Clone, Debug)]

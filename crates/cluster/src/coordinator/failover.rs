@@ -11,6 +11,7 @@
 use outrigger_net::heartbeat::InstancePhase;
 use outrigger_net::message::Message;
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::{Conflict, Initiator};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::catalog_writes::RETRY_MICROS;
@@ -20,12 +21,10 @@ use super::verification::VerificationRecord;
 use super::{Coordinator, PendingRecord};
 use crate::catalog::tables::{ClusterRunState, Dbid};
 use crate::catalog::{CatalogError, Change};
-use crate::detect;
 use crate::failover::{
     CatalogTrust, Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer, decide,
 };
-use crate::register::{Conflict, Initiator};
-use crate::settings;
+use crate::{detect, settings};
 
 impl Coordinator {
     /// Watches the instances that should run, decides about the shards that are due, and carries

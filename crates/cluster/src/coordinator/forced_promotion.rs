@@ -11,6 +11,8 @@
 
 use outrigger_net::message::Message;
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::{Initiator, Register};
+use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
@@ -21,8 +23,6 @@ use super::step_down_requests::StepDownRequest;
 use super::{Coordinator, PendingRecord};
 use crate::admin::LossPolicy;
 use crate::catalog::Change;
-use crate::denial::{Denial, DenialReason};
-use crate::register::{Initiator, Register};
 
 impl Coordinator {
     /// Promotes the replica with the most log, even if it lacks data. `stepped_down_at` is the

@@ -1,6 +1,8 @@
 //! Requests that remove a host, or give and take its vote. The list of voters follows the catalog
 //! afterwards ([`super::votes`]).
 
+use outrigger_replica::config::{Denial, DenialReason};
+
 use super::change_batches::BatchOrder;
 use super::connections::Requester;
 use super::event::Action;
@@ -8,7 +10,6 @@ use super::votes::{set_should_vote, should_vote};
 use super::{CATALOG, Coordinator};
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::catalog::{CatalogState, Change};
-use crate::denial::{Denial, DenialReason};
 
 impl Coordinator {
     /// Gives a host a vote, or takes it.

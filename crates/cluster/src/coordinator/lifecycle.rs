@@ -3,6 +3,7 @@
 //! Repeating a request that was carried out changes nothing. [`super::instance_specs`] has the
 //! order in which processes stop.
 
+use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::ShardId;
 
 use super::connections::Requester;
@@ -13,7 +14,6 @@ use super::{CATALOG, Coordinator};
 use crate::agent::ProcessState;
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
-use crate::denial::{Denial, DenialReason};
 
 impl Coordinator {
     /// Starts the cluster if every shard has a replica that can start.

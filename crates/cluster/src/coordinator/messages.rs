@@ -4,6 +4,7 @@ use bytes::Bytes;
 use outrigger_net::heartbeat::Heartbeat;
 use outrigger_net::message::{Envelope, Message, RefusalReason, Role};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::register::Initiator;
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -15,7 +16,6 @@ use super::replica_reports::ReportedProgress;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::catalog::Change;
 use crate::detect;
-use crate::register::Initiator;
 
 impl Coordinator {
     /// Handles a message of an admitted peer.

@@ -13,7 +13,7 @@
 //! - A failover promotes only a member of the in-sync set (S3), unless an administrator accepts
 //!   data loss (S10).
 //!
-//! The decisions are in [`crate::register`], [`crate::detect`] and [`crate::failover`].
+//! The decisions are in [`outrigger_replica::config::register`], [`crate::detect`] and [`crate::failover`].
 //!
 //! # Layout
 //! [`Coordinator`] routes events between types that own their state, each in its file:

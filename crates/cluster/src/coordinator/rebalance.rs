@@ -2,6 +2,7 @@
 //! stopped. The history records why a shard does not switch over.
 
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::ShardId;
 
 use super::Coordinator;
@@ -14,7 +15,6 @@ use super::switchover_queue::{
 };
 use crate::catalog::Change;
 use crate::catalog::tables::{Dbid, DesiredState};
-use crate::denial::{Denial, DenialReason};
 use crate::failover::PrimaryChange;
 
 impl Coordinator {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
+use outrigger_replica::config::register::Initiator;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -18,7 +19,6 @@ use super::{CATALOG, Coordinator};
 use crate::agent::ProcessState;
 use crate::catalog::tables::{Dbid, DesiredState, Host, Instance};
 use crate::catalog::{CatalogState, Change};
-use crate::register::Initiator;
 
 impl Coordinator {
     /// Adds replicas: their hosts, rows and places in the configurations. They are rebuilt from

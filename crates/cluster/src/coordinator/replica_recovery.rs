@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::Initiator;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::agents::Agents;
@@ -26,7 +27,6 @@ use crate::admin::{CaveatKind, RecoverMode};
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
-use crate::register::Initiator;
 use crate::settings;
 
 impl Coordinator {

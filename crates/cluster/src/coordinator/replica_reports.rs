@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::{DurableReport, Register};
 use outrigger_replica::core::Growth;
 use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 
 use super::CATALOG;
 use super::served_catalog::ServedCatalog;
 use crate::catalog::record::MAX_REPORTS;
-use crate::register::{DurableReport, Register};
 
 /// How long a report may be known to this coordinator alone. A disk that is put back to an earlier
 /// state while all hosts are down is noticed if it lacks more than this.

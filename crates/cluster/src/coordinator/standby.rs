@@ -8,7 +8,7 @@
 //!   agent has removed its data.
 //! - A change that is not recorded yet is requested again, also by the next coordinator.
 //!
-//! [`crate::voters`] has the decisions, and the activation of a standby.
+//! [`outrigger_replica::config::voters`] has the decisions, and the activation of a standby.
 
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_wal::Micros;

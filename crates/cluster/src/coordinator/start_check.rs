@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use outrigger_replica::config::{Denial, DenialReason};
+
 use super::agents::Agents;
 use super::connections::Requester;
 use super::event::Action;
@@ -11,7 +13,6 @@ use super::served_catalog::ServedCatalog;
 use crate::agent::AgentRequest;
 use crate::catalog::tables::{Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
-use crate::denial::{Denial, DenialReason};
 
 /// A start that waits until the agents have checked the data directories.
 #[derive(Debug)]

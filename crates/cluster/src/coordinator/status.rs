@@ -1,13 +1,12 @@
 //! The state of the cluster, for `outrigger state` and `outrigger recover`.
 
-use outrigger_wal::{InstanceId, ShardId};
-
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::{SlotNeed, slot_millis_left};
+use outrigger_wal::{InstanceId, ShardId};
 
 use super::{CATALOG, Coordinator};
 use crate::admin::{
-    Answer, ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
+    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
     ShardCondition, ShardState,
 };
 use crate::agent::{ExitCause, ProcessState};

@@ -6,11 +6,12 @@
 //! - The list grows to three voters, and to five, as soon as there are enough hosts.
 //!
 //! A change needs a majority of both lists, and all other changes wait for it. So none is proposed
-//! that would lack one. Safety does not depend on this: [`crate::voters`] has the protocol.
+//! that would lack one. Safety does not depend on this: [`outrigger_replica::config::voters`] has the protocol.
+
+use outrigger_replica::config::voters::{MAX_VOTERS, VoterChange, VoterId};
 
 use crate::admin::{VoteCount, VoteStatus};
 use crate::catalog::tables::Host;
-use crate::voters::{MAX_VOTERS, VoterChange, VoterId};
 
 /// The lengths to which a list grows by itself.
 const LIST_LENGTHS: [usize; 2] = [5, 3];

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_wal::Micros;
 
 use super::Coordinator;
@@ -14,7 +15,6 @@ use crate::admin::{VoteState, VoteStatus};
 use crate::agent::AgentRequest;
 use crate::catalog::tables::Dbid;
 use crate::catalog::{CatalogState, Change};
-use crate::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 
 /// The time between two checks, unless an agent has news.
 const CHECK_MICROS: u64 = 500_000;

@@ -10,7 +10,7 @@
 //! - The same state yields the same decision, so a lost answer costs only a repetition.
 //!
 //! The coordinator carries the decisions out. For the catalog itself the voters decide
-//! ([`crate::voters`]).
+//! ([`outrigger_replica::config::voters`]).
 //!
 //! # Layout
 //! - `view`: the input

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, Request};
 use outrigger_cluster::agent::{
     AgentRequest, AgentResponse, ExitCause, InstanceSpec, InstanceStatus, ProcessState,
@@ -14,12 +13,13 @@ use outrigger_cluster::catalog::tables::{
     ClusterRunState, Dbid, DesiredState, Host, Instance, PreferredRole,
 };
 use outrigger_cluster::coordinator::{Action, CATALOG, Input};
-use outrigger_cluster::register::Initiator;
 use outrigger_net::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 use outrigger_net::message::{Envelope, Message, Role, SessionId};
 use outrigger_net::shard_config::{
     AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
 };
+use outrigger_replica::config::Denial;
+use outrigger_replica::config::register::Initiator;
 use outrigger_replica::core::LinkId;
 use outrigger_replica::store::StateStore;
 use outrigger_wal::recover::DurableMark;

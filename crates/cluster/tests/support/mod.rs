@@ -2,69 +2,34 @@
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
+#[path = "../../../replica/tests/configs/mod.rs"]
+mod configs;
 pub(crate) mod fleet;
+
+pub(crate) use self::configs::{A, B, C, CLUSTER, epoch, next, pair, replica};
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, Request};
 use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
 use outrigger_cluster::coordinator::{
     Action, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Event, Input,
 };
-use outrigger_cluster::dual_slot_file::MemorySlots;
 use outrigger_net::message::{
     Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
 };
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::Denial;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::core::LinkId;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::store::StateStore;
 use outrigger_wal::format::{Record as LogRecord, RecordFlag};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, Micros, ShardId};
+use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, ShardId};
 
-pub(crate) const CLUSTER: ClusterId = ClusterId(0xC1);
 pub(crate) const COORDINATOR: InstanceId = InstanceId(0xC0);
-pub(crate) const A: InstanceId = InstanceId(0xA);
-pub(crate) const B: InstanceId = InstanceId(0xB);
-pub(crate) const C: InstanceId = InstanceId(0xC);
 pub(crate) const SHARD: ShardId = ShardId(0);
-
-pub(crate) fn epoch(number: u64) -> Epoch {
-    Epoch { number, nonce: u128::from(number) * 1000 + 7 }
-}
-
-pub(crate) fn replica(instance: InstanceId, in_sync: bool, durable: u64) -> ReplicaInfo {
-    let addresses = vec![format!("host-{instance}:7000")];
-    ReplicaInfo {
-        instance,
-        addresses,
-        in_sync,
-        excluded: false,
-        durable: DurableMark { epoch: 0, lsn: Lsn(durable) },
-    }
-}
-
-/// A is the primary of epoch 1, and B is in sync.
-pub(crate) fn pair() -> ShardConfig {
-    ShardConfig {
-        version: ConfigVersion(5),
-        epoch: epoch(1),
-        primary: A,
-        replicas: vec![replica(A, true, 100), replica(B, true, 90)],
-        commit_rule: CommitRule::AllInSync,
-        accepted_loss: None,
-    }
-}
-
-/// Returns the next version of a configuration, with changes.
-pub(crate) fn next(config: &ShardConfig, change: impl FnOnce(&mut ShardConfig)) -> ShardConfig {
-    let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
-    change(&mut new);
-    new
-}
 
 pub(crate) fn log_record(start: u64, body: Bytes) -> LogRecord {
     let end = Lsn(start + 10 + body.len() as u64);

@@ -37,8 +37,8 @@ use outrigger_cluster::agent::{
     Action, Agent, AgentRequest, AgentResponse, AgentState, ExitCause, Input,
 };
 use outrigger_cluster::catalog::tables::DesiredState;
-use outrigger_cluster::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
-use outrigger_cluster::voters::Acceptor;
+use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
+use outrigger_replica::config::voters::Acceptor;
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::signal::unix::{SignalKind, signal};
@@ -102,7 +102,10 @@ pub fn run(
     let mut memory = match body {
         None => AgentState::default(),
         Some(body) => Agent::decode_state(&body).map_err(|cause| {
-            failed(outrigger_cluster::Error::Malformed { place: memory_file.location(), cause })
+            failed(outrigger_replica::config::Error::Malformed {
+                place: memory_file.location(),
+                cause,
+            })
         })?,
     };
     let (events, queue) = unbounded_channel();
@@ -369,7 +372,7 @@ impl AgentLoop {
         let place = self.memory_file.location();
         let failed = |error| Error::Catalog { dir: place.clone().into(), error };
         let body = Agent::encode_state(memory).map_err(|cause| {
-            failed(outrigger_cluster::Error::Malformed { place: place.clone(), cause })
+            failed(outrigger_replica::config::Error::Malformed { place: place.clone(), cause })
         })?;
         self.children.set_cluster(memory.cluster);
         self.memory_file.save(&body).map_err(failed)?;

@@ -6,10 +6,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use outrigger_cluster::Error;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, AgentState, is_plausible_epoch};
-use outrigger_cluster::dual_slot_file::FileSlots;
-use outrigger_cluster::voters::{Acceptor, PaxosRequest, VoterFile, VoterRequest};
+use outrigger_replica::config::Error;
+use outrigger_replica::config::dual_slot_file::FileSlots;
+use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterFile, VoterRequest};
 use outrigger_replica::rules::Rules;
 use tokio::sync::mpsc::UnboundedSender;
 

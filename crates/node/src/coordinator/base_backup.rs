@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::catalog::Catalog;
-use outrigger_cluster::dual_slot_file::FileSlots;
+use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::rebuild::Mode;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{ClientHandle, Replica, RequestHandler};

@@ -30,15 +30,15 @@ use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
     CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Input,
 };
-use outrigger_cluster::dual_slot_file::FileSlots;
-use outrigger_cluster::voters::{QuorumOptions, VoterList};
+use outrigger_replica::config::dual_slot_file::FileSlots;
+use outrigger_replica::config::voters::{QuorumOptions, VoterList};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Event;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{ClientService, ConfigStore, Replica, ReplicaOptions};
 use outrigger_replica::store::StateStore;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, LogId, Micros, ShardId};
+use outrigger_wal::{ClusterId, Micros};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use self::agent_connections::AgentConnections;

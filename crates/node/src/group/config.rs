@@ -239,7 +239,7 @@ impl NodeConfig {
         if let Some((_, peer)) = twice {
             return Err(invalid(format!("{peer} is listed twice among the peers")));
         }
-        if self.peers.len() > outrigger_cluster::voters::MAX_VOTERS {
+        if self.peers.len() > outrigger_replica::config::voters::MAX_VOTERS {
             return Err(invalid(format!("{} peers are too many", self.peers.len())));
         }
         if self.replicas == 0 {

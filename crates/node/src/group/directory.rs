@@ -7,8 +7,8 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_cluster::dual_slot_file::FileSlots;
-use outrigger_cluster::voters::{Acceptor, VoterFile};
+use outrigger_replica::config::dual_slot_file::FileSlots;
+use outrigger_replica::config::voters::{Acceptor, VoterFile};
 use outrigger_replica::control::{ControlError, Identity};
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{Replica, ReplicaError};
@@ -55,7 +55,7 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
     rebuild::settle_interrupted(dir, OpenStore::clone(open_store))?;
     let vote = match VoterFile::open(Box::new(FileSlots::new(&vote_dir, "voter")), Rules::all()) {
         Ok(file) => Some(VoterHost::new(file)),
-        Err(outrigger_cluster::Error::VoterLost { .. }) => None,
+        Err(outrigger_replica::config::Error::VoterLost { .. }) => None,
         Err(error) => {
             return Err(Error::slots(dir, error, "move the directory away; the node joins again"));
         }

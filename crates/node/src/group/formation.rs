@@ -8,7 +8,7 @@
 //!
 //! These are decisions without I/O, which `member` carries out.
 
-use outrigger_cluster::voters::{RegisterValue, VoterId, VoterList};
+use outrigger_replica::config::voters::{RegisterValue, VoterId, VoterList};
 
 use super::protocol::{Description, Survey};
 

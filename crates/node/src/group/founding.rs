@@ -14,8 +14,8 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_cluster::voters::{RegisterValue, VoterId};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_replica::config::voters::{RegisterValue, VoterId};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId};
 

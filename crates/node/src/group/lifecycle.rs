@@ -11,9 +11,9 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_cluster::voters::Acceptor;
 use outrigger_net::message::RebuildRisk;
 use outrigger_net::transport::TransportConfig;
+use outrigger_replica::config::voters::Acceptor;
 use outrigger_replica::runtime::RequestPort;
 use outrigger_replica::store::StateStore;
 use outrigger_wal::disk::lock::DirLock;
@@ -164,7 +164,7 @@ impl<S: ReplicatedState> Shared<S> {
         };
         vote.map_err(|cause| Error::Catalog {
             dir: local.config.data_dir.clone(),
-            error: outrigger_cluster::Error::Malformed { place: "vote".to_owned(), cause },
+            error: outrigger_replica::config::Error::Malformed { place: "vote".to_owned(), cause },
         })
     }
 

@@ -6,8 +6,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_cluster::voters::{Acceptor, VoterRequest};
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::voters::{Acceptor, VoterRequest};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;

@@ -4,10 +4,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_archive::Archiver;
-use outrigger_cluster::Denial;
-use outrigger_cluster::voters::membership::{self, MemberStep, NodeIdentity};
-use outrigger_cluster::voters::{QuorumOptions, RegisterValue, VoterList};
 use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
+use outrigger_replica::config::Denial;
+use outrigger_replica::config::voters::membership::{self, MemberStep, NodeIdentity};
+use outrigger_replica::config::voters::{QuorumOptions, RegisterValue, VoterList};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
 use outrigger_replica::runtime::{

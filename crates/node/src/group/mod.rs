@@ -2,7 +2,7 @@
 //! coordinator.
 //!
 //! The nodes own the configuration of their shard together, by the same votes that own the
-//! coordinators' catalog ([`outrigger_cluster::voters`]). No clock decides about writes.
+//! coordinators' catalog ([`outrigger_replica::config::voters`]). No clock decides about writes.
 //!
 //! # Guarantees
 //! - A write that was answered is durable on every replica that is in sync, and every later primary

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::voters::{RegisterValue, VoterId};
 use outrigger_net::message::Role;
+use outrigger_replica::config::voters::{RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::voters::VoterRequest;
 use outrigger_net::transport::ConnectionId;
+use outrigger_replica::config::voters::VoterRequest;
 use outrigger_replica::runtime::{ClientHandle, Replica, RequestHandler};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

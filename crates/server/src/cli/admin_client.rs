@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request};
 use outrigger_cluster::catalog::tables::HistoryEntry;
-use outrigger_cluster::{Denial, DenialReason};
 use outrigger_node::admin_rpc::ask;
 use outrigger_node::error::Error;
 use outrigger_node::known_cluster::KnownCluster;
+use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::ShardId;
 use serde_json::json;
 

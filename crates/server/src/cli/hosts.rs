@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::tables::{self, Dbid};
@@ -12,6 +11,7 @@ use outrigger_node::config::{self, ClusterConfig};
 use outrigger_node::error::Error;
 use outrigger_node::known_cluster::KnownCluster;
 use outrigger_node::machine_rpc::{MachineRequest, PROBE_TIMEOUT, ask_machine};
+use outrigger_replica::config::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 

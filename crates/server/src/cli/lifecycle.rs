@@ -11,9 +11,9 @@ use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
 use outrigger_cluster::catalog::tables::{self, ClusterRunState, Dbid};
-use outrigger_cluster::{Denial, DenialReason};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
+use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};

@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{
     AgentRequest, AgentResponse, InstanceSpec, ProcessState, StoredCatalogBackup,
@@ -27,6 +26,7 @@ use outrigger_node::machine_rpc::{
     MachineReport, MachineRequest, PROBE_TIMEOUT, ask_machine, find_neighbours,
 };
 use outrigger_node::rpc::{RpcConnection, RpcTarget};
+use outrigger_replica::config::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

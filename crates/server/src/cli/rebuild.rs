@@ -8,9 +8,7 @@ use outrigger_node::config::{self, InstanceConfig};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::exit_report::is_child_of_agent;
 use outrigger_node::rebuild::{Options, RebuildProgress, run};
-use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::Mode;
-use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::Serialize;
 
 use super::Timeouts;

@@ -7,8 +7,8 @@
 use outrigger_cluster::admin::{Answer, ClusterState, InstanceState, RecoverMode, Request};
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
 use outrigger_cluster::catalog::tables::DesiredState;
-use outrigger_cluster::{Denial, DenialReason};
 use outrigger_node::error::{Error, Verdict};
+use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::Instant;
 
 use super::admin_client::{AdminClient, Confirm, answer_error};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request, VoteState, VoteStatus};
-use outrigger_cluster::{Denial, DenialReason};
 use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
+use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::AdminClient;

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, ClusterState, Request as AdminRequest, ShardState};
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
 use outrigger_cluster::catalog::tables::{Dbid, HistoryEntry};
@@ -21,6 +20,7 @@ use outrigger_node::config::ClusterConfig;
 use outrigger_node::error::Error;
 use outrigger_node::known_cluster::KnownCluster;
 use outrigger_node::rpc::{RpcError, RpcTarget};
+use outrigger_replica::config::Denial;
 use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
 use rustix::process::{Pid, Signal, kill_process};

@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_cluster::Denial;
 use outrigger_cluster::admin::{Answer, Request};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid};
 use outrigger_cluster::placement::CATALOG;
 use outrigger_node::error::Error;
+use outrigger_replica::config::Denial;
 use outrigger_wal::disk::plain::move_to;
 
 use super::cluster::{Cluster, cluster_error};

@@ -16,8 +16,6 @@ use outrigger_cluster::catalog::tables::{
     ClusterRunState, DesiredState, Host, Instance, PreferredRole,
 };
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
-use outrigger_cluster::voters::{Acceptor, RegisterValue, VoterId, VoterList};
-use outrigger_cluster::{Denial, DenialReason};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_net::transport::join_address;
 use outrigger_node::admin_rpc;
@@ -26,6 +24,8 @@ use outrigger_node::archive::{ArchiveSettings, FollowSettings};
 use outrigger_node::config::{self, ClusterConfig};
 use outrigger_node::error::Error;
 use outrigger_node::known_cluster::KnownCluster;
+use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId};
@@ -368,7 +368,7 @@ impl<'a> ClusterCreation<'a> {
         first: &RegisterValue,
         voter_id: VoterId,
     ) -> Result<AgentRequest, Error> {
-        let wrong = |error: outrigger_cluster::CodecError| Error::Partial(error.to_string());
+        let wrong = |error: outrigger_net::codec::CodecError| Error::Partial(error.to_string());
         let voter = Acceptor::create(self.cluster, voter_id, first.clone()).map_err(wrong)?;
         Ok(AgentRequest::CreateVoter { body: voter.encode().map_err(wrong)? })
     }

@@ -4,9 +4,10 @@
 //! `coordinator_links` and `coordinator_runtime` deliver the responses.
 
 use outrigger_cluster::agent::ExitCause;
-use outrigger_cluster::register::{DurableReport, Initiator};
-use outrigger_cluster::{coordinator, voters};
+use outrigger_cluster::coordinator;
 use outrigger_net::message::Message;
+use outrigger_replica::config::register::{DurableReport, Initiator};
+use outrigger_replica::config::voters;
 use outrigger_replica::core::{Action, Event as CoreEvent, Input, LinkId, Role as ReplicaRole};
 use outrigger_wal::disk::{DiskOp, FileId};
 use outrigger_wal::format::{Block, BlockHeader};

@@ -14,9 +14,10 @@ use outrigger_cluster::agent::{
     Action, Agent, AgentRequest, AgentResponse, ExitCause, Input, InstanceSpec,
 };
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
-use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::voters::{Voter, VoterFile};
-use outrigger_cluster::{Denial, DenialReason, coordinator};
+use outrigger_cluster::coordinator;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::voters::{Voter, VoterFile};
+use outrigger_replica::config::{Denial, DenialReason};
 
 use super::ClusterSim;
 use super::event::{AgentClient, CoordinatorInput, Event, NodeInput};

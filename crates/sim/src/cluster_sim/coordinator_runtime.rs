@@ -11,9 +11,11 @@ use outrigger_cluster::agent::{Agent, AgentRequest};
 use outrigger_cluster::coordinator::{
     self, AlarmKind, Coordinator, CoordinatorIdentity, CoordinatorOptions,
 };
-use outrigger_cluster::register::Initiator;
-use outrigger_cluster::voters::{self, QuorumClient, QuorumOptions, RegisterValue, VoterList};
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::Initiator;
+use outrigger_replica::config::voters::{
+    self, QuorumClient, QuorumOptions, RegisterValue, VoterList,
+};
 use outrigger_replica::core::Input;
 use outrigger_wal::{Epoch, Micros};
 
@@ -222,7 +224,6 @@ impl ClusterSim {
                     _ => {}
                 }
             }
-            _ => {}
         }
     }
 

@@ -2,9 +2,9 @@
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ExitCause};
 use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_cluster::voters::{VoterId, VoterReply, VoterRequest};
-use outrigger_cluster::{coordinator, voters};
+use outrigger_cluster::coordinator;
 use outrigger_net::heartbeat::{Heartbeat, HeartbeatRequest};
+use outrigger_replica::config::voters::{self, VoterId, VoterReply, VoterRequest};
 use outrigger_replica::core::{Input, LinkId, SwitchoverRequest};
 use outrigger_wal::recover::RecoveredLog;
 use outrigger_wal::{Error, InstanceId, Lsn};

@@ -4,8 +4,8 @@
 //! on the host, or a recorded durable floor. Without any of them no rule can prevent a loss.
 
 use bytes::Bytes;
-use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::voters::{Acceptor, Voter, VoterFile};
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::voters::{Acceptor, Voter, VoterFile};
 use outrigger_replica::control::ControlFile;
 use outrigger_wal::disk::DiskExt as _;
 

@@ -6,16 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_cluster::DenialReason;
 use outrigger_cluster::admin::{Answer, ClusterSpec, LossPolicy, RecoverMode, Request};
 use outrigger_cluster::agent::AgentRequest;
 use outrigger_cluster::catalog::tables::{
     ClusterRunState, Dbid, DesiredState, Host, Instance, PreferredRole,
 };
 use outrigger_cluster::coordinator::{self, CATALOG};
-use outrigger_cluster::voters::{self, ElectionOutcome};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_replica::config::DenialReason;
+use outrigger_replica::config::voters::{self, ElectionOutcome};
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, ShardId};
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_cluster::voters::{Acceptor, VoterFile};
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::voters::{Acceptor, VoterFile};
 use outrigger_wal::Lsn;
 
 use super::ClusterSim;

@@ -1,7 +1,7 @@
 //! The voters of the simulated agents. The production coordinator creates and moves them.
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
-use outrigger_cluster::voters::{self, Acceptor, PaxosRequest, Voter, VoterFile, VoterId};
+use outrigger_replica::config::voters::{self, Acceptor, PaxosRequest, Voter, VoterFile, VoterId};
 use outrigger_wal::Micros;
 
 use super::ClusterSim;

@@ -1,6 +1,6 @@
 //! The transitions of the model, and the bounds that limit them. `world` computes their effects.
 
-use outrigger_cluster::register::Initiator;
+use outrigger_replica::config::register::Initiator;
 use outrigger_replica::core::{Input, Role, SwitchoverRequest, Timer};
 use outrigger_wal::Lsn;
 

@@ -8,9 +8,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outrigger_cluster::register::{DurableReport, Initiator, Register};
 use outrigger_net::message::SessionId;
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_replica::config::register::{DurableReport, Initiator, Register};
 use outrigger_replica::core::{Action, Event, Input, ReplicaCore, Role};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::disk::{DiskOp, DiskOutput, FileId, OpId};

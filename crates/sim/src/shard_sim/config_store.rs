@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use outrigger_cluster::catalog::{Catalog, CatalogState, Change, Record, Ticket};
-use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::register::{DurableReport, Initiator, Register};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::register::{DurableReport, Initiator, Register};
 use outrigger_replica::rules::Rules;
 use outrigger_replica::store::StateStore as _;
 use outrigger_wal::format::{Record as LogRecord, RecordFlag};

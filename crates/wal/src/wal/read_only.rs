@@ -16,8 +16,8 @@ use crate::verify::{VerifyOptions, VerifyReport, blocks, verify};
 /// or committed, and its owner may still truncate them.
 ///
 /// ```no_run
-/// # fn main() -> Result<(), crate::Error> {
-/// let mut log = crate::Wal::read_only("/var/lib/accounts/wal")?;
+/// # fn main() -> Result<(), outrigger_wal::Error> {
+/// let mut log = outrigger_wal::Wal::read_only("/var/lib/accounts/wal")?;
 /// let start = log.start_lsn()?;
 /// for record in log.records(start)? {
 ///     let bytes = record?.body;

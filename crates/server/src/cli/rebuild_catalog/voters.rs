@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use outrigger_cluster::agent;
 use outrigger_cluster::catalog_recovery::{CatalogRecoveryPlan, QuorumState};
-use outrigger_cluster::voters::{
+use outrigger_node::agent_rpc::{AgentTarget, ask_agent, read_voters};
+use outrigger_node::error::Error;
+use outrigger_replica::config::voters::{
     Acceptor, CatalogReplacement, Ineligibility, PaxosProposer, ProposerAction, ProposerIdentity,
     RegisterValue, VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent, read_voters};
-use outrigger_node::error::Error;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;

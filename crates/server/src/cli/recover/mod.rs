@@ -119,6 +119,9 @@ impl Recover {
     async fn recover(self) -> Result<Verdict, Error> {
         let state = self.client.state().await?;
         check_file_is_of_cluster(&self.client, &state, self.cluster.as_deref()).await?;
+        if self.rebalance {
+            return self.rebalance(state).await;
+        }
         self.check_names(&state)?;
         let plan = Plan::new(&self, &state)?;
         if let Some(path) = &self.output {

@@ -1,9 +1,9 @@
 //! Changes of a group's members. The administrator begins one at a time, and every node that serves
 //! as primary continues it with the production decisions.
 
-use outrigger_cluster::register::Initiator;
-use outrigger_cluster::voters::membership::{self, MemberStep, NodeIdentity};
-use outrigger_cluster::voters::{Acceptor, Input, RegisterValue, VoterId};
+use outrigger_replica::config::register::Initiator;
+use outrigger_replica::config::voters::membership::{self, MemberStep, NodeIdentity};
+use outrigger_replica::config::voters::{Acceptor, Input, RegisterValue, VoterId};
 
 use super::{GroupEvent, first_address};
 use crate::shard_sim::ShardSim;

@@ -15,11 +15,11 @@ mod voting;
 
 use std::collections::VecDeque;
 
-use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::voters::{
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::voters::{
     self, Acceptor, QuorumClient, RegisterValue, Voter, VoterFile, VoterId, VoterRequest,
 };
-use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::Micros;
 
 use self::members::MemberChange;

@@ -1,10 +1,10 @@
 //! The quorum clients and voters of a group. Their messages are lost, duplicated and delayed.
 
-use outrigger_cluster::register::{DurableReport, Initiator};
-use outrigger_cluster::voters::{
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::register::{DurableReport, Initiator};
+use outrigger_replica::config::voters::{
     Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, VoterRequest,
 };
-use outrigger_net::shard_config::ShardConfig;
 
 use super::{GroupEvent, SentRequest};
 use crate::shard_sim::node::{CLUSTER, instance};

@@ -119,7 +119,7 @@ mod tests {
     use outrigger_wal::Epoch;
 
     use super::*;
-    use crate::voters::VoterList;
+    use crate::config::voters::VoterList;
 
     /// Nodes `a` (the primary) and `b` hold the data, and `c` votes. Their voters are 0, 1 and 2.
     fn group() -> RegisterValue {

@@ -1,19 +1,19 @@
 //! Tests of the acceptor: promises, accepted values and rejections, its encoding and its file.
 
-use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::voters::{
+use outrigger_net::codec::CodecError;
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::Error;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::voters::{
     Acceptor, PaxosReply, PaxosRequest, RegisterValue, RejectReason, VoterFile, VoterId, VoterList,
     VoterReply, VoterRequest,
 };
-use outrigger_cluster::{CodecError, Error};
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, Lsn};
 use proptest::prelude::*;
 
-use crate::support;
-use crate::support::{A, B, CLUSTER, epoch, next, pair};
+use crate::configs::{self, A, B, CLUSTER, epoch, next, pair};
 
 fn value(config: ShardConfig) -> RegisterValue {
     RegisterValue { config, voters: VoterList::new(vec![vec!["host:1".to_owned()]; 3]) }
@@ -151,7 +151,7 @@ fn a_misdirected_request_changes_nothing() {
 #[test]
 fn an_acceptor_needs_a_place_in_the_list_and_a_valid_value() {
     assert!(Acceptor::create(CLUSTER, VoterId(3), value(pair())).is_err());
-    let unsound = ShardConfig { primary: support::C, ..pair() };
+    let unsound = ShardConfig { primary: configs::C, ..pair() };
     assert!(Acceptor::create(CLUSTER, VoterId(0), value(unsound)).is_err());
 }
 

@@ -4,13 +4,13 @@
 //! does not vote. After a failed write it answers nothing until it is reopened. The decisions are
 //! in [`Acceptor`](super::Acceptor).
 
-use outrigger_replica::rules::Rules;
 use outrigger_wal::recover::DurableMark;
 
 use super::acceptor::Acceptor;
 use super::message::{VoterReply, VoterRequest};
-use crate::dual_slot_file::{DualSlotFile, FileKind, SlotStorage};
-use crate::error::Error;
+use crate::config::Error;
+use crate::config::dual_slot_file::{DualSlotFile, FileKind, SlotStorage};
+use crate::rules::Rules;
 
 /// The acceptor of one agent, stored in two slots in the agent's directory.
 #[derive(Debug)]

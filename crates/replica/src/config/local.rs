@@ -10,19 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ShardConfig};
-use outrigger_replica::control::Identity;
-use outrigger_replica::core::Role;
-use outrigger_replica::rules::Rules;
-use outrigger_replica::runtime::{
-    ClientService, ConfigSink, ConfigStore, Replica, ReplicaError, ReplicaOptions,
-};
-use outrigger_replica::store::StateStore;
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
 
-use crate::register::{Conflict, DurableReport, Initiator, Register, first_config};
+use crate::config::register::{Conflict, DurableReport, Initiator, Register, first_config};
+use crate::control::Identity;
+use crate::core::Role;
+use crate::rules::Rules;
+use crate::runtime::{
+    ClientService, ConfigSink, ConfigStore, Replica, ReplicaError, ReplicaOptions,
+};
+use crate::store::StateStore;
 
 /// The time a replica has to join the in-sync set.
 const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,16 +4,16 @@
 //! Three of them replay counterexamples that the model checker found in earlier drafts of the
 //! rules.
 
-use outrigger_cluster::register::Initiator;
-use outrigger_cluster::voters::{
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::config::register::Initiator;
+use outrigger_replica::config::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
     VoterChange, VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::{Epoch, InstanceId, Micros};
 
-use crate::support::{A, B, C, CLUSTER, epoch, next, pair};
+use crate::configs::{A, B, C, CLUSTER, epoch, next, pair};
 
 const TAKEOVER_MILLIS: u32 = 1_000;
 

@@ -7,7 +7,7 @@
 //! A change needs no free disk space, because the previous file's blocks are reused for the next
 //! one.
 //!
-//! [`outrigger_replica::slot`] defines the layout of a slot.
+//! [`crate::slot`] defines the layout of a slot.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -17,11 +17,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::codec::CodecError;
-use outrigger_replica::slot::{HEAD_BYTES, SlotError, SlotFormat};
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::error::Error;
+use crate::config::Error;
+use crate::slot::{HEAD_BYTES, SlotError, SlotFormat};
 
 /// The largest file that is read, in bytes: 64 MiB.
 pub const MAX_BYTES: usize = 64 << 20;

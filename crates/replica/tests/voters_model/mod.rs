@@ -10,8 +10,8 @@
 
 mod world;
 
-use outrigger_cluster::voters::{PaxosRequest, RegisterValue};
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_replica::config::voters::{PaxosRequest, RegisterValue};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::Epoch;
 use stateright::{Checker, Model, Property};

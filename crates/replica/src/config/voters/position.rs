@@ -6,10 +6,11 @@
 //! compares its log with the highest one that they return.
 
 use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::ReplicaCore;
-use outrigger_replica::runtime::Status;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
+
+use crate::core::ReplicaCore;
+use crate::runtime::Status;
 
 /// How far the log of a process's own replica has come.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

@@ -22,7 +22,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ReplicaInfo, ShardConfig};
-use outrigger_replica::rules::{Rule, Rules};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
@@ -35,7 +34,8 @@ use super::outcome::{
 use super::position::{ReplicaPosition, raise_floors};
 use super::round::{Purpose, Stage, newest};
 use super::value::RegisterValue;
-use crate::register::{Conflict, Initiator, Register};
+use crate::config::register::{Conflict, Initiator, Register};
+use crate::rules::{Rule, Rules};
 
 /// Distance that a forced round keeps from every epoch and version it has seen, so that values of
 /// unreachable voters stay below.

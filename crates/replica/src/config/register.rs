@@ -15,14 +15,16 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ReplicaInfo, ShardConfig};
-use outrigger_replica::rules::{Rule, Rules};
+use outrigger_net::shard_config::{
+    AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
+};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
+use crate::rules::{Rule, Rules};
+
 /// The party that requests a change.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
 pub enum Initiator {
     /// An instance with a replica. Only the primary may change anything.
     Instance(InstanceId),
@@ -55,7 +57,6 @@ impl DurableReport {
 
 /// The reason why the register refuses a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Conflict {
     /// The shard has no configuration yet.
     #[error("the shard has no configuration yet; initialize its first instance")]
@@ -186,7 +187,6 @@ pub enum Conflict {
 
 /// The reason why the register ignores a report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ReportError {
     /// The instance has no replica of this shard.
     #[error("the reporting instance has no replica of this shard")]

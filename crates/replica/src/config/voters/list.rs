@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
-use outrigger_replica::rules::{Rule, Rules};
+
+use crate::rules::{Rule, Rules};
 
 /// Maximum number of voters in a list.
 pub const MAX_VOTERS: usize = 64;
@@ -47,7 +48,6 @@ pub struct VoterChange {
 
 /// Reason why a list cannot change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum VoterChangeError {
     /// The previous change is still pending.
     #[error("another change of the voters is pending; try again")]

@@ -17,7 +17,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
-use outrigger_replica::rules::{Rule, Rules};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Micros};
 use xxhash_rust::xxh3::xxh3_128;
@@ -31,8 +30,9 @@ use super::outcome::{
 use super::position::ReplicaPosition;
 use super::proposer::PaxosProposer;
 use super::text;
-use crate::denial::{Denial, DenialReason};
-use crate::register::{DurableReport, Initiator, Register};
+use crate::config::register::{DurableReport, Initiator, Register};
+use crate::config::{Denial, DenialReason};
+use crate::rules::{Rule, Rules};
 
 /// Current goal of the client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

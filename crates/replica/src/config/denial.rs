@@ -54,7 +54,8 @@ impl fmt::Display for Denial {
     }
 }
 
-pub(crate) fn put_denial(put: &mut FieldWriter, denial: &Denial) {
+/// Writes a refusal.
+pub fn put_denial(put: &mut FieldWriter, denial: &Denial) {
     put.u8(match denial.reason {
         DenialReason::Rejected => 1,
         DenialReason::NotReady => 2,
@@ -66,7 +67,8 @@ pub(crate) fn put_denial(put: &mut FieldWriter, denial: &Denial) {
     put.truncated_text(TEXT, MAX_TEXT_BYTES, &denial.text);
 }
 
-pub(crate) fn take_denial(take: &mut FieldReader<'_>) -> Result<Denial, CodecError> {
+/// Reads a refusal.
+pub fn take_denial(take: &mut FieldReader<'_>) -> Result<Denial, CodecError> {
     let reason = match take.u8()? {
         1 => DenialReason::Rejected,
         2 => DenialReason::NotReady,

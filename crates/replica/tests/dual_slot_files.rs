@@ -1,14 +1,11 @@
 //! Tests of small files that are replaced atomically.
 
 use bytes::Bytes;
-use outrigger_cluster::Error;
-use outrigger_cluster::dual_slot_file::{
+use outrigger_replica::config::Error;
+use outrigger_replica::config::dual_slot_file::{
     DualSlotFile, FileKind, FileSlots, MemorySlots, SlotStorage,
 };
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_replica::rules::Rules;
 use outrigger_replica::slot::SlotFormat;
-use outrigger_wal::{Epoch, Lsn};
 
 /// Returns a file with the value `old`.
 fn create(slots: &MemorySlots) -> DualSlotFile {

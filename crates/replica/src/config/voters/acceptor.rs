@@ -11,13 +11,13 @@
 
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
-use outrigger_replica::rules::{Rule, Rules};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch};
 
 use super::list::VoterId;
 use super::message::{PaxosReply, PaxosRequest, RejectReason, VoterReply, VoterRequest};
 use super::value::RegisterValue;
+use crate::rules::{Rule, Rules};
 
 const VERSION: u8 = 3;
 

@@ -18,12 +18,12 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use outrigger_cluster::register::Initiator;
-use outrigger_cluster::voters::{
+use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_replica::config::register::Initiator;
+use outrigger_replica::config::voters::{
     Acceptor, Action, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
     VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Micros};

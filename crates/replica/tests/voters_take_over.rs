@@ -1,19 +1,19 @@
 //! Takeovers with the shipped voters and quorum clients, in simulated time: slow voters, ties, lost
 //! candidates, and replicas whose disks were rolled back.
 
-use outrigger_cluster::DenialReason;
-use outrigger_cluster::dual_slot_file::MemorySlots;
-use outrigger_cluster::register::Initiator;
-use outrigger_cluster::voters::{
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::DenialReason;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::register::Initiator;
+use outrigger_replica::config::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
     ReplicaPosition, Voter, VoterFile, VoterId, VoterList, VoterRequest,
 };
-use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 
-use crate::support::{A, B, C, CLUSTER, epoch, next, pair, replica};
+use crate::configs::{A, B, C, CLUSTER, epoch, next, pair, replica};
 
 const TAKEOVER_MILLIS: u32 = 1_000;
 const INSTANCES: [InstanceId; 3] = [A, B, C];

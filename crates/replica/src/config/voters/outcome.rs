@@ -6,9 +6,10 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId};
 
 use super::list::{VoterChangeError, VoterId};
 use super::message::VoterRequest;
+use crate::config::register::Conflict;
+
 #[cfg(doc)]
 use super::proposer::PaxosProposer;
-use crate::register::Conflict;
 
 /// Identity of a proposer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -32,7 +33,6 @@ pub struct CatalogReplacement {
 
 /// Action that a [`PaxosProposer`] requests from its driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum ProposerAction {
     /// Send this request to the voter that it names.
     Send(VoterRequest),
@@ -95,7 +95,6 @@ impl ElectionOutcome {
 
 /// Reason why the newest value rules a candidate out.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum Ineligibility {
     /// The candidate has no replica in it.
     NotAReplica(ShardConfig),
@@ -120,7 +119,6 @@ pub struct RolledBack {
 
 /// Error of [`PaxosProposer::change`] and [`PaxosProposer::change_voters`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ProposalError {
     /// This process has no epoch of its own.
     #[error("this process is not the coordinator")]

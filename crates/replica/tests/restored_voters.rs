@@ -4,15 +4,15 @@
 //! formed a majority with voter 0 for the old coordinator, which then commanded with its old
 //! catalog.
 
-use outrigger_cluster::voters::{
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::config::voters::{
     Acceptor, PaxosProposer, PaxosRequest, ProposerAction, ProposerIdentity, RegisterValue,
     VoterId, VoterList, VoterRequest,
 };
-use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::{ClusterId, InstanceId};
 
-use crate::support::{A, B, CLUSTER, epoch, pair};
+use crate::configs::{A, B, CLUSTER, epoch, pair};
 
 /// The voters, and the epoch of a coordinator that the host of each has worked under.
 struct Voters([(Acceptor, u64); 3]);

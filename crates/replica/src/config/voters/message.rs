@@ -42,7 +42,6 @@ pub struct VoterRequest {
 
 /// Operation of a [`VoterRequest`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
 pub enum PaxosRequest {
     /// Returns the accepted value and changes nothing.
     Read,
@@ -86,7 +85,6 @@ pub struct VoterReply {
 
 /// Result of a [`PaxosRequest`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
 pub enum PaxosReply {
     /// Result of [`PaxosRequest::Read`] and [`PaxosRequest::Watch`].
     Current {
@@ -129,7 +127,6 @@ pub enum PaxosReply {
 
 /// Reason why a voter rejects a request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RejectReason {
     /// The voter has promised a higher epoch.
     #[error("the voter has promised a higher epoch")]

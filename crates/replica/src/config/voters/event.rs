@@ -6,8 +6,8 @@ use outrigger_wal::{Epoch, InstanceId};
 use super::list::{VoterChange, VoterId, VoterList};
 use super::message::{VoterReply, VoterRequest};
 use super::outcome::ElectionOutcome;
-use crate::denial::Denial;
-use crate::register::{DurableReport, Initiator};
+use crate::config::Denial;
+use crate::config::register::{DurableReport, Initiator};
 
 /// Timing of a [`QuorumClient`](super::QuorumClient).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -47,7 +47,6 @@ impl Default for QuorumOptions {
 
 /// Input of a [`QuorumClient`](super::QuorumClient).
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum Input {
     /// The process's own replica asks for the recorded configuration.
     Read,
@@ -90,7 +89,6 @@ pub enum Input {
 
 /// Action that a [`QuorumClient`](super::QuorumClient) requests from its driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum Action {
     /// Send this request to the voter that it names.
     Send(VoterRequest),
@@ -123,7 +121,6 @@ pub enum Action {
 
 /// Event for the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum Event {
     /// This client has recorded a configuration.
     Recorded {

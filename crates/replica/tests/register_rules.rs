@@ -1,14 +1,16 @@
 //! Tests of the configuration register: which changes are recorded, which are refused and why, and
 //! what is recorded with them.
 
-use outrigger_cluster::register::{Conflict, DurableReport, Initiator, Register, ReportError};
 use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ShardConfig};
+use outrigger_replica::config::register::{
+    Conflict, DurableReport, Initiator, Register, ReportError,
+};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, Lsn};
 use proptest::prelude::*;
 
-use crate::support::{A, B, C, epoch, next, pair, replica};
+use crate::configs::{A, B, C, epoch, next, pair, replica};
 
 const BY_A: Initiator = Initiator::Instance(A);
 const BY_B: Initiator = Initiator::Instance(B);

@@ -8,7 +8,7 @@ use outrigger_wal::{InstanceId, Micros};
 use super::acceptor::Acceptor;
 use super::file::VoterFile;
 use super::message::{PaxosReply, PaxosRequest, VoterReply, VoterRequest};
-use crate::error::Error;
+use crate::config::Error;
 
 /// Shortest pause between a save and the next save of the commit LSN alone.
 const COMMIT_SAVE_PAUSE_MICROS: u64 = 1_000_000;

@@ -1,0 +1,18 @@
+//! The configuration of a shard, and who may change it.
+//!
+//! A [`Register`](register::Register) holds one configuration and every rule about its changes.
+//! What keeps the register is a parameter: the catalog of a cluster, a majority of [`voters`], or
+//! the memory of one process for tests.
+
+mod denial;
+pub mod dual_slot_file;
+mod error;
+#[cfg(feature = "testing")]
+mod local;
+pub mod register;
+pub mod voters;
+
+pub use denial::{Denial, DenialReason, put_denial, take_denial};
+pub use error::Error;
+#[cfg(feature = "testing")]
+pub use local::LocalCluster;

@@ -1,0 +1,44 @@
+//! Sample ids and configurations. The tests of `outrigger-cluster` use them too.
+
+use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
+
+pub(crate) const CLUSTER: ClusterId = ClusterId(0xC1);
+pub(crate) const A: InstanceId = InstanceId(0xA);
+pub(crate) const B: InstanceId = InstanceId(0xB);
+pub(crate) const C: InstanceId = InstanceId(0xC);
+
+pub(crate) fn epoch(number: u64) -> Epoch {
+    Epoch { number, nonce: u128::from(number) * 1000 + 7 }
+}
+
+pub(crate) fn replica(instance: InstanceId, in_sync: bool, durable: u64) -> ReplicaInfo {
+    let addresses = vec![format!("host-{instance}:7000")];
+    ReplicaInfo {
+        instance,
+        addresses,
+        in_sync,
+        excluded: false,
+        durable: DurableMark { epoch: 0, lsn: Lsn(durable) },
+    }
+}
+
+/// A is the primary of epoch 1, and B is in sync.
+pub(crate) fn pair() -> ShardConfig {
+    ShardConfig {
+        version: ConfigVersion(5),
+        epoch: epoch(1),
+        primary: A,
+        replicas: vec![replica(A, true, 100), replica(B, true, 90)],
+        commit_rule: CommitRule::AllInSync,
+        accepted_loss: None,
+    }
+}
+
+/// Returns the next version of a configuration, with changes.
+pub(crate) fn next(config: &ShardConfig, change: impl FnOnce(&mut ShardConfig)) -> ShardConfig {
+    let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
+    change(&mut new);
+    new
+}
