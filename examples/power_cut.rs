@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use outrigger::engine::cluster::config_store::first_config;
+use outrigger::engine::replica::config::register::first_config;
 use outrigger::engine::replica::store::Rows;
 use outrigger::engine::replica::store::kv::{ClientId, Op, Write};
 use outrigger::replica::{ConfigSink, ConfigStore, ConfigVersion, Identity, ShardConfig};

@@ -29,6 +29,7 @@ pub mod wal {
 /// One replica of one shard: its reads, its status, and the store of its configuration.
 pub mod replica {
     pub use outrigger_net::message::RebuildRisk;
+    pub use outrigger_net::rpc::{ClientHandle, RequestHandler};
     pub use outrigger_net::shard_config::{
         AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
     };
@@ -37,9 +38,8 @@ pub mod replica {
     pub use outrigger_replica::control::Identity;
     pub use outrigger_replica::core::Role;
     pub use outrigger_replica::runtime::{
-        AtLimit, BaseBackupNeed, ClientHandle, ClientService, ConfigSink, ConfigStore,
-        InvalidToken, PauseAt, ReadToken, RequestHandler, SlotBudget, SlotStatus, Status,
-        StreamStatus,
+        AtLimit, BaseBackupNeed, ClientService, ConfigSink, ConfigStore, InvalidToken, PauseAt,
+        ReadToken, SlotBudget, SlotStatus, Status, StreamStatus,
     };
 }
 
@@ -88,9 +88,10 @@ pub mod rpc {
     pub use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
     pub use outrigger_net::frame::encode;
     pub use outrigger_net::message::{Envelope, Message, Role};
+    pub use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcError, RpcTarget, hello};
+    pub use outrigger_net::rpc::{RpcClient, Service, Services};
+    pub use outrigger_net::transport::tls::Tls;
     pub use outrigger_net::transport::{ConnectionId, first_success};
-    pub use outrigger_node::known_cluster::KnownCluster;
-    pub use outrigger_node::rpc::{PendingResponse, RpcConnection, RpcError, RpcTarget, hello};
 }
 
 /// The engine's crates as a whole, for tools of this repository. They change without notice.

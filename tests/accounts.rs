@@ -154,7 +154,7 @@ fn primary_of_a_pair(group: &Group, acked: &Receiver<()>) -> usize {
     let until = std::time::Instant::now() + TIMEOUT;
     loop {
         wait_for_transfers(acked);
-        let state = runtime.block_on(GroupState::read(&group.peers)).unwrap();
+        let state = runtime.block_on(GroupState::read(&group.peers, None)).unwrap();
         let is_pair = state.newest.replicas.values().all(|in_sync| *in_sync);
         if let Some(primary) = state.primary().filter(|_| is_pair) {
             return group.peers.iter().position(|peer| peer == primary).unwrap();

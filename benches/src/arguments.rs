@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use outrigger_node::error::{Error, Verdict};
-use outrigger_server::parse_seconds;
+use outrigger_server::{Error, Verdict, parse_seconds};
 use outrigger_wal::Compress;
 
 use crate::suites as bench;

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::{Error, Verdict};
 use outrigger_server::launcher::MemorySampler;
+use outrigger_server::{Error, Verdict};
 use outrigger_wal::{Wal, WalOptions};
 
 use super::baselines::RawBaselines;

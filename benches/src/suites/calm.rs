@@ -8,17 +8,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_server::output::{print_json, print_line};
+use outrigger_server::{Error, Verdict};
 use outrigger_wal::ShardId;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::InterruptFlag;
 use super::cluster::{Cluster, ClusterSpec, HostNetwork, run_dir};
 use super::load::{BackgroundLoad, WriterOptions, direct, routed};
-use super::load_average;
+use super::{InterruptFlag, load_average};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

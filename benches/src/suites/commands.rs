@@ -8,18 +8,17 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_server::launcher::agent_addresses;
 use outrigger_server::output::{print_json, print_line};
+use outrigger_server::{Error, Verdict};
 use outrigger_wal::ShardId;
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::InterruptFlag;
 use super::cluster::{Cluster, ClusterSpec, HostNetwork, replica_pair, run_dir, signal};
-use super::load_average;
+use super::{InterruptFlag, load_average};
 
 const SEGMENTS_PER_HOST: u16 = 4;
 /// Time limit for replicas to be in sync.

@@ -9,12 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use outrigger_node::config::{self, InstanceConfig};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::kv::{ClientId, Op, Write};
-use outrigger_server::launcher::ChildProcess;
-use outrigger_server::launcher::MemorySampler;
+use outrigger_server::launcher::{ChildProcess, MemorySampler};
+use outrigger_server::{Error, Verdict};
 
 use super::baselines::RawBaselines;
 use super::concurrency::{run_beside_runtime, run_concurrently};

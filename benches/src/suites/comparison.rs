@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 
 use super::latency::Measurement;
 use super::raw::{RunLimit, WriteMethod, WritePattern};

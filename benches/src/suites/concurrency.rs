@@ -3,7 +3,7 @@
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use tokio::runtime::Runtime;
 
 use super::latency::Measurement;

@@ -10,19 +10,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_server::output::{print_error, print_json, print_line};
+use outrigger_server::{Error, Verdict};
 use outrigger_wal::ShardId;
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::InterruptFlag;
 use super::cluster::{CATALOG, Cluster, ClusterSpec, HostNetwork, replica_pair, run_dir, signal};
 use super::latency::as_f64;
 use super::load::{AckedRow, BackgroundLoad, WritePath, WriterOptions, direct, routed};
-use super::load_average;
+use super::{InterruptFlag, load_average};
 
 /// Time limit for a cluster to be healthy again.
 const MAX_WAIT: Duration = Duration::from_secs(60);

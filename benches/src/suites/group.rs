@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::group::{Node, NodeConfig, NodeStatus};
 use outrigger_node::process;
 use outrigger_node::state_machine::StateMachine;
@@ -20,6 +19,7 @@ use outrigger_replica::store::kv::{ClientId, Op, Write};
 use outrigger_replica::store::memory::MemoryStore;
 use outrigger_server::launcher::ChildProcess;
 use outrigger_server::output::announce;
+use outrigger_server::{Error, Verdict};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -145,7 +145,7 @@ async fn wait_for(
 }
 
 pub(super) fn open_pair(dir: &Path, stores: &[Arc<MemoryStore>; 2]) -> Result<[Replica; 2], Error> {
-    let failed = |error| Error::Replica { dir: dir.to_owned(), error };
+    let failed = |error| Error::at(dir, error);
     let cluster = LocalCluster::new().map_err(failed)?;
     let open =
         |name, at: usize| cluster.open(&dir.join(name), Arc::<MemoryStore>::clone(&stores[at]));

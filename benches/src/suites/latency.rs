@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use serde::Serialize;
 
 /// Longest latency that is recorded exactly: a minute.
@@ -28,12 +28,12 @@ impl Measurement {
     pub(super) fn new() -> Result<Self, Error> {
         let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_NANOS, 3).map_err(|error| {
             let cause = std::io::Error::other(error.to_string());
-            Error::System {
-                what: "cannot create a histogram",
+            Error::system(
+                "cannot create a histogram",
                 cause,
-                advice: "this is a bug; please report \
+                "this is a bug; please report \
                 it",
-            }
+            )
         })?;
         Ok(Self { latencies, elapsed: Duration::ZERO })
     }
@@ -52,12 +52,12 @@ impl Measurement {
         self.elapsed += other.elapsed;
         self.latencies.add(&other.latencies).map_err(|error| {
             let cause = std::io::Error::other(error.to_string());
-            Error::System {
-                what: "cannot merge histograms",
+            Error::system(
+                "cannot merge histograms",
                 cause,
-                advice: "this is a bug; please report \
+                "this is a bug; please report \
                 it",
-            }
+            )
         })
     }
 

@@ -14,8 +14,8 @@ use outrigger_kv::buckets::Buckets;
 use outrigger_kv::client::{Client, ClientError, ClientOptions};
 use outrigger_kv::connector::Route;
 use outrigger_kv::protocol::Change;
-use outrigger_node::error::Error;
 use outrigger_node::process;
+use outrigger_server::Error;
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 
@@ -99,10 +99,8 @@ impl BackgroundLoad {
             });
         };
         let thread = std::thread::Builder::new().name("writers".to_owned()).spawn(work);
-        let thread = thread.map_err(|cause| Error::System {
-            what: "cannot start the writers",
-            cause,
-            advice: "check the limit of threads",
+        let thread = thread.map_err(|cause| {
+            Error::system("cannot start the writers", cause, "check the limit of threads")
         })?;
         Ok(Self { started_at: began, tally, thread: Some(thread) })
     }

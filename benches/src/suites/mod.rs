@@ -45,6 +45,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use outrigger_node::process;
+use outrigger_node::signals::Signals;
+use outrigger_server::Error;
+
 pub(crate) use append::append;
 pub(crate) use archive::{ArchiveBench, archive};
 pub(crate) use calm::{CalmOptions, calm};
@@ -56,10 +60,6 @@ pub(crate) use group::{GroupOptions, group, group_node};
 pub(crate) use paths::{PathsOptions, paths};
 pub(crate) use stream::{PeerLocation, StreamOptions, listen, stream};
 pub(crate) use suite::{SuiteOptions, suite};
-
-use outrigger_node::error::Error;
-use outrigger_node::process;
-use outrigger_node::signals::Signals;
 
 /// Minimum number of rounds.
 const MIN_ROUNDS: u32 = 20;
@@ -110,10 +110,8 @@ impl InterruptFlag {
             flag.store(true, Ordering::SeqCst);
         };
         let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(listen);
-        thread.map_err(|cause| Error::System {
-            what: "cannot listen for signals",
-            cause,
-            advice: "check the limit of threads",
+        thread.map_err(|cause| {
+            Error::system("cannot listen for signals", cause, "check the limit of threads")
         })?;
         Ok(Self(interrupted))
     }

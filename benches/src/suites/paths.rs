@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_server::output::{print_error, print_json, print_line};
+use outrigger_server::{Error, Verdict};
 use outrigger_wal::ShardId;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use outrigger_server::output::{Lines, print_json};
 use serde::Serialize;
 
@@ -80,11 +80,11 @@ impl Report {
             methods.iter().min_by(|(_, one), (_, other)| one.p50_us.total_cmp(&other.p50_us));
         let Some((best, best_stats)) = best.map(|(name, figures)| (*name, *figures)) else {
             let cause = std::io::Error::other("no method works in this directory");
-            return Err(Error::System {
-                what: "cannot measure the raw device",
+            return Err(Error::system(
+                "cannot measure the raw device",
                 cause,
-                advice: "use another directory",
-            });
+                "use another directory",
+            ));
         };
         let round_trip = baselines.round_trip.stats();
         let sum = best_stats.p50_us * 2.0 + round_trip.p50_us;

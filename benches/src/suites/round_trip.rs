@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::latency::Measurement;
@@ -96,5 +96,5 @@ fn choose_cpus(placement: CpuPlacement) -> Result<(CpuSet, CpuSet), Error> {
 }
 
 fn failed(cause: std::io::Error) -> Error {
-    Error::System { what: "cannot measure loopback", cause, advice: "check the network" }
+    Error::system("cannot measure loopback", cause, "check the network")
 }

@@ -1,7 +1,7 @@
 //! Result of a benchmark case, and the table of all results.
 
-use outrigger_node::error::{Error, Verdict};
 use outrigger_server::output::{print_json, print_line};
+use outrigger_server::{Error, Verdict};
 use serde::Serialize;
 
 use super::comparison::median;

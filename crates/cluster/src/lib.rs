@@ -26,7 +26,6 @@
 
 pub mod admin;
 pub mod agent;
-pub mod authorization;
 pub mod catalog;
 pub mod catalog_recovery;
 pub mod coordinator;

@@ -6,6 +6,7 @@ use outrigger_cluster::agent::{
     Input, InstanceInventory, InstanceSpec, ProcessState, StoredCatalogBackup,
 };
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::Denial;
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
@@ -106,7 +107,7 @@ impl Host {
     fn save(&mut self) {
         while !self.unsaved.is_empty() {
             let (number, memory) = self.unsaved.remove(0);
-            self.disk = Agent::decode_state(&Agent::encode_state(&memory).unwrap()).unwrap();
+            self.disk = AgentState::decode(&memory.encode().unwrap()).unwrap();
             self.step(Input::Saved { number });
         }
     }
@@ -479,8 +480,8 @@ fn the_newest_catalog_backup_is_kept() {
     assert_eq!(stored_backup(&host), (4, 1, &b"two"[..]), "a new epoch restarts the numbers");
     store_backup(&mut host, 3, 9, b"three");
     assert_eq!(stored_backup(&host), (4, 1, &b"two"[..]), "a deposed coordinator is refused");
-    let body = Agent::encode_state(host.agent.state()).unwrap();
-    assert_eq!(&Agent::decode_state(&body).unwrap(), host.agent.state(), "the backup is saved");
+    let body = host.agent.state().encode().unwrap();
+    assert_eq!(&AgentState::decode(&body).unwrap(), host.agent.state(), "the backup is saved");
 }
 
 #[test]
@@ -583,7 +584,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     let bytes = response.encode().unwrap();
     assert_eq!(AgentResponse::decode(&bytes).unwrap(), response);
     for len in 0..bytes.len() {
-        assert!(AgentResponse::decode(&bytes[..len]).is_err());
+        assert!(AgentResponse::decode(&bytes.slice(..len)).is_err());
     }
     for ask in [
         AgentRequest::Inspect,

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use outrigger_cluster::admin::{ClusterSpec, LossPolicy, RecoverMode, Request};
 use outrigger_cluster::agent::AgentRequest;
-use outrigger_cluster::authorization::{Command, Principal, is_allowed};
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_net::message::Role;
 use outrigger_net::peer_identity::PeerIdentity;
+use outrigger_net::rpc::{Call, Encoding, Principal, Service};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 const PRINCIPALS: [(Principal, char); 4] = [
@@ -17,10 +17,10 @@ const PRINCIPALS: [(Principal, char); 4] = [
 ];
 
 /// Returns the letters of the principals that may use the command.
-fn allowed(command: &Command<'_>) -> String {
+fn allowed(service: Service) -> String {
     PRINCIPALS
         .iter()
-        .filter(|(party, _)| is_allowed(*party, command))
+        .filter(|(party, _)| service.permits(*party))
         .map(|(_, letter)| letter)
         .collect()
 }
@@ -52,7 +52,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::HeartbeatKey { key: 1 }, "i"),
     ];
     for (request, who) in &coordinator {
-        assert_eq!(allowed(&Command::Coordinator(request)), *who, "{request:?}");
+        assert_eq!(allowed(request.service()), *who, "{request:?}");
     }
     let (cluster, coordinator_epoch, dbid) = (ClusterId(1), 1, Dbid(1));
     let want = AgentRequest::SetDesiredStates {
@@ -71,19 +71,23 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (AgentRequest::CheckDataDirs, "oi"),
         (AgentRequest::ReadVoter, "oia"),
         (AgentRequest::CreateVoter { body: body.clone() }, "oi"),
-        (AgentRequest::Vote { body }, "oi"),
         (AgentRequest::Inspect, "o"),
         (AgentRequest::CheckNewDirs { dirs: Vec::new() }, "o"),
         (AgentRequest::Forget { cluster, coordinator_epoch, dbid }, "o"),
         (AgentRequest::Watch { known_generation: 0 }, "oi"),
     ];
     for (ask, who) in &agent {
-        assert_eq!(allowed(&Command::Agent(ask)), *who, "{ask:?}");
+        assert_eq!(allowed(ask.service()), *who, "{ask:?}");
     }
-    for (command, who) in
-        [(Command::Rows, "oic"), (Command::Move, "oi"), (Command::BaseBackup, "oi")]
-    {
-        assert_eq!(allowed(&command), who, "{command:?}");
+    for (command, who) in [
+        (Service::Rows, "oic"),
+        (Service::MoveRows, "oi"),
+        (Service::ReplicaReads, "oi"),
+        (Service::Vote, "oi"),
+        (Service::NodeAdmin, "o"),
+        (Service::NodeFounding, "o"),
+    ] {
+        assert_eq!(allowed(command), who, "{command:?}");
     }
 }
 
@@ -104,4 +108,11 @@ fn the_certificate_decides_and_not_the_claimed_role() {
     assert_eq!(Principal::identify(None, Role::Operator), Principal::Operator);
     assert_eq!(Principal::identify(None, Role::Client), Principal::Client);
     assert_eq!(Principal::identify(None, Role::Instance), Principal::Instance);
+}
+
+#[test]
+fn a_request_cannot_travel_under_a_service_with_fewer_rights() {
+    let stop = Request::Stop { host: None }.encode().unwrap();
+    assert!(Request::decode_for(Service::ClusterAdmin, &stop).is_ok());
+    assert!(Request::decode_for(Service::ClusterStatus, &stop).is_err());
 }

@@ -16,6 +16,7 @@ use outrigger_cluster::catalog_recovery::{
     CatalogRecoveryError, CatalogRecoveryPlan, Caveat, ClusterInventory, CoordinatorTarget, Force,
     HostInventory, QuorumState, plan,
 };
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_replica::control::Identity;
 use outrigger_replica::rules::Rules;

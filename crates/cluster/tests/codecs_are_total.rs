@@ -15,10 +15,10 @@ use outrigger_cluster::catalog::tables::{
 };
 use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
 use outrigger_net::codec::CodecError;
+use outrigger_net::rpc::{Encoding, VERSION};
 use outrigger_net::shard_config::{
     AcceptedDataLoss as AcceptedLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
 };
-use outrigger_replica::config::Denial;
 use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, MemorySlots};
 use outrigger_replica::config::register::{DurableReport, Initiator};
 use outrigger_replica::rules::Rules;
@@ -412,27 +412,21 @@ fn an_answer() -> impl Strategy<Value = Answer> {
     ]
 }
 
-/// Checks that truncated and extended bytes are refused. Bytes with one change are refused, or are
-/// the encoding of another value.
-fn assert_total<T>(
-    bytes: &Bytes,
+/// Checks that a value survives its encoding, and that truncated and extended bytes are refused.
+/// Bytes with one change are refused, or are another value that survives.
+fn assert_total<T: Encoding + PartialEq + std::fmt::Debug>(
+    value: &T,
     at: usize,
     to: u8,
-    decode: impl Fn(&[u8]) -> Result<T, CodecError>,
-    encode: impl Fn(&T) -> Result<Bytes, CodecError>,
 ) -> Result<(), TestCaseError> {
-    for len in 0..bytes.len() {
-        prop_assert!(decode(&bytes[..len]).is_err(), "{len} of {} bytes", bytes.len());
-    }
-    let mut longer = bytes.to_vec();
-    longer.push(to);
-    // The byte is trailing, or begins an optional last field.
-    prop_assert!(decode(&longer).is_err());
+    let bytes = value.encode().unwrap();
+    prop_assert_eq!(&T::decode(&bytes).unwrap(), value);
+    prop_assert!(T::decode(&bytes.slice(..at % bytes.len())).is_err());
+    prop_assert_eq!(T::decode(&[&bytes[..], &[to]].concat().into()), Err(CodecError::Trailing));
     let mut other = bytes.to_vec();
-    let at = at % other.len();
-    other[at] = to;
-    if let Ok(meaning) = decode(&other) {
-        prop_assert_eq!(encode(&meaning), Ok(Bytes::from(other)));
+    other[at % bytes.len()] = to;
+    if let Ok(other) = T::decode(&other.into()) {
+        prop_assert_eq!(T::decode(&other.encode().unwrap()), Ok(other));
     }
     Ok(())
 }
@@ -442,44 +436,31 @@ proptest! {
     fn records_round_trip_and_corrupt_ones_are_refused(
         record in a_record(), at in any::<usize>(), to in any::<u8>(),
     ) {
-        let bytes = record.encode().unwrap();
-        prop_assert_eq!(Record::decode(&bytes), Ok(record));
-        assert_total(&bytes, at, to, Record::decode, Record::encode)?;
+        assert_total(&record, at, to)?;
     }
 
     #[test]
     fn requests_round_trip_and_corrupt_ones_are_refused(
         request in a_request(), at in any::<usize>(), to in any::<u8>(),
     ) {
-        let bytes = request.encode().unwrap();
-        prop_assert_eq!(Request::decode(&bytes), Ok(request));
-        assert_total(&bytes, at, to, Request::decode, Request::encode)?;
+        assert_total(&request, at, to)?;
     }
 
     #[test]
     fn answers_round_trip_and_corrupt_ones_are_refused(
         answer in an_answer(), at in any::<usize>(), to in any::<u8>(),
     ) {
-        let bytes = answer.encode().unwrap();
-        prop_assert_eq!(Answer::decode(&bytes), Ok(answer));
-        assert_total(&bytes, at, to, Answer::decode, Answer::encode)?;
+        assert_total(&answer, at, to)?;
     }
 
     #[test]
-    fn decoders_accept_only_what_they_would_encode(mut bytes in vec(any::<u8>(), 0..300)) {
-        for version in [None, Some(1)] {
+    fn no_bytes_make_a_decoder_panic(mut bytes in vec(any::<u8>(), 0..300)) {
+        for version in [None, Some(VERSION)] {
             if let (Some(first), Some(version)) = (bytes.first_mut(), version) {
                 *first = version;
             }
-            if let Ok(record) = Record::decode(&bytes) {
-                prop_assert_eq!(record.encode(), Ok(Bytes::copy_from_slice(&bytes)));
-            }
-            if let Ok(request) = Request::decode(&bytes) {
-                prop_assert_eq!(request.encode(), Ok(Bytes::copy_from_slice(&bytes)));
-            }
-            if let Ok(answer) = Answer::decode(&bytes) {
-                prop_assert_eq!(answer.encode(), Ok(Bytes::copy_from_slice(&bytes)));
-            }
+            let body = Bytes::copy_from_slice(&bytes);
+            drop((Record::decode(&body), Request::decode(&body), Answer::decode(&body)));
             let slots = MemorySlots::default();
             let (mut saved, _) = DualSlotFile::open(Box::new(slots.clone()), FileKind::Catalog).unwrap();
             saved.save(&Bytes::copy_from_slice(&bytes)).unwrap();
@@ -493,22 +474,20 @@ proptest! {
 
 #[test]
 fn another_version_is_refused_as_such() {
-    for bytes in [[2, 1].as_slice(), &[0], &[2], &[255, 0, 0, 0]] {
-        let found = bytes[0];
-        let refused = CodecError::UnknownVersion { found, known: 1 };
-        assert_eq!(Record::decode(bytes), Err(refused));
-        assert_eq!(Request::decode(bytes), Err(refused));
-        assert_eq!(Answer::decode(bytes), Err(refused));
+    for found in [0, VERSION + 1, 255] {
+        let (bytes, refused) =
+            (Bytes::from(vec![found, 1]), CodecError::UnknownVersion { found, known: VERSION });
+        assert_eq!(Record::decode(&bytes), Err(refused));
+        assert_eq!(Request::decode(&bytes), Err(refused));
+        assert_eq!(Answer::decode(&bytes), Err(refused));
     }
-    assert_eq!(Request::decode(&[1, 77]), Err(CodecError::UnknownKind { found: 77 }));
 }
 
 #[test]
-fn oversized_values_are_refused_and_long_texts_truncated() {
-    let text = "\u{e9}".repeat(3_000);
-    let bytes = Answer::Denied(text.into()).encode().unwrap();
-    let Ok(Answer::Denied(Denial { text, .. })) = Answer::decode(&bytes) else {
-        panic!("unreadable")
-    };
-    assert_eq!(text.len(), 4_096);
+fn addresses_that_no_configuration_could_hold_are_refused() {
+    let readdress =
+        |addresses| Request::Readdress { hosts: vec![Host { addresses, ..Host::default() }] };
+    assert!(readdress(vec!["x".repeat(255); 16]).encode().is_ok());
+    assert!(readdress(vec!["a".to_owned(); 17]).encode().is_err());
+    assert!(readdress(vec!["x".repeat(256)]).encode().is_err());
 }

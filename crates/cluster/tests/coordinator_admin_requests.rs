@@ -3,12 +3,15 @@
 use outrigger_cluster::admin::{Answer, LossPolicy, ReplicaRole, Request};
 use outrigger_cluster::coordinator::{CATALOG, Input};
 use outrigger_net::message::{Envelope, Message, Role};
+use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::config::Denial;
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
 
-use crate::support::{self, A, B, CLUSTER, OPERATOR, SHARD, World, create, epoch, next, pair};
+use crate::support::{
+    self, A, B, CLUSTER, OPERATOR, SHARD, World, create, epoch, next, pair, request_message,
+};
 
 const PROMOTE: Request = Request::Promote { shard: SHARD, loss: LossPolicy::None };
 
@@ -162,10 +165,17 @@ fn a_client_without_a_cluster_id_may_only_look_up_the_primary() {
         Envelope { cluster: ClusterId::default(), shard: CATALOG, ..world.envelope(link) };
     world.frame(link, nameless, support::hello(Role::Client, InstanceId::default()));
     for (op, request) in [(1, Request::LookUp { shard: SHARD }), (2, PROMOTE)] {
-        let body = request.encode().unwrap();
-        world.frame(link, nameless, Message::Request { op, body });
+        world.frame(link, nameless, request_message(op, &request));
     }
-    world.frame(link, nameless, Message::Request { op: 3, body: bytes::Bytes::from_static(b"?") });
+    world.frame(
+        link,
+        nameless,
+        Message::Request {
+            op: 3,
+            service: Service::ClusterStatus,
+            body: bytes::Bytes::from_static(b"?"),
+        },
+    );
     let answers: Vec<_> = world
         .sent(link)
         .into_iter()
@@ -196,7 +206,7 @@ fn a_request_that_failed_to_append_is_refused_with_the_cause() {
     let mut world = World::with_pair();
     world.connect(B);
     world.hello(OPERATOR, Role::Operator, InstanceId::default());
-    world.say(OPERATOR, Message::Request { op: 7, body: PROMOTE.encode().unwrap() });
+    world.say(OPERATOR, request_message(7, &PROMOTE));
     world.waiting.clear();
     let ticket = world.out.iter().find_map(|out| match out {
         outrigger_cluster::coordinator::Action::Append { ticket, .. } => Some(*ticket),

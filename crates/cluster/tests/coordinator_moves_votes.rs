@@ -6,6 +6,7 @@ use bytes::Bytes;
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::coordinator::{Action, Input};
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
 
 use crate::support::CLUSTER;

@@ -5,6 +5,7 @@ use outrigger_cluster::coordinator::Action;
 use outrigger_cluster::detect::DiskVerdict;
 use outrigger_net::heartbeat::FlappingReplica;
 use outrigger_net::message::Message;
+use outrigger_net::rpc::Encoding;
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};
 use crate::support::next;
@@ -16,7 +17,11 @@ const RECOVER: Request =
 fn the_primary_is_told_that_the_disk_of_its_mirror_hangs() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
     let link = fleet.fake(0, false).link.unwrap();
-    let verdict = Message::Request { op: 0, body: DiskVerdict(instance_of(0, true)).encode() };
+    let verdict = Message::Request {
+        op: 0,
+        service: outrigger_net::rpc::Service::DiskVerdict,
+        body: DiskVerdict(instance_of(0, true)).encode().unwrap(),
+    };
     assert!(!fleet.world.sent(link).contains(&verdict));
     fleet.fake(0, true).disk_hangs = true;
     fleet.run(200);

@@ -3,6 +3,7 @@
 
 use outrigger_cluster::coordinator::{Action, Event, Input};
 use outrigger_net::message::{Envelope, Message, RefusalReason, Role, SessionId};
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::LinkId;
 use outrigger_wal::recover::DurableMark;
@@ -348,7 +349,7 @@ fn an_instance_may_look_up_but_not_administer() {
     use outrigger_cluster::admin::{Answer, LossPolicy, Request};
     let mut world = World::with_pair();
     let a = world.connect(A);
-    let request = |request: Request| Message::Request { op: 1, body: request.encode().unwrap() };
+    let request = |request: Request| crate::support::request_message(1, &request);
     world.say(a, request(Request::Promote { shard: SHARD, loss: LossPolicy::None }));
     world.say(a, request(Request::LookUp { shard: SHARD }));
     let answers: Vec<_> = world

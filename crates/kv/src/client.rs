@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger::SyncLevel;
 use outrigger::replica::ReadToken;
-use outrigger::rpc::{PendingResponse, RpcConnection, RpcError};
+use outrigger::rpc::{PendingResponse, RpcConnection, RpcError, Service, Tls};
 use outrigger::store::kv::{ClientId, Write};
 use outrigger::wal::{Epoch, Lsn, record_frame_bytes};
 use parking_lot::Mutex;
@@ -73,6 +73,8 @@ pub struct ClientOptions {
     pub route: Route,
     /// Time limit for one request, failovers included.
     pub request_timeout: Duration,
+    /// The certificate of the client; `None` for plaintext.
+    pub tls: Option<Tls>,
 }
 
 /// Why a request failed, and whether it may still take effect.
@@ -178,15 +180,17 @@ impl Client {
     /// If the system has no random numbers.
     pub fn new(options: ClientOptions) -> Result<Self, outrigger::cluster::Error> {
         let mut id = [0; 16];
-        getrandom::fill(&mut id).map_err(|error| outrigger::cluster::Error::System {
-            what: "cannot create a random client id",
-            cause: std::io::Error::other(error.to_string()),
-            advice: "check the system's random source",
+        getrandom::fill(&mut id).map_err(|error| {
+            outrigger::cluster::Error::system(
+                "cannot create a random client id",
+                std::io::Error::other(error.to_string()),
+                "check the system's random source",
+            )
         })?;
         Ok(Self {
             shared: Arc::new(Shared {
                 request_timeout: options.request_timeout,
-                connector: Connector::new(options.coordinators, options.route),
+                connector: Connector::new(options.coordinators, options.route, options.tls),
                 id: ClientId(u128::from_le_bytes(id)),
                 sequences: Mutex::default(),
                 sequence_released: Notify::new(),
@@ -226,7 +230,7 @@ impl Client {
             Err(error) => (None, Some(error.to_string())),
         };
         let response = connection.zip(body).and_then(|(connection, body)| {
-            let response = connection.request(body).ok()?;
+            let response = connection.request(Service::Rows, body).ok()?;
             Some((connection, response))
         });
         let shared = Arc::clone(shared);
@@ -517,7 +521,8 @@ impl Shared {
 
     async fn request(&self, body: Bytes, deadline: Instant) -> Result<Answer, RequestError> {
         let connection = self.connection(deadline).await?;
-        let response = connection.request(body).map_err(|_| RequestError::Disconnected)?;
+        let response =
+            connection.request(Service::Rows, body).map_err(|_| RequestError::Disconnected)?;
         self.wait_response(&connection, response, deadline).await
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger::cluster::{PrimaryRoute, RoutingTable};
-use outrigger::rpc::{Role, RpcConnection, RpcError, RpcTarget, first_success};
+use outrigger::rpc::{Role, RpcConnection, RpcError, RpcTarget, Tls, first_success};
 use outrigger::wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -19,10 +19,11 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to one address. The connection is closed in favour of the others if its path is dead.
 async fn open(
+    tls: Option<Tls>,
     target: RpcTarget,
     alternatives: Vec<String>,
 ) -> Result<Arc<RpcConnection>, RpcError> {
-    let opening = timeout(ADDRESS_TIMEOUT, RpcConnection::connect(&target)).await;
+    let opening = timeout(ADDRESS_TIMEOUT, RpcConnection::connect(&target, tls.as_ref())).await;
     let opened = opening.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
     let mut connection = opened.map_err(|RpcError(cause)| {
         let at = target.addresses.join(", ");
@@ -54,12 +55,15 @@ impl Slot {
     }
 }
 
-#[derive(Default)]
 pub(crate) struct ConnectionPool {
+    tls: Option<Tls>,
     slots: Mutex<BTreeMap<(ShardId, Purpose), Arc<Slot>>>,
 }
 
 impl ConnectionPool {
+    pub(crate) fn new(tls: Option<Tls>) -> Self {
+        Self { tls, slots: Mutex::default() }
+    }
     /// Returns a connection to the primary of a shard.
     pub(crate) async fn connection(
         &self,
@@ -87,7 +91,7 @@ impl ConnectionPool {
                 instance: route.primary,
                 role: if purpose == Purpose::Migration { Role::Operator } else { Role::Client },
             };
-            attempts.push(open(target, alternatives));
+            attempts.push(open(self.tls.clone(), target, alternatives));
         }
         let connection = first_success(attempts, RpcError("no address given".to_owned())).await?;
         *slot.connection.lock() = Some((route.primary, Arc::clone(&connection)));

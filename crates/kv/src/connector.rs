@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use outrigger::cluster::{ShardLocation, locate_shard};
-use outrigger::rpc::{KnownCluster, Role, RpcConnection, RpcError, RpcTarget, first_success};
+use outrigger::rpc::RpcClient;
+use outrigger::rpc::{Role, RpcConnection, RpcError, RpcTarget, Service, Tls, first_success};
 use outrigger::wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -50,7 +51,7 @@ pub(super) struct Connector {
     /// The coordinator and its standby.
     coordinators: Vec<String>,
     /// The cluster that answered first. The client never changes to another one.
-    cluster: KnownCluster,
+    cluster: RpcClient,
     route: Route,
     /// Index of the address that is tried first.
     next: AtomicUsize,
@@ -63,10 +64,10 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    pub(super) fn new(coordinators: Vec<String>, route: Route) -> Self {
+    pub(super) fn new(coordinators: Vec<String>, route: Route, tls: Option<Tls>) -> Self {
         Self {
             coordinators,
-            cluster: KnownCluster::default(),
+            cluster: RpcClient::new(tls),
             route,
             next: AtomicUsize::new(0),
             map_version: AtomicU64::new(0),
@@ -121,7 +122,8 @@ impl Connector {
             let target = Self::target(coordinator, CATALOG);
             attempts.push(async move {
                 let connection = self.cluster.connect(&target).await.map_err(drop)?;
-                let answer = connection.request(body.clone()).map_err(drop)?.wait().await;
+                let answer =
+                    connection.request(Service::Rows, body.clone()).map_err(drop)?.wait().await;
                 match answer.map(Answer::decode) {
                     Ok(Ok(Answer::BucketOwners(Some(owners)))) => Ok(owners),
                     _ => Err(()),
@@ -215,7 +217,7 @@ impl Connector {
         let body = request.encode().map_err(|error| RpcError(error.to_string()))?;
         let exchange = async {
             let mut connection = self.cluster.connect(target).await?;
-            let answer = connection.request(body)?.wait().await?;
+            let answer = connection.request(Service::Rows, body)?.wait().await?;
             if self.is_by_key() {
                 // The coordinator's addresses on other networks, and the standby that may have
                 // taken over.

@@ -83,10 +83,11 @@ pub fn open_store(folder: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
 pub fn start_router(
     tables: watch::Receiver<Arc<RoutingTable>>,
     map_writer: PartitionMapWriter,
+    tls: Option<outrigger::rpc::Tls>,
 ) -> ClientRouter {
     let routes = RouteReceiver::new(tables);
-    let mover = Mover::new(routes.clone(), map_writer);
-    let router = Router::new(RouterOptions::default(), routes);
+    let mover = Mover::new(routes.clone(), map_writer, tls.clone());
+    let router = Router::new(RouterOptions::default(), routes, tls);
     let requests = Arc::new(RouterRequests(Arc::clone(&router)));
     let task = Box::pin(async move {
         tokio::join!(router.watch(), mover.run());

@@ -17,10 +17,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::migration::is_request;
 use bytes::Bytes;
 use outrigger::cluster::ApplicationRequests;
 use outrigger::replica::{ClientHandle, RequestHandler, Role, Status as ReplicaStatus};
+use outrigger::rpc::{Service as ServiceNumber, Services};
 use outrigger::store::Rows;
 use outrigger::store::kv::{ClientId, FollowMark, Op, OwnershipVersion, Write, WriteStatus};
 use outrigger::wal::{Lsn, record_frame_bytes};
@@ -49,6 +49,7 @@ const MAX_PROMOTION_WAIT: Duration = Duration::from_millis(100);
 const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 pub(crate) struct Service {
+    requests_total: metrics::Counter,
     self_ref: Weak<Self>,
     replica: OnceLock<Replica>,
     rows: Arc<dyn Rows>,
@@ -72,6 +73,7 @@ impl Service {
     /// Creates a service over these rows. It answers after [`Service::set_replica`].
     pub(crate) fn new(rows: Arc<dyn Rows>) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
+            requests_total: metrics::counter!("outrigger_replica_requests_total"),
             self_ref: me.clone(),
             replica: OnceLock::new(),
             rows,
@@ -340,8 +342,17 @@ impl ApplicationRequests for Service {
         Self::set_replica(self, replica);
     }
 
-    fn moves_rows(&self, body: &[u8]) -> bool {
-        is_request(body)
+    fn services(self: Arc<Self>) -> Services {
+        let me = Arc::clone(&self);
+        let moves = move |caller: &ClientHandle, op, body: Bytes| match me.replica.get() {
+            Some(replica) if caller.queued_bytes() <= MAX_UNREAD_BYTES => {
+                migration::handle(replica, &me.rows, caller, op, &body)
+            }
+            _ => caller.hang_up(),
+        };
+        Services::default()
+            .serve_encoded(ServiceNumber::Rows, self)
+            .serve_encoded(ServiceNumber::MoveRows, Arc::new(moves))
     }
 }
 
@@ -353,9 +364,7 @@ impl RequestHandler for Service {
         let (Some(me), Some(replica)) = (self.self_ref.upgrade(), self.replica.get()) else {
             return respond(caller, op, &Answer::NotPrimary { hint: String::new() });
         };
-        if is_request(&body) {
-            return migration::handle(replica, &self.rows, caller, op, &body);
-        }
+        self.requests_total.increment(1);
         let body_bytes = body.len();
         let request = match Request::decode(body) {
             Ok(request) => request,
@@ -602,7 +611,7 @@ mod tests {
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let rows = Arc::new(BlockingRows::default());
             let service = Service::new(Arc::clone(&rows) as Arc<dyn Rows>);
-            let front = ClientService::Requests(Arc::clone(&service) as Arc<dyn RequestHandler>);
+            let front = ClientService::Requests(Arc::new(Arc::clone(&service).services()));
             let local =
                 LocalCluster::for_shard(ClusterId(7), ShardId(0), MIN_SEGMENT_BYTES).unwrap();
             let store = Arc::clone(&rows.rows) as Arc<dyn StateStore>;
@@ -620,7 +629,7 @@ mod tests {
                 instance: InstanceId::default(),
                 role: outrigger::rpc::Role::Client,
             };
-            self.runtime.block_on(RpcConnection::connect(&target)).unwrap()
+            self.runtime.block_on(RpcConnection::connect(&target, None)).unwrap()
         }
 
         fn answer(&self, asked: PendingResponse) -> Answer {
@@ -639,7 +648,7 @@ mod tests {
     }
 
     fn send(connection: &RpcConnection, request: &Request) -> PendingResponse {
-        connection.request(request.encode().unwrap()).unwrap()
+        connection.request(ServiceNumber::Rows, request.encode().unwrap()).unwrap()
     }
 
     fn put(key: &Bytes) -> Request {

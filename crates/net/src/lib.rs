@@ -29,7 +29,9 @@ pub mod message;
 pub mod path_monitor;
 pub mod peer_identity;
 pub mod receiver;
+pub mod rpc;
 pub mod sender;
+mod service;
 pub mod shard_config;
 pub mod transport;
 

@@ -6,6 +6,7 @@
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
 
+use crate::service::Service;
 use crate::shard_config::{ConfigVersion, ShardConfig};
 
 /// Id of a connection between two peers: random, chosen by the side that opened it, never reused.
@@ -129,6 +130,8 @@ pub enum RefusalReason {
     NotReady,
     /// A promotion was refused, or an administrator's request is invalid.
     Denied,
+    /// The process does not offer the requested service.
+    NoSuchService,
     /// A code that only a newer peer knows; the refusal's text explains it.
     Other(u8),
 }
@@ -339,10 +342,12 @@ pub enum Message {
         /// The number in the `ReadIndex`.
         last_read: u64,
     },
-    /// A request to a service of the instance; its encoding belongs to that service.
+    /// A request to a service of the process; see [`crate::rpc`].
     Request {
         /// Id of the request; the answer repeats it.
         op: u64,
+        /// The service, which decides who may send the request and how it is encoded.
+        service: Service,
         /// The encoded request.
         body: bytes::Bytes,
     },

@@ -11,8 +11,9 @@
 //! host's certificate signs its agent and its instances. So an attacker who controls a host cannot
 //! create an administrator.
 //!
-//! Any other name is rejected. `transport::tls` verifies certificates, and
-//! `outrigger_cluster::authorization` decides what each identity may do.
+//! A name can end in `@GROUP`, which confines the certificate to the group or cluster whose hosts
+//! have the same suffix. Any other name is rejected. `transport::tls` verifies certificates, and
+//! [`Service`](crate::rpc::Service) says what each identity may do.
 
 use std::fmt;
 
@@ -103,6 +104,28 @@ impl PeerIdentity {
         }
     }
 
+    /// Returns the group or cluster to which the certificate is confined, if it is.
+    fn group(&self) -> Option<&str> {
+        let (Self::Host(name)
+        | Self::Instance { host: name, .. }
+        | Self::Operator(name)
+        | Self::Client(name)) = self;
+        name.split_once('@').map(|(_, group)| group)
+    }
+
+    /// Checks that this party and `peer` belong to the same group. Only an administrator without a
+    /// group works in all groups of its authority.
+    pub(crate) fn check_same_group(&self, peer: &Self) -> Result<(), String> {
+        let is_for_all =
+            |party: &Self| matches!(party, Self::Operator(_)) && party.group().is_none();
+        if self.group() == peer.group() || is_for_all(self) || is_for_all(peer) {
+            return Ok(());
+        }
+        Err(format!(
+            "it is {peer}, and this is {self}; their certificates are for different groups"
+        ))
+    }
+
     /// Checks a greeting against the certificate: an instance must state its own id, and no other
     /// party may state an instance's id.
     ///
@@ -151,7 +174,7 @@ impl fmt::Display for PeerIdentity {
 /// Whether a host, an administrator or a client can have this name in a certificate.
 #[must_use]
 pub fn is_valid_name(name: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
     (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(fits)
 }
 

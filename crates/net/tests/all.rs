@@ -1,6 +1,7 @@
 //! The tests that can share a process, so that one executable is built and linked once.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
+mod authority;
 mod direct;
 mod frame_corpus;
 mod frames;
@@ -10,4 +11,5 @@ mod histories;
 mod hostile;
 mod peers;
 mod samples;
+mod tls;
 mod transport;

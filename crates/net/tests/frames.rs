@@ -8,12 +8,12 @@ use outrigger_net::frame::{
     encode, encode_response, split_blocks,
 };
 use outrigger_net::message::{Message, RefusalReason};
+use outrigger_net::rpc::Service;
 use outrigger_wal::format::BlockError;
 use outrigger_wal::{LogId, Lsn};
 use tokio_util::codec::Decoder;
 
-use crate::samples;
-use crate::samples::{LOG, MAX_BLOCK_BYTES, blocks, data, envelope, on_wire};
+use crate::samples::{self, LOG, MAX_BLOCK_BYTES, blocks, data, envelope, on_wire};
 
 fn open() -> FrameDecoder {
     FrameDecoder::new(Limits::open(MAX_BLOCK_BYTES))
@@ -230,7 +230,7 @@ fn messages_above_a_cap_are_not_encoded() {
     assert!(matches!(encode(&envelope(), &too_many), Err(Error::TooLong { .. })));
 
     let body = Bytes::from(vec![0; 1024 * 1024]);
-    let large = Message::Request { op: 1, body };
+    let large = Message::Request { op: 1, service: Service::Rows, body };
     assert!(matches!(encode(&envelope(), &large), Err(Error::TooLong { .. })));
 
     let lens = vec![(96, 96); 65_537];

@@ -1,27 +1,24 @@
 //! TLS connections with valid and with invalid peers.
 //!
 //! Each refusal is checked on the protected side: there is no event, and the listener counts it.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 #![expect(deprecated, reason = "the tests use the same provider as the code")]
-
-mod authority;
-mod peers;
-mod samples;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use authority::{CertificateAuthority, params_for, valid_between};
 use outrigger_net::Error;
 use outrigger_net::message::{Capabilities, History, Message, Role};
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::transport::tls::{Credentials, Tls};
 use outrigger_net::transport::{Dialer, Listener, PeerEvent, Side, TransportConfig, dial, run_tcp};
 use outrigger_wal::{InstanceId, LogId, Lsn};
-use peers::{Events, events, head, open, send};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
+
+use crate::authority::{CertificateAuthority, params_for, valid_between};
+use crate::peers::{Events, events, head, open, send};
+use crate::samples;
 
 const A: InstanceId = InstanceId(0xA);
 const B: InstanceId = InstanceId(0xB);

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use outrigger_net::Error;
 use outrigger_net::frame::split_blocks;
 use outrigger_net::message::{Message, RefusalReason};
+use outrigger_net::rpc::Service;
 use outrigger_net::transport::{
     Connection, Outbox, OutboxFull, PeerEvent, Side, TransportConfig, run,
 };
@@ -334,7 +335,8 @@ async fn a_peer_that_reads_nothing_is_dropped() {
 async fn unreleased_frames_pause_reading() {
     let settings = TransportConfig { receive_window_bytes: 3000, ..TransportConfig::default() };
     let (_outbox, mut events, mut raw) = half(&settings, 100_000).await;
-    let request = Message::Request { op: 1, body: Bytes::from(vec![1; 744]) };
+    let request =
+        Message::Request { op: 1, service: Service::Rows, body: Bytes::from(vec![1; 744]) };
     for _ in 0..10 {
         raw.write_all(&head(&request)).await.unwrap();
     }
@@ -357,7 +359,8 @@ async fn unreleased_frames_pause_reading() {
 async fn an_outbox_with_a_permit_pauses_reading_until_its_last_clone_is_dropped() {
     let settings = TransportConfig { receive_window_bytes: 1000, ..TransportConfig::default() };
     let (outbox, mut events, mut raw) = half(&settings, 100_000).await;
-    let request = Message::Request { op: 1, body: Bytes::from(vec![1; 744]) };
+    let request =
+        Message::Request { op: 1, service: Service::Rows, body: Bytes::from(vec![1; 744]) };
     for _ in 0..2 {
         raw.write_all(&head(&request)).await.unwrap();
     }

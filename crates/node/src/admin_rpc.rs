@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, Request, ShardLocation};
-use outrigger_cluster::agent::AgentResponse;
-use outrigger_net::message::Role;
+use outrigger_net::message::{RefusalReason, Role};
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
 use outrigger_replica::config::Denial;
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use crate::error::Error;
-use crate::known_cluster::KnownCluster;
-use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 
 /// Shard of the catalog.
 const CATALOG: ShardId = ShardId(-1);
@@ -22,14 +20,16 @@ const DIAL_DELAY: Duration = Duration::from_millis(200);
 
 /// Sends one request to the coordinator at `address`.
 pub async fn ask_once(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     address: &str,
     request: &Request,
     max_wait: Duration,
 ) -> Result<Answer, RpcError> {
-    let until = Instant::now() + max_wait;
+    let began = Instant::now();
     let connection = connect(cluster, address.to_owned(), max_wait).await;
-    exchange(connection, request, (until, max_wait)).await.map_err(|(_, error)| error)
+    exchange(connection, request, max_wait.saturating_sub(began.elapsed()))
+        .await
+        .map_err(|(_, error)| error)
 }
 
 /// How a request has failed. An earlier variant tells more.
@@ -37,6 +37,8 @@ pub async fn ask_once(
 enum Failure {
     /// The process took the request, and did not answer it.
     Unanswered,
+    /// The caller has no right to the request.
+    Denied,
     /// The process is an agent.
     Agent,
     /// The process refused the request, or its answer cannot be read.
@@ -52,6 +54,7 @@ impl Failure {
                 "a change needs the coordinator's disk and a majority of the agents: see \
                  `outrigger state -e`"
             }
+            Self::Denied => "use the certificate of an administrator",
             Self::Agent => "name the coordinator's port, which is 7000 by default",
             Self::Refused | Self::Unreachable => {
                 "`outrigger state --cluster FILE.toml` asks the agents why, and `outrigger start \
@@ -66,7 +69,7 @@ fn late(max_wait: Duration) -> RpcError {
 }
 
 async fn connect(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     address: String,
     max_wait: Duration,
 ) -> Result<RpcConnection, RpcError> {
@@ -83,17 +86,18 @@ async fn connect(
 async fn exchange(
     connection: Result<RpcConnection, RpcError>,
     request: &Request,
-    (until, max_wait): (Instant, Duration),
+    max_wait: Duration,
 ) -> Result<Answer, (Failure, RpcError)> {
-    let refused = |error| (Failure::Refused, error);
-    let body = request.encode().map_err(|error| refused(RpcError(error.to_string())))?;
     let connection = connection.map_err(|error| (Failure::Unreachable, error))?;
-    let answer = timeout_at(until, connection.request(body).map_err(refused)?.wait()).await;
-    let answer = answer.map_err(|_| (Failure::Unanswered, late(max_wait)))?.map_err(refused)?;
-    Answer::decode(&answer).map_err(|error| match AgentResponse::decode(&answer) {
-        Ok(_) => (Failure::Agent, RpcError("it is an agent".to_owned())),
-        Err(_) => refused(RpcError(error.to_string())),
-    })
+    let answer = timeout(max_wait, connection.call(request)).await;
+    match (answer.map_err(|_| (Failure::Unanswered, late(max_wait)))?, connection.refusal()) {
+        (Ok(answer), _) => Ok(answer),
+        (Err(error), Some(RefusalReason::Denied)) => Err((Failure::Denied, error)),
+        (Err(_), Some(RefusalReason::NoSuchService)) => {
+            Err((Failure::Agent, RpcError("it is an agent".to_owned())))
+        }
+        (Err(error), _) => Err((Failure::Refused, error)),
+    }
 }
 
 /// Sends a request to the first coordinator that serves; `address` is a comma-separated list.
@@ -102,10 +106,10 @@ async fn exchange(
 /// returned. A silent address hardly delays the next one, but only one has the request at a time.
 ///
 /// # Errors
-/// [`Error::Peer`] if no coordinator answers. It has the cause for each address, the most telling
+/// No coordinator answers. The error has the cause for each address, the most telling
 /// one first.
 pub async fn ask(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     address: &str,
     request: &Request,
     max_wait: Duration,
@@ -124,7 +128,7 @@ pub async fn ask(
         }
         let Ok(dialled) = timeout(DIAL_DELAY, dials.join_next()).await else { continue };
         let Some(Ok((connection, place, candidate))) = dialled else { break };
-        match exchange(connection, request, (Instant::now() + max_wait, max_wait)).await {
+        match exchange(connection, request, max_wait).await {
             Ok(answer @ Answer::Denied(_)) => {
                 first_refusal.get_or_insert(answer);
             }
@@ -140,17 +144,12 @@ pub async fn ask(
     let none = || (Failure::Unreachable, 0, address.to_owned(), "no address given".to_owned());
     let (failure, _, address, cause) = failures.next().unwrap_or_else(none);
     let cause = failures.fold(cause, |all, (.., other, cause)| format!("{all}; {other}: {cause}"));
-    Err(Error::Peer {
-        address,
-        what: "the request to the coordinator failed",
-        cause,
-        advice: failure.advice(),
-    })
+    Err(Error::peer(address, "the request to the coordinator failed", cause, failure.advice()))
 }
 
 /// Asks the coordinator where the replicas of a shard are.
 pub async fn locate_shard(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     address: &str,
     shard: ShardId,
     max_wait: Duration,
@@ -174,7 +173,7 @@ mod tests {
         let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let both = format!("{},{}", first.local_addr().unwrap(), second.local_addr().unwrap());
         let accepted = async { (first.accept().await.unwrap().0, second.accept().await.unwrap()) };
-        let cluster = KnownCluster::default();
+        let cluster = RpcClient::new(None);
         let mut asked =
             std::pin::pin!(ask(&cluster, &both, &Request::State, Duration::from_secs(60)));
         let (silent, _) = tokio::select! {

@@ -6,7 +6,9 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use outrigger_replica::runtime::{Replica, RequestHandler};
+use outrigger_net::rpc::Services;
+use outrigger_net::transport::tls::Tls;
+use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::{StateStore, StoreError};
 use tokio::sync::watch;
 
@@ -24,12 +26,12 @@ pub struct Application {
 }
 
 /// Answers the requests of an instance's clients.
-pub trait ApplicationRequests: RequestHandler {
+pub trait ApplicationRequests: Send + Sync {
     /// Receives the instance's replica, once, before the instance serves.
     fn set_replica(&self, replica: &Replica);
 
-    /// Returns whether only instances may send a request, as one that moves rows to another shard.
-    fn moves_rows(&self, body: &[u8]) -> bool;
+    /// Returns the services of the application.
+    fn services(self: Arc<Self>) -> Services;
 }
 
 /// Opens the application in the folder `store/` of a data directory.
@@ -50,5 +52,7 @@ pub struct ClientRouter {
     pub task: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
-/// Starts the router, with the routing tables and the place of the partition map.
-pub type StartRouter = fn(watch::Receiver<Arc<RoutingTable>>, PartitionMapWriter) -> ClientRouter;
+/// Starts the router, with the routing tables, the place of the partition map, and the certificate
+/// for its connections.
+pub type StartRouter =
+    fn(watch::Receiver<Arc<RoutingTable>>, PartitionMapWriter, Option<Tls>) -> ClientRouter;

@@ -5,24 +5,22 @@
 //! the other, so all rebuilds together use at most one processor and the configured rate. A client
 //! that does not read its answers is disconnected.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_cluster::authorization::{Command, Principal, is_allowed};
+use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
 use outrigger_replica::compare::{self, CompareServer};
-use outrigger_replica::rebuild::protocol::{BackupRequest, BackupResponse, is_request};
+use outrigger_replica::rebuild::protocol::{BackupRequest, BackupResponse};
 use outrigger_replica::rebuild::{BackupServer, BackupServerOptions, ReplicaBackupSource};
-use outrigger_replica::runtime::{ClientHandle, Replica, RequestHandler};
+use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::StateStore;
 use outrigger_wal::Micros;
 use parking_lot::Mutex;
 
-use crate::application::ApplicationRequests;
-use crate::archive::{self, InstanceArchive};
 use crate::error::Error;
 use crate::repair_worker::RepairQueue;
 
@@ -33,15 +31,10 @@ const MAX_UNSENT_BYTES: u64 = 4 << 20;
 /// Time between two checks for abandoned sessions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Dispatches requests: rows to the key-value service, backups and comparisons to the backup
-/// thread. It refuses what the caller's certificate does not permit.
+/// Queues requests for the backup thread. The default has no thread yet, and refuses them.
+#[derive(Default)]
 pub(crate) struct RequestDispatcher {
-    application: Arc<dyn ApplicationRequests>,
-    /// `None` while no backup thread runs.
     backup_queue: Mutex<Option<SyncSender<QueuedRequest>>>,
-    row_requests: metrics::Counter,
-    /// Only in an instance of a cluster.
-    pub(crate) archive: OnceLock<Weak<InstanceArchive>>,
 }
 
 /// The thread that serves base backups and comparisons. It stops when this is dropped.
@@ -73,16 +66,12 @@ struct QueuedRequest {
 }
 
 impl RequestDispatcher {
-    /// Returns a dispatcher that hands the requests of clients to `application`. It refuses backups
-    /// until [`Self::start_backups`].
-    pub(crate) fn new(application: Arc<dyn ApplicationRequests>) -> Arc<Self> {
-        let row_requests = metrics::counter!("outrigger_replica_requests_total");
-        Arc::new(Self {
-            application,
-            backup_queue: Mutex::new(None),
-            row_requests,
-            archive: OnceLock::new(),
-        })
+    /// Adds this service, and the one that tells the release.
+    pub(crate) fn add_to(self: &Arc<Self>, services: Services) -> Arc<Services> {
+        Arc::new(
+            crate::release::serve(services)
+                .serve_encoded(Service::ReplicaReads, Arc::clone(self) as _),
+        )
     }
 
     /// Starts to serve base backups of this replica, with at most `bytes_per_second` (0:
@@ -108,14 +97,9 @@ impl RequestDispatcher {
         let (questions, queue) = sync_channel(MAX_QUEUED_REQUESTS);
         let stopping = Arc::new(AtomicBool::new(false));
         let thread_stopping = Arc::clone(&stopping);
-        let thread = std::thread::Builder::new()
-            .name("backup".to_owned())
-            .spawn(move || serve(source, backup_source, repairs.as_ref(), &queue, &thread_stopping))
-            .map_err(|cause| Error::System {
-                what: "the backup thread cannot be started",
-                cause,
-                advice: "check the process limit (ulimit -u)",
-            })?;
+        let thread = crate::process::spawn_thread("backup", move || {
+            serve(source, backup_source, repairs.as_ref(), &queue, &thread_stopping)
+        })?;
         *self.backup_queue.lock() = Some(questions);
         Ok(BackupThread { dispatcher: Arc::clone(self), stopping, thread: Some(thread) })
     }
@@ -123,36 +107,7 @@ impl RequestDispatcher {
 
 impl RequestHandler for RequestDispatcher {
     fn request(&self, caller: &ClientHandle, op: u64, body: Bytes) {
-        if body == crate::release::QUESTION {
-            return caller.respond(op, crate::release::answer());
-        }
         let is_audit = compare::protocol::is_request(&body);
-        let command = match &body {
-            body if body.starts_with(archive::QUESTION) => Command::Archive,
-            body if is_audit || is_request(body) => Command::BaseBackup,
-            body if self.application.moves_rows(body) => Command::Move,
-            _ => Command::Rows,
-        };
-        if command == Command::Rows {
-            self.row_requests.increment(1);
-        }
-        if !is_allowed(Principal::identify(caller.peer_identity(), caller.role()), &command) {
-            outrigger_net::limited!(tracing::warn!(
-                peer = ?caller.peer_identity(), ?command,
-                "refused a request that this certificate does not permit; give that peer a \
-                 certificate of the right kind"
-            ));
-            return caller.hang_up();
-        }
-        if command == Command::Archive {
-            return match self.archive.get().and_then(Weak::upgrade) {
-                Some(archive) => archive.request(caller, op, &body),
-                None => caller.hang_up(),
-            };
-        }
-        if !is_audit && !is_request(&body) {
-            return self.application.request(caller, op, body);
-        }
         if caller.queued_bytes() > MAX_UNSENT_BYTES {
             return caller.hang_up();
         }

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use outrigger_cluster::authorization::{Command, Principal, is_allowed};
-use outrigger_net::handshake::{LocalIdentity, check_hello, is_named};
+use outrigger_net::handshake::{LocalIdentity, check_hello, naming};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
+use outrigger_net::rpc::{
+    ClientHandle, ConnectionHandle, ConnectionHandler, RequestHandler, Service, Services,
+};
 use outrigger_net::transport::ConnectionId;
-use outrigger_replica::runtime::{ClientHandle, ConnectionHandle, ConnectionHandler};
 use outrigger_wal::{ClusterId, LogId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -25,12 +25,9 @@ const CATALOG: ShardId = ShardId(-1);
 /// Receives the requests of clients at the coordinator's port.
 ///
 /// It is called on the network thread and must not block.
-pub trait RoutedRequests: Send + Sync {
+pub trait RoutedRequests: RequestHandler {
     /// Called when a client has connected, before its first request.
     fn connected(&self, client: &ClientHandle);
-
-    /// Handles a request. Answer it with [`ClientHandle::respond`].
-    fn request(&self, client: &ClientHandle, op: u64, body: Bytes);
 
     /// Called when the connection of a client has ended.
     fn disconnected(&self, client: ConnectionId);
@@ -40,6 +37,7 @@ pub trait RoutedRequests: Send + Sync {
 pub struct ClientPort {
     tables: watch::Receiver<Arc<RoutingTable>>,
     requests: Arc<dyn RoutedRequests>,
+    services: Services,
     others: Option<Arc<dyn ConnectionHandler>>,
     clients: Mutex<BTreeMap<ConnectionId, ClientHandle>>,
 }
@@ -53,12 +51,13 @@ impl ClientPort {
         requests: Arc<dyn RoutedRequests>,
         others: Option<Arc<dyn ConnectionHandler>>,
     ) -> Self {
-        Self { tables, requests, others, clients: Mutex::default() }
+        let services = Services::default().serve_encoded(Service::Rows, Arc::clone(&requests) as _);
+        Self { tables, requests, services, others, clients: Mutex::default() }
     }
 
     fn handshake(&self, connection: &ConnectionHandle, mut envelope: Envelope, hello: &Message) {
         let table = Arc::clone(&self.tables.borrow());
-        let is_named = is_named(&envelope, hello);
+        let naming = naming(&envelope, hello);
         if envelope.cluster == ClusterId::default() {
             envelope.cluster = table.cluster;
         }
@@ -69,12 +68,7 @@ impl ClientPort {
             log: LogId::default(),
             capabilities: Capabilities::CURRENT,
         };
-        let checked = if !is_allowed(
-            Principal::identify(connection.peer_identity(), Role::Client),
-            &Command::Rows,
-        ) {
-            Err((RefusalReason::Denied, "this certificate does not give access to rows".to_owned()))
-        } else if table.is_serving {
+        let checked = if table.is_serving {
             check_hello(&identity, &envelope, hello)
         } else {
             Err((RefusalReason::NotReady, "this coordinator is not serving".to_owned()))
@@ -82,7 +76,7 @@ impl ClientPort {
         let answer = Envelope { cluster: table.cluster, shard: CATALOG, ..envelope };
         match checked {
             Ok(negotiated) => {
-                let client = connection.client(answer, Role::Client, is_named);
+                let client = connection.client(answer, Role::Client, naming);
                 self.clients.lock().insert(connection.id(), client.clone());
                 self.requests.connected(&client);
                 let welcome = Message::Welcome {
@@ -115,9 +109,8 @@ impl ConnectionHandler for ClientPort {
         let client = self.clients.lock().get(&connection.id()).cloned();
         match (client, message) {
             (Some(_), Message::Keepalive) => {}
-            (Some(client), _) if !client.is_named() => client.refuse_unnamed(),
-            (Some(client), Message::Request { op, body }) => {
-                self.requests.request(&client, op, body);
+            (Some(client), Message::Request { op, service, body }) => {
+                self.services.dispatch(&client, op, service, body);
             }
             (Some(client), _) => client.hang_up(),
             (None, hello @ Message::Hello { role: Role::Client, .. }) => {

@@ -20,11 +20,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use outrigger_net::rpc::Services;
 use outrigger_replica::rebuild::Mode;
-use outrigger_replica::runtime::{
-    ClientHandle, ReadLevel, Replica, ReplicaError, RequestHandler, Status, SyncLevel,
-};
+use outrigger_replica::runtime::{ReadLevel, Replica, Status, SyncLevel};
 use outrigger_replica::store::StateStore;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -33,11 +31,12 @@ use tokio::time::Instant;
 use crate::application::{Application, ApplicationRequests};
 use crate::archive::restore;
 use crate::config::{self, InstanceConfig};
-use crate::error::{Error, Verdict};
+use crate::error::Error;
 use crate::process::StartMode;
+use crate::signals::{self, Stop};
 use crate::state_machine::write::{Attempt, WriteError, encode_command, write};
 use crate::state_machine::{ReplicatedState, WriteName};
-use crate::{exit_report, instance, rebuild, signals};
+use crate::{ErrorKind, exit_report, instance, rebuild};
 
 /// How long a write waits for its commit.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +102,8 @@ impl<S: ReplicatedState> ClusterInstance<S> {
             std::env::args_os().map(|one| one.to_string_lossy().into_owned()).collect();
         let command = Arguments::parse(&arguments)?;
         Some(match command.run(serve) {
-            Ok(verdict) => verdict.exit_code(),
+            Ok(Stop::Terminated) => ExitCode::SUCCESS,
+            Ok(Stop::Interrupted) => ExitCode::from(130),
             Err(error) => {
                 if let Some(report) = exit_report::requested(&error) {
                     print_json(&report);
@@ -112,7 +112,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
                     %error,
                     "the instance has ended; see `outrigger state -e`"
                 );
-                error.exit_code()
+                ExitCode::from(2)
             }
         })
     }
@@ -170,7 +170,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         &self,
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
-    ) -> Result<T, ReplicaError> {
+    ) -> Result<T, Error> {
         self.replica.readable(level, WRITE_TIMEOUT).await?;
         Ok(S::read(&self.store, look)?)
     }
@@ -232,10 +232,11 @@ impl Arguments {
     fn run<S: ReplicatedState>(
         self,
         serve: impl FnOnce(ClusterInstance<S>) -> io::Result<()> + Send + 'static,
-    ) -> Result<Verdict, Error> {
+    ) -> Result<Stop, Error> {
         self.die_with.map_or(Ok(()), signals::die_with)?;
         if self.restores {
-            return restore::run(&self.config, &|folder| Ok(Arc::new(S::open_store(folder)?)));
+            return restore::run(&self.config, &|folder| Ok(Arc::new(S::open_store(folder)?)))
+                .map(|()| Stop::Terminated);
         }
         let config: InstanceConfig = config::read(&self.config)?;
         if self.rebuilds {
@@ -262,11 +263,10 @@ impl Arguments {
             keep_old: false,
             source_timeout: SOURCE_TIMEOUT,
             on_progress: Arc::new(|progress| {
-                print_json(&CoreEvent {
+                print_json(&ProgressLine {
                     done_bytes: progress.done_bytes,
                     total_bytes: progress.total_bytes,
                 });
-                Ok(())
             }),
             open_store: Arc::new(|folder: &Path| {
                 S::open_store(folder).map(|store| Arc::new(store) as Arc<dyn StateStore>)
@@ -276,7 +276,7 @@ impl Arguments {
 }
 
 #[derive(Serialize)]
-struct CoreEvent {
+struct ProgressLine {
     done_bytes: u64,
     total_bytes: u64,
 }
@@ -311,7 +311,7 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
                 "this instance cannot serve clients any more, and ends; a mirror takes over, see \
                  `outrigger state -e`"
             );
-            let error = Error::Partial(format!("clients cannot be served: {cause}"));
+            let error = Error::new(ErrorKind::Closed, format!("clients cannot be served: {cause}"));
             if let Some(report) = exit_report::requested(&error) {
                 print_json(&report);
             }
@@ -324,14 +324,8 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
         }
     }
 
-    fn moves_rows(&self, _: &[u8]) -> bool {
-        false
-    }
-}
-
-impl<S: ReplicatedState> RequestHandler for Requests<S> {
-    fn request(&self, caller: &ClientHandle, _: u64, _: Bytes) {
-        caller.hang_up();
+    fn services(self: Arc<Self>) -> Services {
+        Services::default()
     }
 }
 

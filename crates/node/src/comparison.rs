@@ -6,25 +6,25 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_replica::compare::protocol::{CompareRequest, CompareResponse};
 use outrigger_replica::compare::{Comparison, ComparisonReport, NextAction};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
-use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 
 /// Compares two replicas and returns what was found.
 ///
 /// # Errors
 /// A replica cannot be reached, refuses, or makes no progress.
 pub async fn compare(
+    client: &RpcClient,
     mut comparison: Comparison,
     targets: [&RpcTarget; 2],
     time_limit: Duration,
 ) -> Result<ComparisonReport, Error> {
     let [one, other] = targets;
-    let (one_line, other_line) =
-        tokio::join!(RpcConnection::connect(one), RpcConnection::connect(other));
+    let (one_line, other_line) = tokio::join!(client.connect(one), client.connect(other));
     let lines = [
         one_line.map_err(|broken| comparison_error(one, broken))?,
         other_line.map_err(|broken| comparison_error(other, broken))?,
@@ -55,7 +55,7 @@ pub async fn compare(
                     b.map_err(|broken| comparison_error(other, broken))?,
                 ];
                 let taken = comparison.handle_responses(answers);
-                taken.map_err(|error| Error::Denied { text: error.to_string() })?;
+                taken.map_err(|error| Error::refused(error))?;
                 if !waits {
                     last_progress = Instant::now();
                 }
@@ -70,7 +70,7 @@ async fn ask(
     time_limit: Duration,
 ) -> Result<Option<CompareResponse>, RpcError> {
     let Some(ask) = ask else { return Ok(None) };
-    let asked = line.request(ask.encode())?;
+    let asked = line.request(Service::ReplicaReads, ask.encode())?;
     let answer: Bytes = timeout(time_limit, asked.wait())
         .await
         .map_err(|_| RpcError(format!("no answer within {} ms", time_limit.as_millis())))??;
@@ -78,10 +78,10 @@ async fn ask(
 }
 
 fn comparison_error(target: &RpcTarget, RpcError(cause): RpcError) -> Error {
-    Error::Peer {
-        address: target.addresses.join(", "),
-        what: "this replica cannot be compared",
+    Error::peer(
+        target.addresses.join(", "),
+        "this replica cannot be compared",
         cause,
-        advice: "see its condition with `outrigger state`",
-    }
+        "see its condition with `outrigger state`",
+    )
 }

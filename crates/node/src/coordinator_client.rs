@@ -13,7 +13,9 @@ use outrigger_net::message::{
     Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
 };
 use outrigger_net::path_monitor::PathOptions;
+use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::transport::tls::Tls;
 use outrigger_net::transport::{Dialer, Outbox, PeerEvent, TransportConfig, dial};
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::{AcceptedVersion, ConfigSink, ConfigStore, SwitchoverRequest};
@@ -83,7 +85,11 @@ impl CoordinatorClient {
 
     /// Keeps a connection to one of the coordinators until the dialer is dropped. Must be called
     /// within a tokio runtime.
-    pub(crate) fn connect(self: &Arc<Self>, coordinators: Vec<String>) -> Dialer {
+    pub(crate) fn connect(
+        self: &Arc<Self>,
+        coordinators: Vec<String>,
+        tls: Option<&Tls>,
+    ) -> Dialer {
         let me = Arc::downgrade(self);
         let on_event = Arc::new(move |event| {
             if let Some(me) = Weak::upgrade(&me) {
@@ -95,7 +101,7 @@ impl CoordinatorClient {
         let settings = TransportConfig {
             idle_millis: IDLE_TIMEOUT_MILLIS,
             connect_millis: CONNECT_TIMEOUT_MILLIS,
-            tls: crate::identity::process_tls(),
+            tls: tls.cloned(),
             path_failover: Some(PATH_OPTIONS),
             ..TransportConfig::default()
         };
@@ -154,12 +160,16 @@ impl CoordinatorClient {
     fn on_message(&self, envelope: &Envelope, message: Message) {
         match message {
             Message::Welcome { .. } => self.on_welcome(envelope, &message),
-            Message::Request { op, body } if self.is_for_this_connection(envelope) => {
-                if let Some(DiskVerdict(mirror)) = DiskVerdict::decode(&body)
-                    && let Some(sink) = self.config_sink(envelope)
+            Message::Request { service: Service::DiskVerdict, body, .. } => {
+                if let (Ok(DiskVerdict(mirror)), Some(sink)) =
+                    (DiskVerdict::decode(&body), self.config_sink(envelope))
                 {
-                    return sink.mirror_disk_failed(mirror);
+                    sink.mirror_disk_failed(mirror);
                 }
+            }
+            Message::Request { op, service: Service::Heartbeat, body }
+                if self.is_for_this_connection(envelope) =>
+            {
                 let beat = self.heartbeats.get().and_then(|answers| answers(&body));
                 if let Some(body) = beat {
                     let response = |_| Message::Response { op, body };

@@ -35,16 +35,16 @@ pub(crate) fn read_identity(dir: &Path, assigned: IdentityConfig) -> Result<Iden
     if assigned.instance == found.instance {
         return Ok(found);
     }
-    Err(Error::File {
-        what: "holds another instance",
-        path: dir.to_owned(),
-        cause: io::Error::other(format!(
-            "{} of content {}, not {} of content {}",
+    Err(Error::path(
+        dir,
+        format!(
+            "holds another instance: {} of content {}, not {} of content {}",
             found.instance, found.shard, assigned.instance, assigned.shard
-        )),
-        advice: "mount the right disk there; if it is lost, move this directory aside and run \
+        ),
+        "mount the right disk there; if it is lost, move this directory aside and run \
                      `outrigger recover`",
-    })
+    )
+    .with_kind(crate::ErrorKind::System))
 }
 
 /// Creates a replica in a directory that is missing, empty, or has an unfinished creation of the
@@ -77,21 +77,21 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     if let Some(marker_id) = marker_id
         && wanted != marker_id
     {
-        return Err(Error::Path {
-            path: dir.to_owned(),
-            cause: format!("already holds an unfinished `--init` of instance {marker_id}"),
-            advice: "remove the directory, or choose another one",
-        });
+        return Err(Error::path(
+            dir,
+            format!("already holds an unfinished `--init` of instance {marker_id}"),
+            "remove the directory, or choose another one",
+        ));
     }
     for entry in ownership::entries(dir).map_err(unreadable)? {
         let name = entry.file_name();
         let unfinished = marker_id.is_some() && PARTIAL_ENTRIES.iter().any(|ours| name == *ours);
         if !unfinished && !ownership::is_without_data(&entry) {
-            return Err(Error::Path {
-                path: dir.to_owned(),
-                cause: "is not empty".to_owned(),
-                advice: "start it without --init, or choose another directory",
-            });
+            return Err(Error::path(
+                dir,
+                "is not empty",
+                "start it without --init, or choose another directory",
+            ));
         }
     }
     if marker_id.is_none() {
@@ -116,10 +116,12 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
 /// # Errors
 /// The operating system's.
 pub(crate) fn create_dir(dir: &Path) -> Result<(), Error> {
-    plain::make_dir(dir).map_err(|fault| Error::System {
-        what: "the directory cannot be created",
-        cause: io::Error::other(fault.to_string()),
-        advice: "check the path and its permissions",
+    plain::make_dir(dir).map_err(|fault| {
+        Error::system(
+            "the directory cannot be created",
+            io::Error::other(fault.to_string()),
+            "check the path and its permissions",
+        )
     })
 }
 
@@ -157,11 +159,11 @@ pub(crate) async fn removed(dir: &Path) -> Error {
         };
         log = tokio::task::spawn_blocking(check).await.ok().flatten();
     }
-    Error::Path {
-        path: dir.to_owned(),
-        cause: "was deleted, moved or hidden by a mount while its process ran".to_owned(),
-        advice: "put it back, or run `outrigger recover`",
-    }
+    Error::path(
+        dir,
+        "was deleted, moved or hidden by a mount while its process ran",
+        "put it back, or run `outrigger recover`",
+    )
 }
 
 /// Returns 128 random bits.
@@ -170,10 +172,12 @@ pub(crate) async fn removed(dir: &Path) -> Error {
 /// The operating system's.
 pub fn random() -> Result<u128, Error> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| Error::System {
-        what: "no random numbers are available",
-        cause: io::Error::other(error.to_string()),
-        advice: "check the system's random source",
+    getrandom::fill(&mut bytes).map_err(|error| {
+        Error::system(
+            "no random numbers are available",
+            io::Error::other(error.to_string()),
+            "check the system's random source",
+        )
     })?;
     Ok(u128::from_le_bytes(bytes))
 }

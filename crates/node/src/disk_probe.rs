@@ -7,7 +7,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use outrigger_wal::disk::probe::Probe;
@@ -41,24 +40,17 @@ impl DiskProbe {
         let (ends, ended) = mpsc::channel();
         let thread_age = age.clone();
         let mut prober = DirectoryProber { dirs, probes: Vec::new(), failing: false };
-        thread::Builder::new()
-            .name("disk-probe".to_owned())
-            .spawn(move || {
-                loop {
-                    if prober.probe() {
-                        thread_age.record_success();
-                    }
-                    // Nothing is ever sent: the channel closes when the owner is dropped.
-                    if ended.recv_timeout(interval) != Err(mpsc::RecvTimeoutError::Timeout) {
-                        return;
-                    }
+        crate::process::spawn_thread("disk-probe", move || {
+            loop {
+                if prober.probe() {
+                    thread_age.record_success();
                 }
-            })
-            .map_err(|cause| Error::System {
-                what: "the disk probe's thread cannot be started",
-                cause,
-                advice: "check the process limit (ulimit -u)",
-            })?;
+                // Nothing is ever sent: the channel closes when the owner is dropped.
+                if ended.recv_timeout(interval) != Err(mpsc::RecvTimeoutError::Timeout) {
+                    return;
+                }
+            }
+        })?;
         Ok(Self { age, interval, _ends: ends })
     }
 
@@ -179,12 +171,12 @@ mod tests {
         let age = probe.age();
         let path = home.path().join(PROBE_NAME);
         while std::fs::read(&path).map_or(true, |page| page.first().is_none_or(|n| *n < 3)) {
-            thread::yield_now();
+            std::thread::yield_now();
         }
         drop(probe);
         // The thread held the only other reference.
         while Arc::strong_count(&age.last_success) > 1 {
-            thread::yield_now();
+            std::thread::yield_now();
         }
     }
 }

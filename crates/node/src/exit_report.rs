@@ -6,14 +6,11 @@
 use std::process::Command;
 
 use outrigger_cluster::agent::ExitCause;
-use outrigger_replica::control::ControlError;
-use outrigger_replica::runtime::ReplicaError;
-use outrigger_replica::store::StoreError;
-use outrigger_wal::Error as LogError;
-use outrigger_wal::disk::DiskError;
+use outrigger_cluster::catalog::tables::MAX_ROW_TEXT_BYTES;
+use outrigger_net::codec::truncated;
 use serde::{Deserialize, Serialize};
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 
 /// Set by an agent for the processes it starts.
 const REQUESTED: &str = "OUTRIGGER_EXIT_REPORT";
@@ -36,13 +33,17 @@ enum Cause {
 
 impl ExitReport {
     pub(crate) fn of(error: &Error) -> Self {
-        let cause = match error {
-            Error::NoSource { .. } => Cause::SourceUnavailable,
-            Error::Interrupted { .. } => Cause::Interrupted,
-            error if is_environmental(error) => Cause::Interrupted,
+        let cause = match error.kind() {
+            // Only a rebuild depends on a peer.
+            ErrorKind::Unreachable => Cause::SourceUnavailable,
+            // These causes lie outside of the data, which must therefore not be replaced.
+            ErrorKind::Config | ErrorKind::InUse | ErrorKind::System | ErrorKind::NewerFormat => {
+                Cause::Interrupted
+            }
             _ => Cause::Failed,
         };
-        Self { cause, error: error.message().unwrap_or_default() }
+        let lines: Vec<_> = error.to_string().lines().map(|line| line.trim().to_owned()).collect();
+        Self { cause, error: truncated(&lines.join("; "), MAX_ROW_TEXT_BYTES).to_owned() }
     }
 
     /// The report in a line of standard output, if it is one.
@@ -57,39 +58,6 @@ impl ExitReport {
             Cause::SourceUnavailable => ExitCause::SourceUnavailable,
         }
     }
-}
-
-/// Returns whether the cause lies outside of the data, as with a taken port or a full disk. Then
-/// the data must not be replaced.
-const fn is_environmental(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Peer { .. }
-            | Error::System { .. }
-            | Error::Lock(_)
-            | Error::File { .. }
-            | Error::Config { .. }
-            | Error::PlaintextExposed { .. }
-            | Error::Store {
-                error: StoreError::DiskFull { .. } | StoreError::NewerFormat { .. },
-                ..
-            }
-            | Error::Replica {
-                error: ReplicaError::Locked(_)
-                    | ReplicaError::System { .. }
-                    | ReplicaError::Control { cause: ControlError::UnknownVersion(_), .. }
-                    | ReplicaError::Log(
-                        LogError::Io(DiskError::NoSpace { .. })
-                            | LogError::NewerFormat { .. }
-                            | LogError::UnknownFeature { .. }
-                            | LogError::Config { .. }
-                            | LogError::Locked { .. }
-                    )
-                    | ReplicaError::Disk(DiskError::NoSpace { .. })
-                    | ReplicaError::Store(StoreError::DiskFull { .. }),
-                ..
-            }
-    )
 }
 
 /// Asks a process that is about to start for an exit report.

@@ -158,13 +158,7 @@ impl HeartbeatKeyring {
                 thread::park_timeout(KEY_INTERVAL);
             }
         };
-        thread::Builder::new().name("heartbeat-key".to_owned()).spawn(work).map_err(|cause| {
-            Error::System {
-                what: "the thread for heartbeat keys cannot be started",
-                cause,
-                advice: "check the process limit (ulimit -u)",
-            }
-        })?;
+        crate::process::spawn_thread("heartbeat-key", work)?;
         Ok(Self { keys: known, key_requests: wanted })
     }
 

@@ -99,11 +99,13 @@ impl HeartbeatResponder {
         let mut responder = Self { state, listeners: Vec::new() };
         for address in listen {
             let listener = HeartbeatListener::open(address.as_ref(), &responder.state);
-            responder.listeners.push(listener.map_err(|cause| Error::Peer {
-                address: address.as_ref().to_owned(),
-                what: "cannot be bound for heartbeats (UDP)",
-                cause: cause.to_string(),
-                advice: "stop the process that uses it, or choose another address",
+            responder.listeners.push(listener.map_err(|cause| {
+                Error::peer(
+                    address.as_ref().to_owned(),
+                    "cannot be bound for heartbeats (UDP)",
+                    cause,
+                    "stop the process that uses it, or choose another address",
+                )
             })?);
         }
         Ok(responder)

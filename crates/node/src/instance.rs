@@ -5,43 +5,42 @@
 //! before its log is recovered until it is closed.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use outrigger_archive::restore;
 use outrigger_cluster::admin::{Answer, Request};
 use outrigger_net::message::Role as PeerRole;
+use outrigger_net::rpc::{RpcClient, RpcTarget};
+use outrigger_net::transport::tls::Tls;
 use outrigger_replica::compare::Comparison;
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::{Event, Role};
-use outrigger_replica::runtime::{
-    ClientHandle, ClientService, ConfigStore, Replica, ReplicaError, ReplicaOptions, RequestHandler,
-};
+use outrigger_replica::runtime::{ClientService, ConfigStore, Replica, ReplicaOptions};
 use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::{ClusterId, InstanceId, Lsn};
+use outrigger_wal::{InstanceId, Lsn};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::application::{Application, OnListening, OpenApplication};
-use crate::archive::InstanceArchive;
+use crate::archive::{InstanceArchive, Order};
 use crate::backup_service::{BackupThread, RequestDispatcher};
 use crate::comparison::compare;
 use crate::config::InstanceConfig;
 use crate::coordinator_client::CoordinatorClient;
 use crate::disk_probe::DiskProbe;
-use crate::error::{Error, Verdict};
+use crate::error::Error;
 use crate::heartbeat_auth::HeartbeatKeyring;
 use crate::heartbeat_responder::HeartbeatResponder;
-use crate::identity::{self, ProcessKind};
+use crate::identity::{self, Certificates, ProcessKind};
 use crate::monitoring::{self, ReplicaReporter};
-use crate::process::{StartMode, close_replica, exit_result, replica_error};
+use crate::process::{StartMode, close_replica, replica_error};
 use crate::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};
 use crate::reserved_ports::ReservedPorts;
-use crate::rpc::RpcTarget;
 use crate::signals::{Signals, Stop};
 use crate::store_check::{self, StoreCheck};
-use crate::{admin_rpc, data_dir};
+use crate::{ErrorKind, admin_rpc, data_dir};
 
 /// Limit of client writes that are not durable yet. Together with the limits on requests it keeps
 /// an instance below 256 MiB of memory.
@@ -64,34 +63,37 @@ pub fn run(
     mode: StartMode,
     incarnation: Option<u64>,
     (open_application, on_listening): (OpenApplication<'_>, OnListening),
-) -> Result<Verdict, Error> {
+) -> Result<Stop, Error> {
     let runtime = crate::process::runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     crate::known_addresses::inherit();
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
+    let own = ProcessKind::Instance(config.identity.instance);
+    let certificates = Certificates::load(config.tls.as_deref(), own)?;
+    let tls = certificates.tls();
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
     if mode == StartMode::Init {
         create(config)?;
     }
-    let running = match open(config, config_path, &ports, incarnation, open_application) {
-        Err(error) if is_log_corruption(&error) && is_sole_in_sync(dir) => {
-            runtime.block_on(repair_log(dir, error))?;
-            open(config, config_path, &ports, incarnation, open_application)?
+    let running = match open(config, config_path, &ports, tls, incarnation, open_application) {
+        Err(error) if error.kind() == ErrorKind::CorruptLog && is_sole_in_sync(dir) => {
+            runtime.block_on(repair_log(dir, tls, error))?;
+            open(config, config_path, &ports, tls, incarnation, open_application)?
         }
         opened => opened?,
     };
     on_listening(running.replica.local_addr());
     let ended_by = runtime.block_on(async {
         tokio::select! {
-            () = keep_connected(config, config_path, &running.coordinator) => Ok(Stop::Terminated),
+            () = keep_connected(config, config_path, &running.coordinator, tls) => Ok(Stop::Terminated),
             () = crate::set_aside::remove_when_in_sync(dir, &running.replica) => Ok(Stop::Terminated),
             removed = data_dir::removed(dir) => Err(removed),
             () = keep_reporting(&running) => Ok(Stop::Terminated),
             failed = wait_for_failure(dir, &running.replica) => Err(failed),
-            needs = running.rebuild_signal.wait(config, &running.replica) => Err(needs),
+            needs = running.rebuild_signal.wait(config, &running.replica, tls) => Err(needs),
             stop = signals.next() => Ok(stop),
         }
     });
@@ -101,23 +103,21 @@ pub fn run(
     let closed = close_replica(dir, &running.replica);
     let stop = ended_by?;
     closed?;
-    exit_result(stop)
-}
-
-fn is_log_corruption(error: &Error) -> bool {
-    matches!(error, Error::Replica { error: ReplicaError::Log(error), .. } if error.is_corruption())
+    Ok(stop)
 }
 
 /// Repairs the log of a primary that no other replica can replace. Replicas that are behind may
 /// still have the lost range.
-async fn repair_log(dir: &Path, corruption: Error) -> Result<(), Error> {
+async fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: Error) -> Result<(), Error> {
     tracing::error!(%corruption, "the log is corrupt and no in-sync replica can take over; repairing \
                               it from the other replicas");
     let _lock = DirLock::acquire(dir)?;
-    repair_offline(dir, &[]).await.map(drop).map_err(|why| Error::Path {
-        path: dir.to_owned(),
-        cause: format!("{corruption}; it could not be repaired: {why}"),
-        advice: "start the other replicas, then this instance again",
+    repair_offline(dir, &[], tls).await.map(drop).map_err(|why| {
+        Error::path(
+            dir,
+            format!("{corruption}; it could not be repaired: {why}"),
+            "start the other replicas, then this instance again",
+        )
     })
 }
 
@@ -135,15 +135,6 @@ struct Running {
     disk_probe: DiskProbe,
 }
 
-/// Serves only clients that name this instance. The handshake is all that discovery needs.
-struct NamedRequests(Arc<RequestDispatcher>);
-
-impl RequestHandler for NamedRequests {
-    fn request(&self, caller: &ClientHandle, op: u64, body: bytes::Bytes) {
-        if caller.is_named() { self.0.request(caller, op, body) } else { caller.refuse_unnamed() }
-    }
-}
-
 /// Wakes the instance when its primary says that this replica must be rebuilt.
 struct RebuildSignal {
     notify: Arc<Notify>,
@@ -151,22 +142,22 @@ struct RebuildSignal {
 
 impl RebuildSignal {
     /// Returns the reason once the primary demands a rebuild.
-    async fn wait(&self, config: &InstanceConfig, replica: &Replica) -> Error {
+    async fn wait(&self, config: &InstanceConfig, replica: &Replica, tls: Option<&Tls>) -> Error {
         loop {
             let status = replica.status();
             // The primary may have said so before the event handler was installed.
             if status.role == Role::Mirror
                 && let Some(mut cause) = status.needs_base_backup.map(|need| need.reason)
             {
-                if let Some(difference) = describe_divergence(replica).await {
+                if let Some(difference) = describe_divergence(replica, tls).await {
                     cause.push_str(&format!("; {difference}"));
                 }
-                return Error::Path {
-                    path: config.data_dir.clone(),
+                return Error::path(
+                    &config.data_dir,
                     cause,
-                    advice: "this replica must be rebuilt from its primary: run `outrigger \
+                    "this replica must be rebuilt from its primary: run `outrigger \
                              recover`",
-                };
+                );
             }
             self.notify.notified().await;
         }
@@ -175,7 +166,7 @@ impl RebuildSignal {
 
 /// Describes where this replica's log diverges from its primary's. Running hashes also show a
 /// divergence within one epoch.
-async fn describe_divergence(replica: &Replica) -> Option<String> {
+async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<String> {
     let (status, identity) = (replica.status(), replica.identity());
     let primary = status.config.as_ref().and_then(|config| config.replica(config.primary))?;
     let target = |instance, addresses: Vec<String>| RpcTarget {
@@ -187,7 +178,8 @@ async fn describe_divergence(replica: &Replica) -> Option<String> {
     };
     let one = target(primary.instance, primary.addresses.clone());
     let other = target(identity.instance, vec![replica.local_addr().to_string()]);
-    let found = compare(Comparison::logs_only(), [&one, &other], DIVERGENCE_TIMEOUT);
+    let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
+    let found = compare(&client, Comparison::logs_only(), [&one, &other], DIVERGENCE_TIMEOUT);
     let report = tokio::time::timeout(DIVERGENCE_TIMEOUT, found).await.ok()?.ok()?;
     Some(report.difference?.describe(["the primary", "this replica"]))
 }
@@ -196,6 +188,7 @@ fn open(
     config: &InstanceConfig,
     config_path: &Path,
     ports: &ReservedPorts,
+    tls: Option<&Tls>,
     incarnation: Option<u64>,
     open_application: OpenApplication<'_>,
 ) -> Result<Running, Error> {
@@ -205,7 +198,6 @@ fn open(
     let identity = data_dir::read_identity(dir, config.identity)?;
     let lock = crate::process::lock_replica(dir)?;
     data_dir::finish(dir)?;
-    identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;
     let incarnation = match incarnation {
         Some(incarnation) => incarnation,
         None => u64::try_from(data_dir::random()? >> 64).unwrap_or_default(),
@@ -216,14 +208,20 @@ fn open(
     let progress = Arc::new(AtomicU64::new(0));
     let (first, others) =
         listen.split_first().map_or(("", &[][..]), |(first, others)| (first.as_str(), others));
-    let keys = identity::process_tls()
-        .map(|_| heartbeat_keys(identity.cluster, config, config_path))
+    let keys = tls
+        .map(|tls| {
+            heartbeat_keys(
+                RpcClient::new(Some(tls.clone())).for_cluster(identity.cluster),
+                config,
+                config_path,
+            )
+        })
         .transpose()?;
     let (age, read) = (Some(disk_probe.age()), Arc::clone(&progress));
     let heartbeat = HeartbeatResponder::start(listen, identity, incarnation, age, read, keys)?;
     let folder = dir.join("store");
     let Application { store, requests } =
-        open_application(&folder, config).map_err(|error| Error::Store { dir: folder, error })?;
+        open_application(&folder, config).map_err(|error| Error::at(folder, error))?;
     let store_corruption = store_check::check_before_open(dir, &*store);
     let coordinator =
         CoordinatorClient::new(identity, Replica::read_accepted_version(dir).map_err(failed)?);
@@ -232,7 +230,7 @@ fn open(
     options.extra_listen = others.to_vec();
     options.core.replica_grace_millis = config.replica_grace_ms;
     options.net.max_clients = config.max_connections;
-    options.net.tls = identity::process_tls();
+    options.net.tls = tls.cloned();
     options.net.tcp = config.tcp.into();
     options.core.retain_bytes = config.retain_bytes;
     options.core.slots = config.slot_budget();
@@ -244,13 +242,21 @@ fn open(
     options.recovery_progress = Some(progress);
     let archive_settings = InstanceArchive::saved_settings(dir);
     options.is_archived = archive_settings.location.is_some();
-    let dispatcher = RequestDispatcher::new(Arc::clone(&requests));
+    let dispatcher = Arc::new(RequestDispatcher::default());
+    let archive_slot = Arc::new(OnceLock::<Weak<InstanceArchive>>::new());
+    let slot = Arc::clone(&archive_slot);
+    let services = Arc::clone(&requests).services().serve(move |order: Order, reply| {
+        match slot.get().and_then(Weak::upgrade) {
+            Some(archive) => archive.request(order, reply),
+            None => reply.caller().hang_up(),
+        }
+    });
     let replica = Replica::open_locked(
         lock,
         options,
         Arc::clone(&store),
         Arc::clone(&coordinator) as Arc<dyn ConfigStore>,
-        ClientService::Requests(Arc::new(NamedRequests(Arc::clone(&dispatcher)))),
+        ClientService::Requests(dispatcher.add_to(services)),
     )
     .map_err(failed)?;
     requests.set_replica(&replica);
@@ -263,11 +269,11 @@ fn open(
         }
         true
     });
-    let repair_worker = RepairWorker::start(&replica, config.scrub_bytes_per_second)?;
+    let repair_worker = RepairWorker::start(&replica, config.scrub_bytes_per_second, tls)?;
     let store_check =
         StoreCheck::start(dir, &replica, Arc::clone(&store), config.scrub_bytes_per_second)?;
     let archive = InstanceArchive::start(dir, &replica, Arc::clone(&store), archive_settings);
-    dispatcher.archive.get_or_init(|| Arc::downgrade(&archive));
+    archive_slot.get_or_init(|| Arc::downgrade(&archive));
     let backup_thread = dispatcher.start_backups(
         &replica,
         store,
@@ -299,7 +305,7 @@ fn open(
 /// Returns the instance's heartbeat keys. Each new key is sent over TLS to whichever coordinator is
 /// active.
 fn heartbeat_keys(
-    cluster: ClusterId,
+    client: RpcClient,
     config: &InstanceConfig,
     config_path: &Path,
 ) -> Result<HeartbeatKeyring, Error> {
@@ -312,10 +318,10 @@ fn heartbeat_keys(
         runtime.block_on(async {
             let mut telling = tokio::task::JoinSet::new();
             for coordinator in coordinators {
+                let client = client.clone();
                 telling.spawn(async move {
                     let request = Request::HeartbeatKey { key };
-                    admin_rpc::ask_once(&cluster.into(), &coordinator, &request, REQUEST_TIMEOUT)
-                        .await
+                    admin_rpc::ask_once(&client, &coordinator, &request, REQUEST_TIMEOUT).await
                 });
             }
             // All are asked at once, so that an unreachable coordinator does not delay the active
@@ -339,11 +345,11 @@ fn create(config: &InstanceConfig) -> Result<(), Error> {
         }
         // An empty primary would hide that the restored rows are gone.
         if Replica::read_identity(dir).is_err() {
-            return Err(Error::Path {
-                path: dir.clone(),
-                cause: "has lost its restored data".to_owned(),
-                advice: "run `outrigger recover`, or restore again",
-            });
+            return Err(Error::path(
+                &dir,
+                "has lost its restored data",
+                "run `outrigger recover`, or restore again",
+            ));
         }
     }
     data_dir::create(dir, identity)
@@ -355,9 +361,10 @@ async fn keep_connected(
     config: &InstanceConfig,
     config_path: &Path,
     coordinator: &Arc<CoordinatorClient>,
+    tls: Option<&Tls>,
 ) {
     let mut coordinators = config.coordinator.clone();
-    let mut dialer = coordinator.connect(coordinators.clone());
+    let mut dialer = coordinator.connect(coordinators.clone(), tls);
     loop {
         sleep(RECONNECT_CHECK_INTERVAL).await;
         if coordinator.is_connected() {
@@ -367,7 +374,10 @@ async fn keep_connected(
         match crate::config::read::<InstanceConfig>(config_path) {
             Ok(now) if now.coordinator != coordinators => {
                 coordinators = now.coordinator;
-                drop(std::mem::replace(&mut dialer, coordinator.connect(coordinators.clone())));
+                drop(std::mem::replace(
+                    &mut dialer,
+                    coordinator.connect(coordinators.clone(), tls),
+                ));
             }
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "the configuration file cannot be read again"),
@@ -389,11 +399,11 @@ async fn wait_for_failure(dir: &Path, replica: &Replica) -> Error {
     // Nothing is ever applied up to this LSN, so the wait ends only with the replica.
     let ended = replica.applied(Lsn(u64::MAX)).await;
     let failure = replica.status().failed;
-    Error::Path {
-        path: dir.to_owned(),
-        cause: failure.or_else(|| ended.err().map(|error| error.to_string())).unwrap_or_default(),
-        advice: "check the disk, then start the instance again",
-    }
+    Error::path(
+        dir,
+        failure.or_else(|| ended.err().map(|error| error.to_string())).unwrap_or_default(),
+        "check the disk, then start the instance again",
+    )
 }
 
 /// Returns the first eight digits of an instance id, for people.

@@ -15,21 +15,21 @@ pub(crate) const MARK: &[u8] = b"\0outrigger instance program, contract 1\0";
 /// Accepts the absolute path of a file that has the mark, without arguments.
 pub(crate) fn check(program: &Path, arguments: &[String]) -> Result<(), Error> {
     if !arguments.is_empty() {
-        return Err(Error::Path {
-            path: program.to_owned(),
-            cause: "was named with arguments, which a cluster cannot choose".to_owned(),
-            advice: "give them in `program` of the agent's own file",
-        });
+        return Err(Error::path(
+            program,
+            "was named with arguments, which a cluster cannot choose",
+            "give them in `program` of the agent's own file",
+        ));
     }
     let unreadable = |cause| Error::file("cannot be started", program, cause);
     if program.is_absolute() && has_mark(program).map_err(unreadable)? {
         return Ok(());
     }
-    Err(Error::Path {
-        path: program.to_owned(),
-        cause: "is not a program that was built with `ClusterInstance`".to_owned(),
-        advice: "install that program there; name a script as `program` in the agent's own file",
-    })
+    Err(Error::path(
+        program,
+        "is not a program that was built with `ClusterInstance`",
+        "install that program there; name a script as `program` in the agent's own file",
+    ))
 }
 
 fn has_mark(program: &Path) -> io::Result<bool> {

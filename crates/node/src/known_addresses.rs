@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use outrigger_cluster::agent::AgentState;
 use outrigger_cluster::catalog::CatalogBackup;
+use outrigger_net::rpc::Encoding;
 use outrigger_net::transport::{Resolver, join_address, split_address};
-use outrigger_wal::disk::plain;
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::{plain, private};
 
 use crate::archive::{load, save};
 use crate::error::Error;

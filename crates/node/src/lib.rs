@@ -65,7 +65,6 @@ pub mod identity;
 pub mod instance;
 mod instance_program;
 mod known_addresses;
-pub mod known_cluster;
 pub mod machine_rpc;
 pub mod monitoring;
 mod ownership;
@@ -77,7 +76,6 @@ pub mod release;
 pub mod repair_worker;
 mod reserved_ports;
 pub mod routing_table;
-pub mod rpc;
 mod set_aside;
 pub mod signals;
 pub mod state_machine;
@@ -85,7 +83,7 @@ mod store_check;
 mod voter_client;
 mod voter_host;
 
-pub use error::{Error, Verdict};
+pub use error::{Error, ErrorKind};
 
 /// The `tracing` target of the cluster's events: failovers, replicas that leave and return, and
 /// activations.

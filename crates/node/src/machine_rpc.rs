@@ -5,18 +5,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use outrigger_net::derive_encoding;
+use outrigger_net::rpc::{Call, RpcClient, Service};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
-use crate::agent_rpc::AgentTarget;
-use crate::archive::{decode, encode};
+use crate::agent_rpc::{AgentTarget, ask_agent};
 use crate::error::Error;
-use crate::known_cluster::KnownCluster;
-use crate::rpc::RpcError;
 
-/// The first bytes of a [`MachineRequest`].
-pub(crate) const QUESTION: &[u8] = b"?machine";
 /// How long an address may be silent before it counts as vacant.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -42,6 +38,21 @@ pub enum MachineRequest {
         /// The random id of that cluster.
         cluster: u128,
     },
+}
+
+derive_encoding!(MachineRequest);
+
+impl Call for MachineRequest {
+    type Response = Result<MachineReport, String>;
+
+    const SERVICES: &'static [Service] = &[Service::DescribeMachine, Service::MoveMachine];
+
+    fn service(&self) -> Service {
+        match self {
+            Self::Describe { .. } => Service::DescribeMachine,
+            _ => Service::MoveMachine,
+        }
+    }
 }
 
 /// What an agent says about its machine.
@@ -77,24 +88,12 @@ pub async fn ask_machine(
     request: &MachineRequest,
     max_wait: Duration,
 ) -> Result<MachineReport, Error> {
-    let exchange = async {
-        let answer =
-            agent.connect_for_order().await?.request(encode(QUESTION, request))?.wait().await?;
-        let unreadable = || Err("its answer cannot be read".to_owned());
-        decode(b"", &answer).unwrap_or_else(unreadable).map_err(RpcError)
-    };
-    let late = |_| Err(RpcError(format!("no answer within {} ms", max_wait.as_millis())));
-    timeout(max_wait, exchange).await.unwrap_or_else(late).map_err(|RpcError(cause)| Error::Peer {
-        address: agent.addresses.join(", "),
-        what: "the request to the agent failed",
-        cause,
-        advice: "check the agent, then repeat the command",
-    })
+    ask_agent(agent, request, max_wait).await?.map_err(|reason| agent.error(reason))
 }
 
 /// Returns the agents of a cluster that answer at these addresses. It gives them no orders.
 pub async fn find_neighbours(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     addresses: impl IntoIterator<Item = String>,
 ) -> Vec<Neighbour> {
     let probe = |address: String| {

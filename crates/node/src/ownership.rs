@@ -109,11 +109,11 @@ pub(crate) fn check_available(dir: &Path, instance: Option<InstanceId>) -> Resul
                 Some(owner) => format!("it belongs to instance {owner}"),
                 None => format!("it holds {}", name.display()),
             };
-            return Err(Error::Path {
-                path: dir.to_owned(),
-                cause: format!("is not empty: {found}"),
-                advice: "choose an empty directory, or move these files away",
-            });
+            return Err(Error::path(
+                dir,
+                format!("is not empty: {found}"),
+                "choose an empty directory, or move these files away",
+            ));
         }
     }
     Ok(())

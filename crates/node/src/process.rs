@@ -1,11 +1,11 @@
 //! What the agent, the coordinator and instances share as processes.
 
 use std::path::Path;
+use std::thread::JoinHandle;
 
 use outrigger_replica::runtime::{Replica, ReplicaError};
 
-use crate::error::{Error, Verdict};
-use crate::signals::Stop;
+use crate::error::Error;
 
 /// How long a mirror may make no progress if no coordinator watches its disk.
 pub(crate) const UNWATCHED_STALL_MILLIS: u64 = 2_000;
@@ -27,28 +27,23 @@ pub enum StartMode {
 pub(crate) fn replica_error(dir: &Path, error: ReplicaError) -> Error {
     let path = dir.to_owned();
     match error {
-        ReplicaError::Exists { .. } => Error::Path {
-            path,
-            cause: "already holds an instance".to_owned(),
-            advice: "start it without --init",
-        },
+        ReplicaError::Exists { .. } => {
+            Error::path(path, "already holds an instance", "start it without --init")
+        }
         ReplicaError::Control {
             cause: outrigger_replica::control::ControlError::Missing, ..
-        } => Error::Path {
+        } => Error::path(
             path,
-            cause: "holds no instance; if its disk was lost, rebuild the instance instead of \
-                    starting it empty"
-                .to_owned(),
-            advice: "to create a new instance, use --init",
-        },
-        ReplicaError::Rebuilding { .. } => Error::Path {
+            "holds no instance; if its disk was lost, rebuild the instance instead of \
+                    starting it empty",
+            "to create a new instance, use --init",
+        ),
+        ReplicaError::Rebuilding { .. } => Error::path(
             path,
-            cause:
-                "a rebuild of this replica was interrupted; a partly rebuilt replica cannot start"
-                    .to_owned(),
-            advice: "run `outrigger rebuild` again to finish it",
-        },
-        error => Error::Replica { dir: path, error },
+            "a rebuild of this replica was interrupted; a partly rebuilt replica cannot start",
+            "run `outrigger rebuild` again to finish it",
+        ),
+        error => Error::at(path, error),
     }
 }
 
@@ -71,25 +66,12 @@ pub(crate) fn close_replica(dir: &Path, replica: &Replica) -> Result<(), Error> 
 /// Returns a single-threaded tokio runtime.
 pub fn runtime() -> Result<tokio::runtime::Runtime, Error> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|cause| {
-        Error::System {
-            what: "the network runtime cannot be started",
+        Error::system(
+            "the network runtime cannot be started",
             cause,
-            advice: "check the limit of open files",
-        }
+            "check the limit of open files",
+        )
     })
-}
-
-/// Returns the result of a process that was told to stop: Ctrl-C counts as an interruption, SIGTERM
-/// as success.
-pub fn exit_result(stop: Stop) -> Result<Verdict, Error> {
-    match stop {
-        Stop::Terminated => Ok(Verdict::Good),
-        Stop::Interrupted => Err(Error::Interrupted {
-            left: "the process was shut down \
-            cleanly"
-                .to_owned(),
-        }),
-    }
 }
 
 /// Locks the directory of a replica for this release.
@@ -101,4 +83,18 @@ pub(crate) fn lock_replica(dir: &Path) -> Result<outrigger_wal::disk::lock::DirL
         crate::release::record(dir);
     }
     Ok(lock)
+}
+
+/// Starts a named thread.
+///
+/// # Errors
+/// The operating system's.
+pub fn spawn_thread(
+    name: &str,
+    work: impl FnOnce() + Send + 'static,
+) -> Result<JoinHandle<()>, Error> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(|cause| {
+        let what = format!("the thread `{name}` cannot be started");
+        Error::system(&what, cause, "check the process limit (ulimit -u)")
+    })
 }

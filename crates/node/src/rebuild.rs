@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outrigger_net::message::Role;
+use outrigger_net::rpc::{PendingResponse, RpcClient, RpcConnection, RpcTarget, Service};
+use outrigger_net::transport::tls::Tls;
 use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{
     Mode, NextAction, Plan, RebuildError, Staging, StagingDir, Step, Target,
 };
-use outrigger_replica::runtime::Replica;
 use outrigger_wal::disk::FileId;
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{InstanceId, Lsn, Micros};
@@ -22,14 +23,13 @@ use outrigger_wal::{InstanceId, Lsn, Micros};
 use crate::application::OpenStore;
 use crate::config::InstanceConfig;
 use crate::data_dir;
-use crate::error::{Error, Verdict};
+use crate::error::Error;
 use crate::exit_report::is_child_of_agent;
-use crate::known_cluster::KnownCluster;
+use crate::identity::{Certificates, ProcessKind};
 use crate::ownership::{self, OWNER_MARKER};
 use crate::repair_worker::{OfflineRepair, repair_offline};
 use crate::reserved_ports::ReservedPorts;
-use crate::rpc::{PendingResponse, RpcConnection, RpcTarget};
-use crate::signals::Signals;
+use crate::signals::{Signals, Stop};
 
 /// Time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -64,8 +64,8 @@ pub struct Options {
     pub open_store: OpenStore,
 }
 
-/// Receives the progress of a rebuild. An error ends the rebuild.
-pub type OnProgress = Arc<dyn Fn(&RebuildProgress<'_>) -> Result<(), Error> + Send + Sync>;
+/// Receives the progress of a rebuild.
+pub type OnProgress = Arc<dyn Fn(&RebuildProgress<'_>) + Send + Sync>;
 
 /// Progress of a rebuild.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,7 +91,7 @@ pub struct RebuildProgress<'a> {
 ///
 /// # Errors
 /// The rebuild failed. The fetched data is kept, and the next attempt resumes.
-pub fn run(config: &InstanceConfig, options: &Options) -> Result<Verdict, Error> {
+pub fn run(config: &InstanceConfig, options: &Options) -> Result<Stop, Error> {
     let runtime = crate::process::runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
@@ -109,29 +109,20 @@ pub fn run(config: &InstanceConfig, options: &Options) -> Result<Verdict, Error>
     if let Some(instance) = instance.filter(|instance| ownership::owner(dir) != Some(*instance)) {
         ownership::write_marker(dir, OWNER_MARKER, instance)?;
     }
+    let own = ProcessKind::Instance(config.identity.instance);
+    let certificates = Certificates::load(config.tls.as_deref(), own)?;
     runtime.block_on(async {
         tokio::select! {
-            done = rebuild(dir, config.tls.as_deref(), options) => done.map(|()| Verdict::Good),
-            _ = signals.next() => Err(Error::Interrupted {
-                left: "the fetched data is kept; run the same command again to resume".to_owned(),
-            }),
+            done = rebuild(dir, certificates.tls(), options) => done.map(|()| Stop::Terminated),
+            // An agent takes exit code 0 for a finished rebuild, whichever signal has stopped it.
+            _ = signals.next() => Ok(Stop::Interrupted),
         }
     })
 }
 
 /// Rebuilds the replica in a data directory. The caller must hold the lock of the directory.
-pub(crate) async fn rebuild(
-    dir: &Path,
-    tls: Option<&Path>,
-    options: &Options,
-) -> Result<(), Error> {
-    // ORDER: certificates come first, because the log repair already connects to other replicas. An
-    // empty directory gets its identity further down.
-    if let Some(known) = options.identity.or_else(|| Replica::read_identity(dir).ok()) {
-        let me = crate::identity::ProcessKind::Instance(known.instance);
-        crate::identity::init(tls, me)?;
-    }
-    if options.repair && try_log_repair(dir, options).await? {
+pub(crate) async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result<(), Error> {
+    if options.repair && try_log_repair(dir, tls, options).await? {
         return Ok(());
     }
     crate::set_aside::preserve_kept(dir)?;
@@ -143,26 +134,27 @@ pub(crate) async fn rebuild(
     }
     .map_err(|error| failed(error.into()))?;
     let identity = identity(&mut staging, dir, options)?;
-    crate::identity::init(tls, crate::identity::ProcessKind::Instance(identity.instance))?;
+    let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let mut plan = Plan::new(identity);
     plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
     plan.keep_old = options.keep_old || is_child_of_agent();
     plan.from_mirror = !options.primary.is_empty();
     let mut target = Target::open(&mut staging, plan).map_err(failed)?;
-    let mut source = SourceClient::new(&options.from, identity);
-    let mut primary = SourceClient::new(&options.primary, identity);
+    let mut source = SourceClient::new(&client, &options.from, identity);
+    let mut primary = SourceClient::new(&client, &options.primary, identity);
     let mut reporter = ProgressReporter::new(options);
     let born = Instant::now();
     let now = || Micros(u64::try_from(born.elapsed().as_micros()).unwrap_or(u64::MAX));
     loop {
-        reporter.report(&target)?;
+        reporter.report(&target);
         match target.next(now(), &mut staging).map_err(failed)? {
             NextAction::Ready => {
                 if is_child_of_agent() {
                     crate::set_aside::keep_until_in_sync(dir);
                 }
-                return reporter.finish(&target);
+                reporter.finish(&target);
+                return Ok(());
             }
             NextAction::Continue => tokio::task::yield_now().await,
             NextAction::Wait(until) => {
@@ -198,10 +190,12 @@ pub(crate) fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<()
     let staging = StagingDir::new(dir, move |path: &Path| open_store(path));
     let mut staging = staging.map_err(|error| failed(error.into()))?;
     let identity = Target::folder_identity(&mut staging).map_err(failed)?;
-    let identity = identity.ok_or_else(|| Error::Path {
-        path: dir.to_owned(),
-        cause: "holds an interrupted rebuild without an identity".to_owned(),
-        advice: "remove the directory, and start the node again",
+    let identity = identity.ok_or_else(|| {
+        Error::path(
+            dir,
+            "holds an interrupted rebuild without an identity",
+            "remove the directory, and start the node again",
+        )
     })?;
     // Nothing records whether the old data was to be kept, and it may be a last copy.
     let mut plan = Plan::new(identity);
@@ -216,12 +210,12 @@ pub(crate) fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<()
 }
 
 /// Repairs the log, if only the log is corrupt. Returns whether that was enough.
-async fn try_log_repair(dir: &Path, options: &Options) -> Result<bool, Error> {
+async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result<bool, Error> {
     // An interrupted rebuild is finished instead.
     if dir.join(FileId::Rebuild.name()).exists() {
         return Ok(false);
     }
-    match repair_offline(dir, &options.from).await {
+    match repair_offline(dir, &options.from, tls).await {
         Ok(OfflineRepair { repaired_ranges: 0, .. }) => Ok(false),
         Ok(OfflineRepair { unrepaired_ranges: 1.., .. }) => {
             tracing::warn!("part of the log could not be repaired; rebuilding the replica");
@@ -237,7 +231,7 @@ async fn try_log_repair(dir: &Path, options: &Options) -> Result<bool, Error> {
                 moved_bytes,
                 at: Lsn::ZERO,
                 waits_for: None,
-            })?;
+            });
             Ok(true)
         }
         Err(why) => {
@@ -251,15 +245,18 @@ async fn try_log_repair(dir: &Path, options: &Options) -> Result<bool, Error> {
 fn identity(staging: &mut dyn Staging, dir: &Path, options: &Options) -> Result<Identity, Error> {
     let found = Target::folder_identity(staging).map_err(|error| rebuild_error(dir, &error))?;
     // An identity that does not match the directory is refused when the target is opened.
-    options.identity.or(found).ok_or_else(|| Error::Path {
-        path: dir.to_owned(),
-        cause: "does not hold the identity of an instance".to_owned(),
-        advice: "give --instance, --cluster and --log (`outrigger state --json` shows them)",
+    options.identity.or(found).ok_or_else(|| {
+        Error::path(
+            dir,
+            "does not hold the identity of an instance",
+            "give --instance, --cluster and --log (`outrigger state --json` shows them)",
+        )
     })
 }
 
 /// The client of the source, or of the primary beside it.
 struct SourceClient<'a> {
+    client: &'a RpcClient,
     addresses: &'a [String],
     identity: Identity,
     connection: Option<RpcConnection>,
@@ -270,8 +267,15 @@ struct SourceClient<'a> {
 }
 
 impl<'a> SourceClient<'a> {
-    const fn new(addresses: &'a [String], identity: Identity) -> Self {
-        Self { addresses, identity, connection: None, prefetched: Vec::new(), unavailable: None }
+    const fn new(client: &'a RpcClient, addresses: &'a [String], identity: Identity) -> Self {
+        Self {
+            client,
+            addresses,
+            identity,
+            connection: None,
+            prefetched: Vec::new(),
+            unavailable: None,
+        }
     }
 
     /// Sends a request, and the `upcoming` ones in advance. Runs `meanwhile` until the answer
@@ -296,17 +300,16 @@ impl<'a> SourceClient<'a> {
                         instance: InstanceId::default(),
                         role: Role::Operator,
                     };
-                    KnownCluster::from(target.cluster)
-                        .connect(&target)
-                        .await
-                        .map_err(|broken| broken.0)?
+                    self.client.connect(&target).await.map_err(|broken| broken.0)?
                 }
             };
             let mut ask = |body: bytes::Bytes| {
                 let known = before.iter().position(|(asked, _)| *asked == body);
                 match known.map(|at| before.swap_remove(at)) {
                     Some((_, asked)) => Ok(asked),
-                    None => connection.request(body).map_err(|broken| broken.0),
+                    None => {
+                        connection.request(Service::ReplicaReads, body).map_err(|broken| broken.0)
+                    }
                 }
             };
             let asked = ask(body)?;
@@ -363,7 +366,12 @@ impl<'a> SourceClient<'a> {
             return Ok(());
         }
         let (address, cause) = (self.addresses.join(", "), waits_for.unwrap_or(why).to_owned());
-        Err(Error::NoSource { address, cause })
+        Err(Error::peer(
+            address,
+            "no base backup",
+            cause,
+            "check that it is the primary; fetched data is kept",
+        ))
     }
 }
 
@@ -378,18 +386,17 @@ impl<'a> ProgressReporter<'a> {
         Self { on_progress: &options.on_progress, last: None }
     }
 
-    fn report(&mut self, target: &Target) -> Result<(), Error> {
+    fn report(&mut self, target: &Target) {
         let step = target.progress().step;
         let due =
             self.last.is_none_or(|(at, last)| at.elapsed() >= PROGRESS_INTERVAL || last != step);
         if due && step != Step::Ready {
             self.last = Some((Instant::now(), step));
-            return self.finish(target);
+            self.finish(target);
         }
-        Ok(())
     }
 
-    fn finish(&self, target: &Target) -> Result<(), Error> {
+    fn finish(&self, target: &Target) {
         let progress = target.progress();
         (self.on_progress)(&RebuildProgress {
             step: progress.step,
@@ -399,14 +406,14 @@ impl<'a> ProgressReporter<'a> {
             moved_bytes: progress.received_bytes,
             at: progress.state_lsn,
             waits_for: target.waiting_for(),
-        })
+        });
     }
 }
 
 fn rebuild_error(dir: &Path, error: &RebuildError) -> Error {
-    Error::Path {
-        path: dir.to_owned(),
-        cause: error.to_string(),
-        advice: "the old data is in place or in set-aside/; run the same command again to resume",
-    }
+    Error::path(
+        dir,
+        error,
+        "the old data is in place or in set-aside/; run the same command again to resume",
+    )
 }

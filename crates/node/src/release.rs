@@ -7,16 +7,28 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
 
-use bytes::Bytes;
-use outrigger_cluster::{admin, agent};
-use outrigger_replica::config::voters;
+use outrigger_net::derive_encoding;
+use outrigger_net::rpc::{Call, Service, Services};
 use outrigger_wal::disk::{plain, private};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 
-/// The request for the release, at the port of any process. The answer is a [`Release`] as JSON.
-pub const QUESTION: &[u8] = b"?release";
+/// The request for the release, which every process answers.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ReleaseRequest;
+
+derive_encoding!(ReleaseRequest, Release);
+
+impl Call for ReleaseRequest {
+    type Response = Release;
+
+    const SERVICES: &'static [Service] = &[Service::Release];
+
+    fn service(&self) -> Service {
+        Service::Release
+    }
+}
 /// The file that names the release which has used a directory last.
 const FILE_NAME: &str = "release";
 /// The version, in a form that `grep` finds in the executable.
@@ -36,20 +48,19 @@ impl Release {
     #[must_use]
     pub fn own() -> Self {
         let protocols = [
-            ("admin", admin::VERSION.into()),
-            ("agent", agent::VERSION.into()),
             ("frames", outrigger_net::frame::FRAME_VERSION),
             ("heartbeats", outrigger_net::heartbeat::HEARTBEAT_VERSION),
-            ("votes", voters::MESSAGE_VERSION.into()),
+            ("requests", outrigger_net::rpc::VERSION.into()),
         ];
         let version = std::hint::black_box(STAMP).rsplit(' ').next().unwrap_or_default().to_owned();
         Self { version, protocols: protocols.map(|(name, it)| (name.to_owned(), it)).into() }
     }
 }
 
-/// Returns the answer to [`QUESTION`].
-pub(crate) fn answer() -> Bytes {
-    serde_json::to_vec(&Release::own()).unwrap_or_default().into()
+/// Adds the service that every process offers.
+#[must_use]
+pub fn serve(services: Services) -> Services {
+    services.serve(|ReleaseRequest, reply| reply.send(&Release::own()))
 }
 
 /// Refuses a directory that a newer release has used.
@@ -58,11 +69,11 @@ pub(crate) fn check(dir: &Path) -> Result<(), Error> {
     if series(&last) <= series(&own) {
         return Ok(());
     }
-    Err(Error::Path {
-        path: dir.to_owned(),
-        cause: format!("was used by release {last}, and this program is the older release {own}"),
-        advice: "install the newer release again; nothing was changed",
-    })
+    Err(Error::path(
+        dir,
+        format!("was used by release {last}, and this program is the older release {own}"),
+        "install the newer release again; nothing was changed",
+    ))
 }
 
 /// Records that this release uses a locked directory. On a full disk, the next start does that.

@@ -15,7 +15,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use outrigger_net::message::Role;
+use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
 use outrigger_net::shard_config::ReplicaInfo;
+use outrigger_net::transport::tls::Tls;
 use outrigger_replica::compare::protocol::CompareResponse;
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::repair::{RepairError, RepairJob, UnrepairedRange, find_corrupt_ranges};
@@ -28,8 +30,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::error::Error;
-use crate::known_cluster::KnownCluster;
-use crate::rpc::{RpcError, RpcTarget};
 
 /// Time limit of one answer from another replica.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -79,10 +79,15 @@ impl RepairWorker {
     ///
     /// # Errors
     /// No thread is available.
-    pub(crate) fn start(replica: &Replica, bytes_per_second: u64) -> Result<Self, Error> {
+    pub(crate) fn start(
+        replica: &Replica,
+        bytes_per_second: u64,
+        tls: Option<&Tls>,
+    ) -> Result<Self, Error> {
         let ((sender, receiver), (stop, stopping)) = (channel(), watch::channel(false));
         let identity = replica.identity();
         let repair_loop = RepairLoop {
+            tls: tls.cloned(),
             scrub: Scrub::new(identity.log, identity.segment_bytes, bytes_per_second),
             disk: replica.log_files(),
             replica: replica.clone(),
@@ -92,14 +97,7 @@ impl RepairWorker {
             runtime: crate::process::runtime()?,
             stopping,
         };
-        let thread = std::thread::Builder::new()
-            .name("repair".to_owned())
-            .spawn(move || repair_loop.run(&receiver))
-            .map_err(|cause| Error::System {
-                what: "the repair thread cannot be started",
-                cause,
-                advice: "check the process limit (ulimit -u)",
-            })?;
+        let thread = crate::process::spawn_thread("repair", move || repair_loop.run(&receiver))?;
         Ok(Self { queue: RepairQueue(sender), stop, thread: Some(thread) })
     }
 
@@ -110,6 +108,7 @@ impl RepairWorker {
 }
 
 struct RepairLoop {
+    tls: Option<Tls>,
     scrub: Scrub,
     disk: InlineDisk,
     replica: Replica,
@@ -244,7 +243,7 @@ impl RepairLoop {
         peers: &mut [Peer],
     ) -> Result<u64, (bool, String)> {
         let (identity, openings) = (self.replica.identity(), self.replica.log_generation());
-        let job = fetch_from_peers(&mut self.disk, &identity, range, peers);
+        let job = fetch_from_peers(self.tls.as_ref(), &mut self.disk, &identity, range, peers);
         let repaired = self.runtime.block_on(until_stopped(&mut self.stopping, job));
         let repaired =
             repaired.unwrap_or_else(|| Err((false, "the instance is stopping".to_owned())))?;
@@ -296,17 +295,19 @@ fn peers<'a>(replicas: impl Iterator<Item = &'a ReplicaInfo>, identity: &Identit
 /// Fetches a range from the first replica that has it. The error says whether every replica has
 /// lost the range, and why it could not be fetched.
 async fn fetch_from_peers(
+    tls: Option<&Tls>,
     disk: &mut dyn Disk,
     identity: &Identity,
     range: &Range<Lsn>,
     peers: &mut [Peer],
 ) -> Result<RepairJob, (bool, String)> {
+    let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let log = (identity.log, identity.segment_bytes);
     let begun = RepairJob::start(disk, log, range.clone());
     let mut job = begun.map_err(|error| (false, error.to_string()))?;
     let (mut lost, mut reasons) = (0, Vec::new());
     for peer in peers.iter_mut() {
-        match fetch_from(&mut job, disk, peer).await {
+        match fetch_from(&client, &mut job, disk, peer).await {
             Ok(()) => return Ok(job),
             Err(error) => {
                 lost += usize::from(matches!(error, RepairError::AlsoCorrupt { .. }));
@@ -322,6 +323,7 @@ async fn fetch_from_peers(
 }
 
 async fn fetch_from(
+    client: &RpcClient,
     job: &mut RepairJob,
     disk: &mut dyn Disk,
     peer: &mut Peer,
@@ -335,9 +337,9 @@ async fn fetch_from(
         *away = Some(why.clone());
         RepairError::Refused(why)
     };
-    let line = KnownCluster::from(target.cluster).connect(target).await.map_err(&mut unasked)?;
+    let line = client.connect(target).await.map_err(&mut unasked)?;
     while let Some(ask) = job.next_request() {
-        let asked = line.request(ask.encode()).map_err(&mut unasked)?;
+        let asked = line.request(Service::ReplicaReads, ask.encode()).map_err(&mut unasked)?;
         let answer = timeout(RESPONSE_TIMEOUT, asked.wait()).await;
         let answer = answer.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
         let reply = CompareResponse::decode(answer.map_err(&mut unasked)?);
@@ -362,7 +364,11 @@ pub struct OfflineRepair {
 ///
 /// # Errors
 /// Nothing could be repaired, or the disk failed.
-pub async fn repair_offline(dir: &Path, sources: &[String]) -> Result<OfflineRepair, String> {
+pub async fn repair_offline(
+    dir: &Path,
+    sources: &[String],
+    tls: Option<&Tls>,
+) -> Result<OfflineRepair, String> {
     let text_of = |error: &dyn std::fmt::Display| error.to_string();
     let mut options = PlainOptions::new(dir.join("wal"));
     options.instance_dir = Some(dir.to_owned());
@@ -386,7 +392,7 @@ pub async fn repair_offline(dir: &Path, sources: &[String]) -> Result<OfflineRep
     for range in
         find_corrupt_ranges(&mut disk, identity.segment_bytes).map_err(|error| text_of(&error))?
     {
-        match fetch_from_peers(&mut disk, &identity, &range, &mut peers).await {
+        match fetch_from_peers(tls, &mut disk, &identity, &range, &mut peers).await {
             Ok(job) => {
                 job.install(&mut disk).map_err(|error| text_of(&error))?;
                 tracing::info!(from = %range.start, to = %range.end, "repaired a corrupt range of \

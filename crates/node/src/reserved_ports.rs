@@ -11,7 +11,7 @@ use outrigger_net::transport::Resolver;
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with};
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::port_holder::{self, Protocol};
 
 /// Bound sockets that do not listen. A listener that shares the address (`SO_REUSEADDR`) can still
@@ -26,7 +26,7 @@ impl ReservedPorts {
     /// Reserves the given addresses; a port 0 becomes a free port.
     ///
     /// # Errors
-    /// [`Error::Peer`]: an address is in use or cannot be bound.
+    /// An address is in use or cannot be bound.
     pub(crate) fn reserve(listen: &[String]) -> Result<Self, Error> {
         let (mut bound, mut sockets) = (Vec::new(), Vec::new());
         for address in listen {
@@ -72,8 +72,7 @@ fn listen_error(address: &str, cause: &io::Error) -> Error {
         }
         _ => "stop the process that uses it, or choose another address",
     };
-    let (address, cause) = (address.to_owned(), cause.to_string());
-    Error::Peer { address, what: "cannot be listened on", cause, advice }
+    Error::peer(address, "cannot be listened on", cause, advice).with_kind(ErrorKind::InUse)
 }
 
 fn bind_shared(at: SocketAddr) -> io::Result<(SocketAddr, OwnedFd)> {

@@ -27,10 +27,12 @@ impl Signals {
     /// The operating system's.
     pub fn new() -> Result<Self, Error> {
         let listen = |kind| {
-            signal(kind).map_err(|cause| Error::System {
-                what: "signal handlers cannot be installed",
-                cause,
-                advice: "check the limit of open files",
+            signal(kind).map_err(|cause| {
+                Error::system(
+                    "signal handlers cannot be installed",
+                    cause,
+                    "check the limit of open files",
+                )
             })
         };
         Ok(Self {
@@ -57,10 +59,12 @@ impl Signals {
 /// The operating system refuses, or the parent has already ended.
 pub fn die_with(parent: u32) -> Result<(), Error> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
-    let failed = |cause| Error::System {
-        what: "this process cannot be tied to its parent",
-        cause,
-        advice: "start it without --die-with",
+    let failed = |cause| {
+        Error::system(
+            "this process cannot be tied to its parent",
+            cause,
+            "start it without --die-with",
+        )
     };
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| failed(error.into()))?;
     // The parent may have ended before the call above.

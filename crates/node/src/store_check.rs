@@ -116,13 +116,7 @@ impl StoreCheck {
                 }
             }
         };
-        std::thread::Builder::new().name("store-check".to_owned()).spawn(check).map_err(
-            |cause| Error::System {
-                what: "the thread that verifies the store cannot be started",
-                cause,
-                advice: "check the process limit (ulimit -u)",
-            },
-        )?;
+        crate::process::spawn_thread("store-check", check)?;
         Ok(Self { _ends: ends })
     }
 }

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::agent;
 use outrigger_net::message::Role;
+use outrigger_net::rpc::{RpcConnection, RpcTarget};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::transport::tls::Tls;
 use outrigger_replica::config::Denial;
 use outrigger_replica::config::register::{DurableReport, Initiator};
 use outrigger_replica::config::voters::{
@@ -28,7 +29,6 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::rpc::{RpcConnection, RpcTarget};
 use crate::voter_host::VoterHost;
 
 /// Time limit of one answer from a voter, including the connection.
@@ -105,7 +105,9 @@ impl VoterClient {
     /// Starts the task on the current runtime. It asks nobody before [`VoterClient::begin`].
     pub(crate) fn start(
         identity: Identity,
-        (options, seed): (QuorumOptions, u128),
+        options: QuorumOptions,
+        tls: Option<Tls>,
+        seed: u128,
         on_event: Box<dyn Fn(VoterEvent) + Send>,
     ) -> Arc<Self> {
         let (commands, queue) = unbounded_channel();
@@ -119,6 +121,7 @@ impl VoterClient {
             Micros(0),
         );
         let session = VoterTask {
+            tls,
             quorum,
             has_begun: false,
             started: Instant::now(),
@@ -223,6 +226,7 @@ impl ConfigStore for VoterClient {
 
 /// The task that steps the quorum client.
 struct VoterTask {
+    tls: Option<Tls>,
     quorum: QuorumClient,
     started: Instant,
     has_begun: bool,
@@ -376,7 +380,8 @@ impl VoterTask {
         let is_new = |at: &&String| !self.quorum.voters().iter().any(|(_, it)| it.contains(at));
         for address in self.configured.iter().filter(is_new).cloned() {
             self.next_search = Instant::now() + VOTE_TIMEOUT;
-            let connection = VoterConnection::new(self.identity, vec![address.clone()]);
+            let connection =
+                VoterConnection::new(self.identity, self.tls.clone(), vec![address.clone()]);
             let request = VoterRequest { cluster, voter, from, op: 0, request: PaxosRequest::Read };
             let commands = self.commands.clone();
             tokio::spawn(async move {
@@ -396,7 +401,7 @@ impl VoterTask {
         if let Some(connection) = known {
             return Arc::clone(connection);
         }
-        let connection = Arc::new(VoterConnection::new(self.identity, addresses));
+        let connection = Arc::new(VoterConnection::new(self.identity, self.tls.clone(), addresses));
         self.connections.insert(voter, Arc::clone(&connection));
         connection
     }
@@ -428,15 +433,17 @@ impl VoterTask {
 /// Connection to a voter in another process.
 pub(crate) struct VoterConnection {
     identity: Identity,
+    tls: Option<Tls>,
     addresses: Vec<String>,
     line: Mutex<Option<Arc<RpcConnection>>>,
     connecting: tokio::sync::Mutex<()>,
 }
 
 impl VoterConnection {
-    pub(crate) fn new(identity: Identity, addresses: Vec<String>) -> Self {
+    pub(crate) fn new(identity: Identity, tls: Option<Tls>, addresses: Vec<String>) -> Self {
         Self {
             identity,
+            tls,
             addresses,
             line: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
@@ -452,17 +459,8 @@ impl VoterConnection {
     }
 
     async fn ask(&self, ask: &VoterRequest) -> Option<VoterReply> {
-        let line = self.line().await?;
-        let body = agent::AgentRequest::Vote { body: ask.encode().ok()? }.encode().ok()?;
-        let answer = line.request(body).ok()?.wait().await.ok()?;
-        match agent::AgentResponse::decode(&answer) {
-            Ok(agent::AgentResponse::Voted { body }) => VoterReply::decode(&body).ok(),
-            Ok(agent::AgentResponse::Denied(Denial { text, .. })) => {
-                tracing::debug!(%text, "an agent refused to vote");
-                None
-            }
-            _ => None,
-        }
+        let reply = self.line().await?.call(ask).await.ok()?;
+        reply.inspect_err(|denial| tracing::debug!(%denial, "a voter has refused to vote")).ok()
     }
 
     async fn line(&self) -> Option<Arc<RpcConnection>> {
@@ -478,7 +476,7 @@ impl VoterConnection {
             instance: InstanceId::default(),
             role: Role::Operator,
         };
-        let line = Arc::new(RpcConnection::connect(&target).await.ok()?);
+        let line = Arc::new(RpcConnection::connect(&target, self.tls.as_ref()).await.ok()?);
         *self.line.lock() = Some(Arc::clone(&line));
         Some(line)
     }

@@ -14,11 +14,14 @@
 
 use bytes::Bytes;
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_net::handshake::LocalIdentity;
+use outrigger_net::message::Capabilities;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_wal::disk::{BlockingDisk, DiskError, DiskOp, FileId};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::recover::{CorruptionPolicy, DurabilityEvidence, DurableMark, RecoverOptions};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
+use serde::{Deserialize, Serialize};
 
 use crate::slot::{SlotError, SlotFormat};
 
@@ -35,7 +38,7 @@ pub(crate) const SLOTS: [FileId; 2] = [FileId::Control(0), FileId::Control(1)];
 pub const MAX_EPOCHS: usize = 4096;
 
 /// Identity of a replica.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster.
     pub cluster: ClusterId,
@@ -399,4 +402,10 @@ fn encode_config(config: &ShardConfig) -> Result<Bytes, CodecError> {
 /// Returns the durable write of a slot.
 pub(crate) fn slot_write(slot: FileId, bytes: Bytes) -> DiskOp {
     DiskOp::Write { file: slot, at: 0, parts: vec![bytes], dsync: true }
+}
+
+impl From<Identity> for LocalIdentity {
+    fn from(Identity { cluster, shard, instance, log, .. }: Identity) -> Self {
+        Self { cluster, shard, instance, log, capabilities: Capabilities::CURRENT }
+    }
 }

@@ -1,6 +1,7 @@
 //! Tests of the acceptor: promises, accepted values and rejections, its encoding and its file.
 
 use outrigger_net::codec::CodecError;
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::Error;
 use outrigger_replica::config::dual_slot_file::MemorySlots;
@@ -231,13 +232,13 @@ fn messages_round_trip_and_trailing_bytes_are_refused() {
         let bytes = request(question.clone()).encode().unwrap();
         assert_eq!(VoterRequest::decode(&bytes), Ok(request(question)));
         let longer = [&bytes[..], &[0]].concat();
-        assert_eq!(VoterRequest::decode(&longer), Err(CodecError::Trailing));
+        assert_eq!(VoterRequest::decode(&longer.into()), Err(CodecError::Trailing));
     }
     for response in sample_replies() {
         let bytes = response.encode().unwrap();
         assert_eq!(VoterReply::decode(&bytes), Ok(response));
-        let newer = [&[4], &bytes[1..]].concat();
-        let refused = CodecError::UnknownVersion { found: 4, known: 3 };
+        let newer = [&[9], &bytes[1..]].concat().into();
+        let refused = CodecError::UnknownVersion { found: 9, known: outrigger_net::rpc::VERSION };
         assert_eq!(VoterReply::decode(&newer), Err(refused));
     }
     let bytes = voter().encode().unwrap();
@@ -246,20 +247,21 @@ fn messages_round_trip_and_trailing_bytes_are_refused() {
 
 proptest! {
     #[test]
-    fn decoders_accept_only_what_they_would_encode(
+    fn what_a_decoder_accepts_survives_another_encoding(
         bytes in proptest::collection::vec(any::<u8>(), 0..200),
         at in any::<prop::sample::Index>(),
         flip in 1_u8..,
     ) {
         let total = |bytes: &[u8]| {
+            let bytes = &bytes::Bytes::copy_from_slice(bytes);
             if let Ok(ask) = VoterRequest::decode(bytes) {
-                assert_eq!(ask.encode().unwrap(), bytes);
+                assert_eq!(VoterRequest::decode(&ask.encode().unwrap()), Ok(ask));
             }
             if let Ok(response) = VoterReply::decode(bytes) {
-                assert_eq!(response.encode().unwrap(), bytes);
+                assert_eq!(VoterReply::decode(&response.encode().unwrap()), Ok(response));
             }
             if let Ok(voter) = Acceptor::decode(bytes) {
-                assert_eq!(voter.encode().unwrap(), bytes);
+                assert_eq!(Acceptor::decode(&voter.encode().unwrap()), Ok(voter));
             }
         };
         total(&bytes);

@@ -18,6 +18,7 @@
 mod cli;
 mod colour;
 mod demo;
+mod error;
 mod host_names;
 mod http;
 mod inspect;
@@ -34,7 +35,7 @@ use clap::{CommandFactory, Parser};
 use mimalloc::MiMalloc;
 
 pub use cli::parse_seconds;
-pub use outrigger_node::error::{Error, Verdict};
+pub use error::{Error, Verdict};
 
 /// The allocator of the server's processes. Replaying a log spends half its time on allocation.
 /// With this allocator the store applies rows 1.4 times as fast.
@@ -61,7 +62,9 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
     match result {
         Ok(verdict) => verdict.exit_code(),
         Err(error) => {
-            if let Some(report) = outrigger_node::exit_report::requested(&error) {
+            if let Error::Library(error) = &error
+                && let Some(report) = outrigger_node::exit_report::requested(error)
+            {
                 // Without an agent that reads it, nobody misses it.
                 drop(output::print_json(&report));
             }

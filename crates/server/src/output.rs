@@ -8,7 +8,6 @@ use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use std::net::SocketAddr;
 
-use outrigger_node::error::Error;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
@@ -18,6 +17,7 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use crate::Error;
 use crate::colour::Colours;
 use crate::repeat_limit::RepeatLimit;
 
@@ -84,11 +84,10 @@ pub fn announce(address: SocketAddr) {
 /// Standard input is not a terminal.
 pub fn confirm(question: &str) -> Result<bool, Error> {
     if !io::stdin().is_terminal() {
-        return Err(Error::Denied {
-            text: "nothing was done: cannot ask for confirmation without a terminal; use -a to \
-                    skip the question"
-                .to_owned(),
-        });
+        return Err(Error::refused(
+            "nothing was done: cannot ask for confirmation without a terminal; use -a to \
+                    skip the question",
+        ));
     }
     print_line(format_args!("{question} y|n (default n):"))?;
     let mut answer = String::new();

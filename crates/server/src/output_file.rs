@@ -4,8 +4,9 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
-use outrigger_node::error::Error;
 use outrigger_wal::disk::private;
+
+use crate::Error;
 
 /// How much of an existing file is read to recognize it.
 const MAX_LINE_BYTES: u64 = 1 << 20;
@@ -20,11 +21,11 @@ pub(crate) fn create(path: &Path, is_ours: impl FnOnce(&str) -> bool) -> Result<
         let file = File::open(path).map_err(|cause| Error::file("cannot be read", path, cause))?;
         let first = BufReader::new(file.take(MAX_LINE_BYTES)).lines().next().and_then(Result::ok);
         if !first.is_some_and(|line| is_ours(&line)) {
-            return Err(Error::Path {
-                path: path.to_owned(),
-                cause: "exists, and is not an earlier output of this command".to_owned(),
-                advice: "choose another file, or remove this one",
-            });
+            return Err(Error::path(
+                path,
+                "exists, and is not an earlier output of this command",
+                "choose another file, or remove this one",
+            ));
         }
     }
     private::create(path).map_err(|cause| Error::file("cannot be written", path, cause))

@@ -4,20 +4,22 @@ use std::time::Duration;
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
+use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_wal::{Epoch, InstanceId};
 
-use crate::support::hosts::Hosts;
 use crate::support::{BINARY, wait_until};
+use crate::support::hosts::Hosts;
+
+
 
 const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
 
 /// Sends a request to the agent of `sdw2`.
 fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {
     let addresses = [cluster.localize("sdw2:7070")];
-    let agent = AgentTarget::of_host(&KnownCluster::default(), "sdw2", &addresses);
+    let agent = AgentTarget::of_host(&RpcClient::default(), "sdw2", &addresses);
     let runtime = outrigger_node::process::runtime().unwrap();
     runtime.block_on(ask_agent(&agent, request, Duration::from_secs(30))).unwrap()
 }

@@ -10,15 +10,16 @@ use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_net::message::Role;
-use outrigger_node::known_cluster::KnownCluster;
-use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_net::rpc::{Encoding, RpcClient, RpcConnection, RpcError, RpcTarget};
 use outrigger_server::launcher::LoopbackNetwork;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 use crate::backup_book::{ARCHIVED, PATIENT, site, wait_archived};
+use crate::support::{Process, wait_until};
 use crate::support::hosts::Hosts;
 use crate::support::runbook::situation;
-use crate::support::{Process, wait_until};
+
+
 
 const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
 
@@ -57,7 +58,7 @@ async fn every_listener_serves_only_connections_that_name_it() {
     let mut served = Vec::new();
     for (address, shard, role, body) in listeners {
         let target = nameless(&cluster, address, shard, role);
-        let named = KnownCluster::default().connect(&target).await.unwrap();
+        let named = RpcClient::default().connect(&target).await.unwrap();
         ask(&named, &body).await.unwrap();
         let (own, other) = (named.cluster(), ClusterId(7));
         let (this, another) = (named.instance(), InstanceId(7));
@@ -71,7 +72,7 @@ async fn every_listener_serves_only_connections_that_name_it() {
                 served.push(target);
             }
         }
-        if KnownCluster::from(other).connect(&target).await.is_ok() {
+        if RpcClient::from(other).connect(&target).await.is_ok() {
             served.push(target);
         }
         // The refusals have not disturbed the process.
@@ -238,13 +239,13 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
 async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the_voters() {
     let mut cluster = Hosts::cluster((3, 3), PATIENT);
     let target = nameless(&cluster, "sdw1:7070", -1, Role::Operator);
-    let agent = KnownCluster::default().connect(&target).await.unwrap();
+    let agent = RpcClient::default().connect(&target).await.unwrap();
     let stop = AgentRequest::SetRunning { dbid: Dbid(1), up: false };
     ask(&agent, &stop.encode().unwrap()).await.unwrap();
     cluster.wait_for_state("--agent sdw1:7070", "was stopped");
     std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
     // Nothing kept the first connection alive while this thread waited.
-    let agent = KnownCluster::default().connect(&target).await.unwrap();
+    let agent = RpcClient::default().connect(&target).await.unwrap();
     let inventory = ask(&agent, &AgentRequest::Inspect.encode().unwrap()).await.unwrap();
     let Ok(AgentResponse::Inventory { cluster: id, coordinator_epoch, catalog_backup, .. }) =
         AgentResponse::decode(&inventory)

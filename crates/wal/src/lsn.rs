@@ -16,6 +16,7 @@ pub const PAGE_BYTES: u64 = 4096;
 /// assert_eq!(Lsn(255).to_string(), "0/FF");
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Lsn(pub u64);
 
 impl Lsn {
@@ -107,6 +108,7 @@ impl std::str::FromStr for Lsn {
 /// The number strictly increases along a log. The random nonce tells two epochs apart if two
 /// primaries chose the same number without knowing of each other.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Epoch {
     /// Strictly increases along a log; 0 stands for a log before its first epoch.
     pub number: u64,
@@ -156,6 +158,25 @@ macro_rules! id128 {
                 u128::from_str_radix(text, 16).map(Self)
             }
         }
+
+        // TOML and JSON have no numbers of 128 bits, so text formats get the hexadecimal form.
+        #[cfg(feature = "serde")]
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                if to.is_human_readable() { to.collect_str(self) } else { self.0.serialize(to) }
+            }
+        }
+
+        #[cfg(feature = "serde")]
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                if from.is_human_readable() {
+                    String::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+                } else {
+                    u128::deserialize(from).map(Self)
+                }
+            }
+        }
     };
 }
 
@@ -174,6 +195,7 @@ id128!(
 
 /// Running hash of a log up to a block boundary. It covers all history that matters.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RunningHash(pub u128);
 
 impl fmt::Display for RunningHash {
@@ -190,6 +212,7 @@ impl fmt::Debug for RunningHash {
 
 /// Id of one shard of the cluster's data: 0, 1, and so on. -1 is the coordinator's catalog.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ShardId(pub i32);
 
 impl fmt::Display for ShardId {

@@ -7,10 +7,10 @@ use outrigger_archive::{Archive, Location, Target, Time, restore, verify};
 use outrigger_cluster::admin::{Answer, Request};
 use outrigger_cluster::placement::Role;
 use outrigger_kv::open_store;
+use outrigger_net::rpc::RpcClient;
 use outrigger_node::admin_rpc;
 use outrigger_node::archive::{ArchiveReport, ArchiveSettings, detached};
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
+use outrigger_server::Error;
 use outrigger_wal::ShardId;
 
 use super::super::POLL_INTERVAL;
@@ -40,7 +40,7 @@ pub(super) async fn wait_complete(cluster: &Cluster, max_wait: Duration) -> Resu
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         if let Ok(Answer::Diagnostics(found)) = admin_rpc::ask(
-            &KnownCluster::default(),
+            &RpcClient::default(),
             &cluster.coordinators.join(","),
             &Request::Diagnostics,
             max_wait,

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
+use outrigger_net::rpc::RpcClient;
 use outrigger_node::admin_rpc;
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_replica::config::Denial;
+use outrigger_server::Error;
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
@@ -305,19 +305,15 @@ async fn activate_standby(cluster: &Cluster, standby: usize) -> Result<(), Error
     let deadline = Instant::now() + ACTIVATION_TIME;
     loop {
         let request = Request::Activate { force: false };
-        let cause = match admin_rpc::ask(
-            &KnownCluster::default(),
-            &address,
-            &request,
-            Duration::from_secs(5),
-        )
-        .await
-        {
-            Ok(Answer::Done { .. }) => return Ok(()),
-            Ok(Answer::Denied(Denial { text, .. })) => text,
-            Ok(_) => "unexpected answer".to_owned(),
-            Err(error) => error.to_string(),
-        };
+        let cause =
+            match admin_rpc::ask(&RpcClient::default(), &address, &request, Duration::from_secs(5))
+                .await
+            {
+                Ok(Answer::Done { .. }) => return Ok(()),
+                Ok(Answer::Denied(Denial { text, .. })) => text,
+                Ok(_) => "unexpected answer".to_owned(),
+                Err(error) => error.to_string(),
+            };
         if Instant::now() >= deadline {
             return Err(Error::Partial(format!("the standby cannot be activated: {cause}")));
         }

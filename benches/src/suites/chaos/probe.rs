@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use outrigger_kv::buckets::Buckets;
 use outrigger_kv::protocol::{Answer, Change, Request};
 use outrigger_net::message::Role;
-use outrigger_node::error::Error;
-use outrigger_node::rpc::{RpcConnection, RpcTarget};
+use outrigger_net::rpc::{RpcConnection, RpcTarget};
+use outrigger_server::Error;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -104,7 +104,7 @@ impl Probe {
         }
     }
 
-    async fn connect(&self) -> Result<RpcConnection, outrigger_node::rpc::RpcError> {
+    async fn connect(&self) -> Result<RpcConnection, outrigger_net::rpc::RpcError> {
         let target = RpcTarget {
             addresses: vec![self.address.clone()],
             cluster: ClusterId::default(),

@@ -16,8 +16,8 @@ use outrigger_kv::client::{Client, ClientOptions};
 use outrigger_kv::connector::Route;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_kv::protocol::{Answer, Request};
-use outrigger_node::error::Error;
 use outrigger_replica::store::{StateStore, kv};
+use outrigger_server::Error;
 use outrigger_server::output::print_error;
 use outrigger_wal::{Lsn, ShardId};
 use serde::Serialize;
@@ -198,7 +198,7 @@ async fn stop_instances(cluster: &Cluster) -> Result<(), Error> {
 /// Returns the LSN of a closed store, the number of its rows, and their hash.
 pub(super) fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
     let folder = dir.join("store");
-    let failed = |error| Error::Store { dir: folder.clone(), error };
+    let failed = |error| Error::at(&folder, error);
     let store = LsmStore::open(&folder, LsmOptions::default()).map_err(failed)?;
     let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
     let at = rows.at();

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use outrigger_server::launcher::AGENT_PORT;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -188,5 +188,5 @@ fn find_processes(text: &str) -> Vec<Pid> {
 }
 
 pub(super) fn system_error(what: &'static str, cause: io::Error) -> Error {
-    Error::System { what, cause, advice: "check permissions and the limit of processes" }
+    Error::system(what, cause, "check permissions and the limit of processes")
 }

@@ -16,11 +16,11 @@ use outrigger_cluster::admin::{
 use outrigger_cluster::agent::{AgentRequest, ProcessState};
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_cluster::placement::Layout;
+use outrigger_net::rpc::RpcClient;
 use outrigger_node::admin_rpc;
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_replica::config::Denial;
+use outrigger_server::Error;
 use outrigger_server::launcher::{
     COORDINATOR_PORT, agent_addresses, create_cluster, plan_cluster, write_cluster_file,
 };
@@ -72,7 +72,7 @@ impl Cluster {
         for host in &hosts.all {
             let agent = agent_addresses(&host.addresses);
             while let Err(error) = ask_agent(
-                &AgentTarget::at(&KnownCluster::default(), &agent),
+                &AgentTarget::at(&RpcClient::default(), &agent),
                 &AgentRequest::Watch { known_generation: 0 },
                 REQUEST_TIMEOUT,
             )
@@ -100,13 +100,8 @@ impl Cluster {
         let mut last_error = None;
         let mut found: Option<ClusterState> = None;
         for address in &self.coordinators {
-            match admin_rpc::ask(
-                &KnownCluster::default(),
-                address,
-                &Request::State,
-                REQUEST_TIMEOUT,
-            )
-            .await
+            match admin_rpc::ask(&RpcClient::default(), address, &Request::State, REQUEST_TIMEOUT)
+                .await
             {
                 Ok(Answer::State(state)) => {
                     let newer = found
@@ -130,8 +125,7 @@ impl Cluster {
     pub(super) async fn command(&self, request: &Request) -> Result<String, Error> {
         let mut last_error = Error::Partial("no coordinator is serving".to_owned());
         for address in &self.coordinators {
-            match admin_rpc::ask(&KnownCluster::default(), address, request, REQUEST_TIMEOUT).await
-            {
+            match admin_rpc::ask(&RpcClient::default(), address, request, REQUEST_TIMEOUT).await {
                 Ok(Answer::Done { text }) => return Ok(text),
                 Ok(Answer::Denied(Denial { text, .. })) => last_error = Error::Partial(text),
                 Ok(_) => {}
@@ -225,10 +219,7 @@ impl Cluster {
                 let ask = AgentRequest::SetRunning { dbid: placed.dbid, up: true };
                 drop(
                     ask_agent(
-                        &AgentTarget::at(
-                            &KnownCluster::default(),
-                            &agent_addresses(&host.addresses),
-                        ),
+                        &AgentTarget::at(&RpcClient::default(), &agent_addresses(&host.addresses)),
                         &ask,
                         REQUEST_TIMEOUT,
                     )

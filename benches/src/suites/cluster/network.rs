@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 
 use super::hosts::system_error;
 

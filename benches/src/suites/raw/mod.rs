@@ -19,13 +19,13 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use outrigger_server::Error;
 use rustix::fs::OFlags;
 use rustix::io::{ReadWriteFlags, pwritev2};
 
 use super::latency::Measurement;
 
 pub(super) use device::{Device, MAX_WRITE_BYTES, RunLimit, WriteMethod, WritePattern};
-use outrigger_node::error::Error;
 
 /// As large as a log segment.
 const FILE_BYTES: u64 = 64 << 20;
@@ -141,7 +141,7 @@ impl WriteLoop {
 }
 
 fn failed(cause: std::io::Error) -> Error {
-    Error::System { what: "cannot write the raw file", cause, advice: "check the disk" }
+    Error::system("cannot write the raw file", cause, "check the disk")
 }
 
 fn create_zeroed(path: &Path) -> Result<(), Error> {

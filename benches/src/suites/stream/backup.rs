@@ -14,7 +14,6 @@ use bytes::Bytes;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_node::application::OpenStore;
 use outrigger_node::config::InstanceConfig;
-use outrigger_node::error::Error;
 use outrigger_node::instance::EmbeddedInstance;
 use outrigger_node::process;
 use outrigger_node::rebuild::{self, Options, RebuildProgress};
@@ -22,6 +21,7 @@ use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{Mode, Step};
 use outrigger_replica::runtime::{PendingCommit, Replica};
 use outrigger_replica::store::{KeyRange, StateStore, StoreError};
+use outrigger_server::Error;
 use outrigger_wal::{InstanceId, Lsn};
 use parking_lot::Mutex;
 
@@ -107,7 +107,7 @@ fn create_file_store(home: &Path, at: Lsn) -> Result<Arc<FileStore>, Error> {
     let (heap, value) = (FileStore::new(home), value());
     let key = |n: u64| Bytes::copy_from_slice(&u128::from(n).to_be_bytes());
     let filled = heap.restore(at, &mut (0..ROWS).map(|n| Ok((key(n), value.clone()))));
-    filled.map_err(|error| Error::Store { dir: home.to_owned(), error })?;
+    filled.map_err(|error| Error::at(home, error))?;
     Ok(Arc::new(heap))
 }
 
@@ -226,7 +226,7 @@ fn rebuild_replica(
 /// Copies the rows of the rebuilt replica to another store.
 fn replica_rows(replica_dir: &Path) -> Result<(), Error> {
     let (from, to) = (replica_dir.join("store"), replica_dir.join("other-store"));
-    let failed = |dir: &Path, error: StoreError| Error::Store { dir: dir.to_owned(), error };
+    let failed = |dir: &Path, error: StoreError| Error::at(dir, error);
     let open = |dir: &Path| {
         let store = LsmStore::open(dir, LsmOptions::default()).map(Arc::new);
         store.map_err(|error| failed(dir, error))

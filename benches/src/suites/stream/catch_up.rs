@@ -5,8 +5,8 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Instant;
 
-use outrigger_node::error::Error;
 use outrigger_replica::runtime::StreamState;
+use outrigger_server::Error;
 use rustix::fs::{Advice, fadvise};
 
 use super::baseline::{DiskToDisk, LARGE_WRITES, megabytes_per_second};

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
-use outrigger_node::error::Error;
 use outrigger_replica::runtime::Replica;
+use outrigger_server::Error;
 use outrigger_wal::Epoch;
 use outrigger_wal::recover::DurableMark;
 
@@ -53,7 +53,7 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
         let mut row = compare(pair.rounds, || p99(&with), || p99(&without))?;
         for replica in [with, without] {
             let closed = replica.close();
-            closed.map_err(|error| Error::Replica { dir: home.clone(), error })?;
+            closed.map_err(|error| Error::at(&home, error))?;
         }
         row.raw_method = Some("without checkpoints".to_owned());
         row.note = Some(format!("a checkpoint every {} MiB", CHECKPOINT_BYTES >> 20));
@@ -67,8 +67,7 @@ fn open(home: &Path, checkpoint_bytes: u64) -> Result<Replica, Error> {
     let options =
         LsmOptions { memtable_bytes: checkpoint_bytes.min(256 << 20), ..LsmOptions::default() };
     std::fs::create_dir_all(home).map_err(|cause| Error::file("cannot be made", home, cause))?;
-    let store = LsmStore::open(&folder, options)
-        .map_err(|error| Error::Store { dir: folder.clone(), error })?;
+    let store = LsmStore::open(&folder, options).map_err(|error| Error::at(&folder, error))?;
     let register = Arc::new(ConfigRegister::default());
     let listen = "127.0.0.1:0".to_owned();
     let store_register = Arc::clone(&register);

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_node::error::Error;
 use outrigger_replica::runtime::{PendingCommit, Replica, ReplicaError};
+use outrigger_server::Error;
 
 use super::StreamOptions;
 use super::baseline::{BothDisks, LARGE_WRITES, megabytes_per_second};

@@ -35,14 +35,14 @@ mod under_tls;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(crate) use peer::listen;
+use outrigger_server::output::{log_to_stderr, print_error};
+use outrigger_server::{Error, Verdict};
+use outrigger_wal::Compress;
 use replica_pair::ReplicaPair;
 
 use super::row::{ResultTable, Row};
-use outrigger_wal::Compress;
 
-use outrigger_node::error::{Error, Verdict};
-use outrigger_server::output::{log_to_stderr, print_error};
+pub(crate) use peer::listen;
 
 /// Location of the other side.
 #[derive(Clone, Debug)]

@@ -14,11 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_node::signals::Signals;
 use outrigger_server::launcher::MemorySampler;
-use outrigger_server::output;
+use outrigger_server::{Error, Verdict, output};
 use parking_lot::{Mutex, RwLock};
 use rustix::net::sockopt;
 
@@ -95,11 +94,7 @@ pub(crate) fn listen(address: &str, dir: Option<&Path>) -> Result<Verdict, Error
 }
 
 fn failed(cause: io::Error) -> Error {
-    Error::System {
-        what: "cannot run the other side of the benchmark",
-        cause,
-        advice: "check the address",
-    }
+    Error::system("cannot run the other side of the benchmark", cause, "check the address")
 }
 
 impl Peer {
@@ -151,7 +146,7 @@ impl Peer {
         while receive::<()>(stream).is_ok() {
             send(stream, &usage(&sampler)).map_err(failed)?;
         }
-        mirror.close().map_err(|error| Error::Replica { dir: home.clone(), error })?;
+        mirror.close().map_err(|error| Error::at(&home, error))?;
         std::fs::remove_dir_all(&home)
             .map_err(|cause| Error::file("cannot be removed", &home, cause))
     }

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 
 use super::protocol::{Task, send};
 use crate::suites::{InterruptFlag, POLL_INTERVAL};
@@ -71,11 +71,13 @@ impl PeerConnection {
     /// Returns the error with the address of the other side, or the interruption if that was the
     /// cause.
     pub(super) fn error(&self, cause: &io::Error) -> Error {
-        let peer_error = || Error::Peer {
-            address: self.address.to_string(),
-            what: "the other side does not answer",
-            cause: cause.to_string(),
-            advice: "run `outrigger-bench stream --listen` of the same release there",
+        let peer_error = || {
+            Error::peer(
+                self.address.to_string(),
+                "the other side does not answer",
+                cause,
+                "run `outrigger-bench stream --listen` of the same release there",
+            )
         };
         self.interrupts.check().err().unwrap_or_else(peer_error)
     }
@@ -141,13 +143,13 @@ fn connect(
         }
     }
     let tried: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-    Err(Error::Peer {
-        address: tried.join(", "),
-        what: "the other side cannot be reached",
-        cause: causes.join(", "),
-        advice: "run `outrigger-bench stream --listen` there, and check the firewalls between \
+    Err(Error::peer(
+        tried.join(", "),
+        "the other side cannot be reached",
+        causes.join(", "),
+        "run `outrigger-bench stream --listen` there, and check the firewalls between \
                  the hosts",
-    })
+    ))
 }
 
 #[cfg(test)]

@@ -11,9 +11,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use lsm_tree::{AbstractTree, AnyTree, Config, SequenceNumberCounter};
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_node::error::Error;
 use outrigger_replica::store::kv::{ClientId, Op, Write};
 use outrigger_replica::store::{Replay, StateStore};
+use outrigger_server::Error;
 use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};
 use outrigger_wal::{LogId, Lsn, RunningHash};
 
@@ -126,7 +126,7 @@ pub(super) fn into_lsm_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
         pair.interrupts.check()?;
         with_dir(&dir, || {
             let store = LsmStore::open(&dir, LsmOptions::default());
-            let store = store.map_err(|error| Error::Store { dir: dir.clone(), error })?;
+            let store = store.map_err(|error| Error::at(&dir, error))?;
             log.replay(&store, workers)
         })
     };

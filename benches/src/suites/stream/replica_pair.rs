@@ -10,11 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
-use outrigger_node::error::Error;
 use outrigger_node::process;
 use outrigger_replica::runtime::{Replica, Status};
-use outrigger_server::launcher::ChildProcess;
-use outrigger_server::launcher::MemorySampler;
+use outrigger_server::Error;
+use outrigger_server::launcher::{ChildProcess, MemorySampler};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Compress, Epoch};
 use parking_lot::Mutex;
@@ -208,7 +207,7 @@ impl ReplicaPair {
         let Self { primary, mirror, child, scratch, .. } = self;
         let closed = primary.close();
         let dir = scratch.path().join("primary");
-        closed.map_err(|error| Error::Replica { dir, error })?;
+        closed.map_err(|error| Error::at(dir, error))?;
         drop(mirror);
         if let Some((runtime, mut process)) = child {
             runtime.block_on(process.stop())?;

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_net::transport::tls::Tls;
-use outrigger_node::error::Error;
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica, ReplicaOptions};
 use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError};
+use outrigger_server::Error;
 use outrigger_wal::format::Record;
 use outrigger_wal::{ClusterId, Compress, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
@@ -58,7 +58,7 @@ pub(super) fn open_with(
     store: Arc<dyn StateStore>,
     change: impl FnOnce(&mut ReplicaOptions),
 ) -> Result<Replica, Error> {
-    let failed = |error| Error::Replica { dir: home.to_owned(), error };
+    let failed = |error| Error::at(home, error);
     let identity = Identity {
         cluster: ClusterId(0x0bec),
         shard: ShardId(0),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use outrigger_wal::Wal;
 
 use super::fixture::Fixture;

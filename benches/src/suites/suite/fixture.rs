@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use outrigger_wal::{Lsn, Wal, WalOptions};
 use tokio::runtime::{Builder, Runtime};
 
@@ -45,10 +45,8 @@ impl Fixture {
         let device = Device::new(scratch.path(), RAW_BYTES)?;
         let folder = scratch.path().join("wal");
         let wal = Wal::open(&folder, &wal_options()).map_err(|error| Error::log(&folder, error))?;
-        let runtime = Builder::new_current_thread().build().map_err(|cause| Error::System {
-            what: "cannot create a runtime",
-            cause,
-            advice: "check the limit of memory",
+        let runtime = Builder::new_current_thread().build().map_err(|cause| {
+            Error::system("cannot create a runtime", cause, "check the limit of memory")
         })?;
         let fixture = Self { interrupts, device, wal, runtime, rounds, scratch };
         fixture.fill(WARM_BYTES)?;

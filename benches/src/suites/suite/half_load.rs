@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 
 use super::fixture::Fixture;
 use super::in_flight::closed_loop;
@@ -113,11 +113,8 @@ fn baseline_p99(
         let ended: std::io::Result<bool> = writer
             .join()
             .unwrap_or_else(|_| Err(std::io::Error::other("a writing thread panicked")));
-        let is_known = ended.map_err(|cause| Error::System {
-            what: "cannot write the raw file",
-            cause,
-            advice: "check the disk",
-        })?;
+        let is_known = ended
+            .map_err(|cause| Error::system("cannot write the raw file", cause, "check the disk"))?;
         Ok(is_known.then_some(measured?.stats().p99_us))
     })
 }

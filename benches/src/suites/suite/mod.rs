@@ -23,8 +23,8 @@ mod size;
 use std::path::PathBuf;
 
 use fixture::Fixture;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_server::output::print_error;
+use outrigger_server::{Error, Verdict};
 
 use crate::suites::row::{ResultTable, Row};
 

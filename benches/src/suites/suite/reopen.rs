@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Instant;
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use outrigger_wal::{Lsn, Wal};
 
 use super::fixture::{BULK_BYTES, Fixture, fill, wal_options};

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use rustix::fs::{Advice, fadvise};
 
 use super::fixture::{Fixture, fill};

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use outrigger_node::error::Error;
+use outrigger_server::Error;
 use outrigger_wal::{Lsn, Wal, WalOptions};
 
 use super::fixture::{Fixture, wait_for_segment, wal_options};

@@ -1,25 +1,17 @@
-//! The state of a cluster, as its coordinator sees it, and its encoding.
+//! The state of a cluster, as its coordinator sees it.
 
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
-use outrigger_net::frame::MAX_REPLICAS;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use serde::{Deserialize, Serialize};
 
-use super::caveat::{Caveat, put_caveats, take_caveats};
-use super::votes::{VoteState, put_votes, take_votes};
-use super::{MAX_TEXT_BYTES, SHARDS, TEXT, pairs, put_text};
-use crate::agent::{ProcessState, put_process, take_process};
-use crate::catalog::rows::{self, HOST_BYTES, HOSTS, INSTANCE_BYTES, INSTANCES};
-use crate::catalog::state::{MAX_SHARDS, SegmentStatus};
-use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance, MAX_HOSTS, MAX_INSTANCES};
-
-const REPLICAS: &str = "the number of replicas";
-const STATUS_TEXT: &str = "a status text";
-const SHARD_BYTES: usize = 81;
-const REPLICA_BYTES: usize = 55;
+use super::caveat::Caveat;
+use super::votes::VoteState;
+use crate::agent::ProcessState;
+use crate::catalog::state::SegmentStatus;
+use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
 
 /// The state of a cluster.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterState {
     /// The cluster.
     pub cluster: ClusterId,
@@ -31,7 +23,7 @@ pub struct ClusterState {
     pub shards: Vec<ShardState>,
     /// Its hosts.
     pub hosts: Vec<HostState>,
-    /// Its voters; empty for a coordinator without agents. [`Self::vote_count`] counts them.
+    /// Its voters. [`Self::vote_count`] counts them.
     pub votes: Vec<VoteState>,
     /// What the coordinator cannot prove about its replicas.
     pub caveats: Vec<Caveat>,
@@ -44,7 +36,7 @@ pub struct ClusterState {
 }
 
 /// The state of a host.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HostState {
     /// Its row in the catalog.
     pub host: Host,
@@ -55,7 +47,7 @@ pub struct HostState {
 }
 
 /// The state of an instance.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InstanceState {
     /// Its number.
     pub dbid: Dbid,
@@ -83,7 +75,7 @@ impl InstanceState {
 }
 
 /// The state of a shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardState {
     /// The shard.
     pub shard: ShardId,
@@ -106,7 +98,7 @@ pub struct ShardState {
 }
 
 /// The condition of an instance, as failure detection sees it.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum InstanceCondition {
     /// Failure detection has found no problem.
@@ -119,7 +111,7 @@ pub enum InstanceCondition {
 }
 
 /// The condition of a shard.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ShardCondition {
     /// The coordinator is not changing it.
@@ -132,7 +124,7 @@ pub enum ShardCondition {
 }
 
 /// The role of a replica.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ReplicaRole {
     /// The primary.
@@ -142,7 +134,7 @@ pub enum ReplicaRole {
 }
 
 /// The state of a replica. Reachable replicas report their LSNs at least once a second.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaState {
     /// Its instance.
     pub instance: InstanceId,
@@ -168,158 +160,4 @@ pub struct ReplicaState {
     /// log grows as it did lately. `None`: no limit is in sight, or no log is retained for it
     /// alone.
     pub slot_left_ms: Option<u64>,
-}
-
-pub(super) fn put_state(put: &mut FieldWriter, state: &ClusterState) {
-    put.u128(state.cluster.0);
-    put.u64(state.coordinator_epoch);
-    rows::put_run_state(put, &state.run_state);
-    put.list(SHARDS, MAX_SHARDS, &state.shards, put_shard);
-    put.list(HOSTS, MAX_HOSTS, &state.hosts, |put, host| {
-        rows::put_host(put, &host.host);
-        put.flag(host.agent_connected);
-        put.option(host.refusal.as_deref(), put_text);
-    });
-    put_votes(put, &state.votes);
-    put_caveats(put, &state.caveats);
-    put.list(INSTANCES, MAX_INSTANCES, &state.instances, put_instance);
-    rows::put_settings(put, pairs(&state.settings));
-    put.option(state.expansion_progress, |put, (moved, planned)| {
-        put.u32(moved);
-        put.u32(planned);
-    });
-}
-
-pub(super) fn take_state(take: &mut FieldReader<'_>) -> Result<ClusterState, CodecError> {
-    Ok(ClusterState {
-        cluster: take.cluster()?,
-        coordinator_epoch: take.u64()?,
-        run_state: rows::take_run_state(take)?,
-        shards: take.list(SHARDS, MAX_SHARDS, SHARD_BYTES, take_shard)?,
-        hosts: take.list(HOSTS, MAX_HOSTS, HOST_BYTES, |take| {
-            Ok(HostState {
-                host: rows::take_host(take)?,
-                agent_connected: take.flag()?,
-                refusal: take.option(|take| take.text(TEXT, MAX_TEXT_BYTES))?,
-            })
-        })?,
-        votes: take_votes(take)?,
-        caveats: take_caveats(take)?,
-        instances: take.list(INSTANCES, MAX_INSTANCES, INSTANCE_BYTES, take_instance)?,
-        settings: rows::take_settings(take)?,
-        expansion_progress: take.option(|take| Ok((take.u32()?, take.u32()?)))?,
-    })
-}
-
-fn put_instance(put: &mut FieldWriter, instance: &InstanceState) {
-    put.u16(instance.dbid.0);
-    rows::put_instance(put, &instance.row);
-    put.option(instance.segment_status, |put, segment_status| {
-        put.flag(segment_status.role == 'p');
-        put.flag(segment_status.mode == 's');
-        put.flag(segment_status.status == 'u');
-    });
-    put.option(instance.process.as_ref(), put_process);
-    put.u8(match instance.condition {
-        InstanceCondition::Other => 1,
-        InstanceCondition::Suspect => 2,
-        InstanceCondition::Dead => 3,
-    });
-    put_status_text(put, &instance.health_text);
-    put.addresses(&instance.unreachable_addresses);
-}
-
-fn take_instance(take: &mut FieldReader<'_>) -> Result<InstanceState, CodecError> {
-    Ok(InstanceState {
-        dbid: Dbid(take.u16()?),
-        row: rows::take_instance(take)?,
-        segment_status: take.option(|take| {
-            Ok(SegmentStatus {
-                role: if take.flag()? { 'p' } else { 'm' },
-                mode: if take.flag()? { 's' } else { 'n' },
-                status: if take.flag()? { 'u' } else { 'd' },
-            })
-        })?,
-        process: take.option(take_process)?,
-        condition: match take.u8()? {
-            1 => InstanceCondition::Other,
-            2 => InstanceCondition::Suspect,
-            3 => InstanceCondition::Dead,
-            _ => return Err(CodecError::Malformed { what: "an unknown condition" }),
-        },
-        health_text: take.text(STATUS_TEXT, MAX_TEXT_BYTES)?,
-        unreachable_addresses: take.addresses()?,
-    })
-}
-
-fn put_status_text(put: &mut FieldWriter, text: &str) {
-    put_text(put, text);
-}
-
-pub(super) fn put_shard(put: &mut FieldWriter, shard: &ShardState) {
-    put.i32(shard.shard.0);
-    put.u128(shard.log.0);
-    put.u64(shard.segment_bytes);
-    put.u64(shard.version.0);
-    put.epoch(shard.epoch);
-    put.u128(shard.primary.0);
-    put.list(REPLICAS, MAX_REPLICAS, &shard.replicas, |put, replica| {
-        put.u128(replica.instance.0);
-        put.u8(match replica.role {
-            ReplicaRole::Primary => 1,
-            ReplicaRole::Mirror => 2,
-        });
-        put.flag(replica.in_sync);
-        put.flag(replica.excluded);
-        put.flag(replica.is_reachable);
-        put.u64(replica.durable.0);
-        put.u64(replica.commit.0);
-        put.u64(replica.applied.0);
-        put.u64(replica.lag_bytes);
-        put.option(replica.slot_left_ms, FieldWriter::u64);
-        put.addresses(&replica.addresses);
-    });
-    put.u8(match shard.condition {
-        ShardCondition::Steady => 1,
-        ShardCondition::Changing => 2,
-        ShardCondition::DoubleFault => 3,
-    });
-    put_status_text(put, &shard.note);
-}
-
-pub(super) fn take_shard(take: &mut FieldReader<'_>) -> Result<ShardState, CodecError> {
-    Ok(ShardState {
-        shard: take.shard()?,
-        log: take.log()?,
-        segment_bytes: take.u64()?,
-        version: take.version()?,
-        epoch: take.epoch()?,
-        primary: take.instance()?,
-        replicas: take.list(REPLICAS, MAX_REPLICAS, REPLICA_BYTES, |take| {
-            Ok(ReplicaState {
-                instance: take.instance()?,
-                role: match take.u8()? {
-                    1 => ReplicaRole::Primary,
-                    2 => ReplicaRole::Mirror,
-                    _ => return Err(CodecError::Malformed { what: "an unknown role" }),
-                },
-                in_sync: take.flag()?,
-                excluded: take.flag()?,
-                is_reachable: take.flag()?,
-                durable: take.lsn()?,
-                commit: take.lsn()?,
-                applied: take.lsn()?,
-                lag_bytes: take.u64()?,
-                slot_left_ms: take.option(FieldReader::u64)?,
-                addresses: take.addresses()?,
-            })
-        })?,
-        condition: match take.u8()? {
-            1 => ShardCondition::Steady,
-            2 => ShardCondition::Changing,
-            3 => ShardCondition::DoubleFault,
-            _ => return Err(CodecError::Malformed { what: "an unknown condition" }),
-        },
-        note: take.text(STATUS_TEXT, MAX_TEXT_BYTES)?,
-    })
 }

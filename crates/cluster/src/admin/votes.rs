@@ -1,17 +1,13 @@
-//! The voters in the state of a cluster, and their encoding.
+//! The voters in the state of a cluster.
 
 use std::fmt;
 
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
-use outrigger_replica::config::voters::MAX_VOTERS;
+use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, NAME};
-use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
-
-const VOTERS: &str = "the number of voters";
+use super::ClusterState;
 
 /// The state of a voter.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VoteState {
     /// Its host; the address of its agent if the catalog has no such host.
     pub host: String,
@@ -20,7 +16,7 @@ pub struct VoteState {
 }
 
 /// Whether a voter votes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VoteStatus {
     /// It votes.
     Voting,
@@ -73,28 +69,4 @@ impl ClusterState {
     pub fn vote_count(&self) -> VoteCount {
         self.votes.iter().map(|vote| vote.status).collect()
     }
-}
-
-pub(super) fn put_votes(put: &mut FieldWriter, votes: &[VoteState]) {
-    put.list(VOTERS, 2 * MAX_VOTERS, votes, |put, vote| {
-        put.text(NAME, MAX_ROW_TEXT_BYTES, &vote.host);
-        put.u8(match vote.status {
-            VoteStatus::Voting => 1,
-            VoteStatus::Unreachable => 2,
-            VoteStatus::Lost => 3,
-        });
-    });
-}
-
-pub(super) fn take_votes(take: &mut FieldReader<'_>) -> Result<Vec<VoteState>, CodecError> {
-    take.list(VOTERS, 2 * MAX_VOTERS, 3, |take| {
-        let host = take.text(NAME, MAX_ROW_TEXT_BYTES)?;
-        let status = match take.u8()? {
-            1 => VoteStatus::Voting,
-            2 => VoteStatus::Unreachable,
-            3 => VoteStatus::Lost,
-            _ => return Err(CodecError::Malformed { what: "an unknown status of a vote" }),
-        };
-        Ok(VoteState { host, status })
-    })
 }

@@ -1,34 +1,22 @@
 //! The end of a host's certificate, as its agent reports it.
 
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use serde::{Deserialize, Serialize};
 
-use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
-
-const NAME: &str = "the name in a certificate";
 /// The last second of the year 9999. Later times have no date.
 const MAX_UTC_SECONDS: u64 = 253_402_300_799;
 
 /// The end of the certificate that limits a host's identity.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CertificateEnd {
     /// The time, in seconds UTC.
+    #[serde(deserialize_with = "utc_seconds")]
     pub at_seconds: u64,
     /// The name in the certificate: the host's, or its authority's.
     pub name: String,
 }
 
-impl CertificateEnd {
-    pub(crate) fn put(&self, put: &mut FieldWriter) {
-        put.u64(self.at_seconds);
-        put.truncated_text(NAME, MAX_ROW_TEXT_BYTES, &self.name);
-    }
-
-    pub(crate) fn take(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
-        Ok(Self { at_seconds: take_seconds(take)?, name: take.text(NAME, MAX_ROW_TEXT_BYTES)? })
-    }
-}
-
-pub(crate) fn take_seconds(take: &mut FieldReader<'_>) -> Result<u64, CodecError> {
-    let seconds = Some(take.u64()?).filter(|seconds| *seconds <= MAX_UTC_SECONDS);
-    seconds.ok_or(CodecError::Malformed { what: "a time after the year 9999" })
+/// Reads a time that can be shown as a date.
+pub(crate) fn utc_seconds<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    let seconds = Some(u64::deserialize(from)?).filter(|seconds| *seconds <= MAX_UTC_SECONDS);
+    seconds.ok_or_else(|| serde::de::Error::custom("a time after the year 9999"))
 }

@@ -1,25 +1,21 @@
-//! Requests to an agent and its responses: the bodies of
-//! [`Request`](outrigger_net::message::Message::Request) and
-//! [`Response`](outrigger_net::message::Message::Response) on a connection to an agent.
-//!
-//! Layout, little-endian: version `u8` (2), kind `u8`, fields. Decoding accepts any input without a
-//! panic, and each value has one encoding. [`super::Agent`] handles the requests.
+//! Requests to an agent, and its responses. [`super::Agent`] handles them.
 
 use bytes::Bytes;
-use outrigger_net::codec::CodecError;
+use outrigger_net::derive_encoding;
+use outrigger_net::rpc::{Call, Service};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::Denial;
 use outrigger_replica::control::Identity;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
+use serde::{Deserialize, Serialize};
 
 use super::certificate::CertificateEnd;
-use super::codec;
 use super::network_view::NetworkView;
 use crate::catalog::tables::{Dbid, DesiredState};
 
 /// A request to an agent.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AgentRequest {
     /// Claim the agent for a cluster. An agent belongs to one cluster, for good.
@@ -73,11 +69,6 @@ pub enum AgentRequest {
     /// Return the state of this host's voter in [`AgentResponse::Voted`]; empty if it has none that
     /// works. Nothing changes.
     ReadVoter,
-    /// Pass a message to this host's voter.
-    Vote {
-        /// The message.
-        body: Bytes,
-    },
     /// Return the agent's persistent state and the contents of the instances' control files. A
     /// catalog recovery needs them. Nothing changes.
     Inspect,
@@ -105,7 +96,7 @@ pub enum AgentRequest {
 }
 
 /// The specification of an instance: what it is, and what state it should be in.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InstanceSpec {
     /// Its shard; -1 for a coordinator or standby.
     pub shard: ShardId,
@@ -139,7 +130,7 @@ pub struct InstanceSpec {
 }
 
 /// The state of an instance's process, as its agent sees it.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub enum ProcessState {
     /// It does not run.
     #[default]
@@ -172,7 +163,7 @@ pub enum ProcessState {
 }
 
 /// Why the process of an instance ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ExitCause {
     /// It ended without an error.
@@ -197,7 +188,7 @@ impl ExitCause {
 }
 
 /// The status of an instance, as its agent sees it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InstanceStatus {
     /// Its number.
     pub dbid: Dbid,
@@ -212,7 +203,7 @@ pub struct InstanceStatus {
 }
 
 /// A catalog backup that a coordinator has stored at the agent.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
 pub struct StoredCatalogBackup {
     /// The epoch of that coordinator.
     pub coordinator_epoch: u64,
@@ -223,7 +214,7 @@ pub struct StoredCatalogBackup {
 }
 
 /// The state in an instance's control file.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ControlState {
     /// Its identity.
     pub identity: Identity,
@@ -242,7 +233,7 @@ pub struct ControlState {
 }
 
 /// The state of an instance's data directory.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum DataDirState {
     /// It does not exist, or is empty.
     Empty,
@@ -256,7 +247,7 @@ pub enum DataDirState {
 }
 
 /// An instance, with everything that its host knows about it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InstanceInventory {
     /// Its number.
     pub dbid: Dbid,
@@ -269,7 +260,7 @@ pub struct InstanceInventory {
 }
 
 /// A response of an agent.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AgentResponse {
     /// The request was refused, and has changed nothing.
@@ -282,9 +273,9 @@ pub enum AgentResponse {
     },
     /// The end of the host's certificate; `None` without TLS.
     Certificate(Option<CertificateEnd>),
-    /// The answer of the voter.
+    /// The state of the voter.
     Voted {
-        /// The message.
+        /// The encoded `Acceptor`.
         body: Bytes,
     },
     /// The result of a check of the data directories.
@@ -322,52 +313,34 @@ pub enum AgentResponse {
     },
 }
 
-impl AgentRequest {
-    /// Returns whether the request only tells who the agent is and what it has. An agent answers
-    /// such a request on a connection that does not name it.
-    #[must_use]
-    pub const fn is_discovery(&self) -> bool {
-        matches!(
-            self,
-            Self::Watch { .. }
-                | Self::Inspect
-                | Self::ReadVoter
-                | Self::SurveyNetwork { .. }
-                | Self::CheckNewDirs { .. }
-        )
-    }
+derive_encoding!(AgentRequest, AgentResponse);
 
-    /// Encodes the request.
-    ///
-    /// # Errors
-    /// A field is too long.
-    pub fn encode(&self) -> Result<Bytes, CodecError> {
-        codec::encode_request(self)
-    }
+impl Call for AgentRequest {
+    type Response = AgentResponse;
 
-    /// Decodes a request.
-    ///
-    /// # Errors
-    /// The bytes are malformed, or have another version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        codec::decode_request(bytes)
-    }
-}
+    const SERVICES: &'static [Service] = &[
+        Service::AgentStatus,
+        Service::AgentVoter,
+        Service::AgentSurvey,
+        Service::AgentOrders,
+        Service::AgentAdmin,
+    ];
 
-impl AgentResponse {
-    /// Encodes the response.
-    ///
-    /// # Errors
-    /// A field is too long.
-    pub fn encode(&self) -> Result<Bytes, CodecError> {
-        codec::encode_response(self)
-    }
-
-    /// Decodes a response.
-    ///
-    /// # Errors
-    /// The bytes are malformed, or have another version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        codec::decode_response(bytes)
+    fn service(&self) -> Service {
+        match self {
+            Self::Watch { .. } => Service::AgentStatus,
+            Self::ReadVoter => Service::AgentVoter,
+            Self::Inspect | Self::SurveyNetwork { .. } | Self::CheckNewDirs { .. } => {
+                Service::AgentSurvey
+            }
+            // A coordinator also claims the agent of a machine that was replaced.
+            Self::Claim { .. }
+            | Self::CreateVoter { .. }
+            | Self::SetDesiredStates { .. }
+            | Self::CheckDataDirs
+            | Self::LogEvent { .. }
+            | Self::Certificate => Service::AgentOrders,
+            Self::SetRunning { .. } | Self::Forget { .. } => Service::AgentAdmin,
+        }
     }
 }

@@ -22,19 +22,18 @@
 //! - `certificate`: the end of the host's certificate
 
 pub(crate) mod certificate;
-mod codec;
 pub mod message;
 mod network_view;
 
 use std::collections::BTreeMap;
 
+use outrigger_net::derive_encoding;
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
+use serde::{Deserialize, Serialize};
 
 use crate::catalog::tables::{Dbid, DesiredState};
 
-pub use codec::VERSION;
-pub(crate) use codec::{put_process, take_process};
 pub use message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
     InstanceSpec, InstanceStatus, ProcessState, StoredCatalogBackup,
@@ -54,7 +53,7 @@ pub const fn is_plausible_epoch(known: u64, claimed: u64) -> bool {
 }
 
 /// The persistent state of an agent.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct AgentState {
     /// The cluster that claimed the agent; nil if none did yet.
     pub cluster: ClusterId,
@@ -248,24 +247,6 @@ impl Agent {
         self.state.cluster = cluster;
     }
 
-    /// Encodes the persistent state.
-    ///
-    /// # Errors
-    /// A field is too long.
-    pub fn encode_state(
-        state: &AgentState,
-    ) -> Result<bytes::Bytes, outrigger_net::codec::CodecError> {
-        codec::encode_state(state)
-    }
-
-    /// Decodes a persistent state.
-    ///
-    /// # Errors
-    /// The bytes are malformed.
-    pub fn decode_state(bytes: &[u8]) -> Result<AgentState, outrigger_net::codec::CodecError> {
-        codec::decode_state(bytes)
-    }
-
     /// Starts the agent. `found` lists the running processes of its instances. The others that
     /// should run are started.
     pub fn start(&mut self, found: &[(Dbid, u32)], out: &mut Vec<Action>) {
@@ -421,9 +402,7 @@ impl Agent {
                 }
             }
             AgentRequest::Watch { known_generation: seen } => self.watchers.push((op, seen)),
-            AgentRequest::CreateVoter { .. }
-            | AgentRequest::ReadVoter
-            | AgentRequest::Vote { .. } => {
+            AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter => {
                 // The driver handles these requests itself, since it has the voter's file.
                 let text = "this agent has no voter".to_owned();
                 out.push(Action::Respond { op, response: AgentResponse::Denied(text.into()) });
@@ -730,3 +709,5 @@ impl DesiredState {
         matches!(self, Self::New | Self::Up)
     }
 }
+
+derive_encoding!(AgentState);

@@ -3,24 +3,20 @@
 //! It holds the catalog's rows without configurations and history. If the catalog is lost,
 //! [`crate::catalog_recovery`] takes hosts, locations, preferred roles, settings and the bucket map
 //! from it. The configurations come from the instances, which have newer ones. [`crate::agent`]
-//! stores the backup. Decoding is total.
+//! stores the backup.
 
 use bytes::Bytes;
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
-use outrigger_replica::config::voters::MAX_VOTERS;
-use outrigger_wal::Lsn;
+use outrigger_net::codec::CodecError;
+use outrigger_net::rpc::{self, Encoding};
+use serde::{Deserialize, Serialize};
 
-use super::image;
 use super::state::CatalogState;
 
-const VERSION: u8 = 1;
-const VOTERS: &str = "the number of voters";
-const IMAGE: &str = "the rows of a catalog backup";
 /// Maximum size of an encoded backup, in bytes.
 pub const MAX_BACKUP_BYTES: usize = 256 << 10;
 
 /// The rows of a catalog, and the voters for its configuration.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct CatalogBackup {
     /// Addresses of the voters' agents, in the order of the voter list.
     pub voters: Vec<Vec<String>>,
@@ -44,29 +40,20 @@ impl CatalogBackup {
         };
         Self { voters: voters.to_vec(), rows }
     }
+}
 
-    /// Encodes the backup.
-    ///
-    /// # Errors
-    /// Fails if the backup exceeds [`MAX_BACKUP_BYTES`] or another limit.
-    pub fn encode(&self) -> Result<Bytes, CodecError> {
-        let mut put = FieldWriter::versioned(VERSION);
-        put.list(VOTERS, MAX_VOTERS, &self.voters, |put, addresses| put.addresses(addresses));
-        let image = image::encode(&self.rows, Lsn::ZERO)?;
-        put.bytes(IMAGE, MAX_BACKUP_BYTES, &image);
-        put.finish()
+impl Encoding for CatalogBackup {
+    fn encode(&self) -> Result<Bytes, CodecError> {
+        let bytes = rpc::encode_compressed(self)?;
+        let (found, cap) = (bytes.len(), MAX_BACKUP_BYTES);
+        if found > cap {
+            Err(CodecError::TooLong { what: "a backup", found, cap })
+        } else {
+            Ok(bytes)
+        }
     }
 
-    /// Decodes a backup.
-    ///
-    /// # Errors
-    /// Fails on malformed bytes and on another version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut take = FieldReader::versioned(bytes, VERSION)?;
-        let voters = take.list(VOTERS, MAX_VOTERS, 2, FieldReader::addresses)?;
-        let image = take.bytes(IMAGE, MAX_BACKUP_BYTES)?;
-        take.expect_end()?;
-        let (rows, _) = image::decode(&image)?;
-        Ok(Self { voters, rows })
+    fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+        rpc::decode_compressed(bytes)
     }
 }

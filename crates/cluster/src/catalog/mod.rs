@@ -18,12 +18,12 @@ mod backup;
 mod image;
 mod partition_map;
 pub mod record;
-pub(crate) mod rows;
 pub mod state;
 pub mod tables;
 
 use std::collections::VecDeque;
 
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::Error;
 use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, SlotStorage};
 use outrigger_replica::rules::Rules;
@@ -210,16 +210,7 @@ impl StateStore for Catalog {
         if inner.applied != Lsn::ZERO || inner.state != CatalogState::default() {
             return Err(StoreError::NotEmpty { applied: inner.applied });
         }
-        let mut state = CatalogState::default();
-        let mut last_key = None;
-        for pair in pairs {
-            let pair = pair?;
-            if last_key.as_ref().is_some_and(|last| *last >= pair.0) {
-                return Err(StoreError::PairOrder);
-            }
-            image::restore(&mut state, &pair)?;
-            last_key = Some(pair.0);
-        }
+        let state = image::restore(pairs)?;
         let body = image::encode(&state, at).map_err(other)?;
         // ORDER: durable as a whole before it becomes visible. A crash before that leaves the
         // catalog empty.

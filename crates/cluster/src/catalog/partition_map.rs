@@ -7,18 +7,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 use outrigger_wal::ShardId;
+use serde::{Deserialize, Serialize};
 
-use super::record::MAX_RESTORED_BYTES;
-use super::state::{CatalogError, CatalogState, MAX_SHARDS};
+use super::state::{CatalogError, CatalogState};
 use super::tables::Dbid;
 
-const SHARDS: &str = "the number of shards with rows";
-const VALUE: &str = "the encoded partition map";
-
 /// Distribution of rows over shards, in the encoding of the service that owns them.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartitionMap {
     /// Grows with each change.
     pub version: u64,
@@ -31,7 +27,7 @@ pub struct PartitionMap {
 }
 
 /// Progress of the moves that follow an expansion, in buckets of rows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MoveProgress {
     /// Buckets that their new shard serves.
     pub moved: u32,
@@ -44,29 +40,6 @@ impl PartitionMap {
     #[must_use]
     pub const fn first_version(epoch: u64) -> u64 {
         epoch.saturating_mul(1 << 32)
-    }
-
-    pub(crate) fn put(&self, put: &mut FieldWriter) {
-        put.u64(self.version);
-        let shards: Vec<_> = self.shards.iter().collect();
-        put.list(SHARDS, MAX_SHARDS, &shards, |put, shard| put.i32(shard.0));
-        put.option(self.moves, |put, moves| {
-            put.u32(moves.moved);
-            put.u32(moves.planned);
-        });
-        put.bytes(VALUE, MAX_RESTORED_BYTES, &self.value);
-    }
-
-    pub(crate) fn take(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
-        let version = take.u64()?;
-        let shards = take.list(SHARDS, MAX_SHARDS, 4, FieldReader::shard)?;
-        if !shards.is_sorted_by(|a, b| a < b) {
-            return Err(CodecError::Malformed { what: "a list is not in ascending order" });
-        }
-        let moves =
-            take.option(|take| Ok(MoveProgress { moved: take.u32()?, planned: take.u32()? }))?;
-        let value = take.bytes(VALUE, MAX_RESTORED_BYTES)?;
-        Ok(Self { version, shards: shards.into_iter().collect(), moves, value })
     }
 }
 

@@ -13,6 +13,7 @@ use outrigger_replica::config::register::{Conflict, DurableReport, Register};
 use outrigger_replica::rules::Rules;
 use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
+use serde::{Deserialize, Serialize};
 
 use super::partition_map::{MoveProgress, PartitionMap};
 use super::record::Change;
@@ -33,7 +34,7 @@ pub(crate) const LOSS_ACCEPTED_PREFIX: &str = "unproved.settled.";
 pub const MAX_SHARDS: usize = u16::MAX as usize;
 
 /// Catalog entry of one shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardEntry {
     /// Identity of the shard's log.
     pub log: LogId,
@@ -159,7 +160,7 @@ impl ShardEntry {
 }
 
 /// The applied state of the catalog.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct CatalogState {
     /// Identity of the cluster; `None` before it was created.
     pub cluster: Option<ClusterId>,
@@ -184,7 +185,7 @@ pub struct CatalogState {
 }
 
 /// Role, mode and status of an instance, as the WarehousePG tables show them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SegmentStatus {
     /// `p` for primary, `m` for mirror.
     pub role: char,

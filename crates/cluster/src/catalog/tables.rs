@@ -8,6 +8,7 @@
 use outrigger_net::codec::truncated;
 use outrigger_net::transport::split_address;
 use outrigger_wal::{InstanceId, ShardId};
+use serde::{Deserialize, Serialize};
 
 pub use crate::placement::Dbid;
 
@@ -27,13 +28,15 @@ pub(crate) fn truncate_text(mut text: String) -> String {
 }
 
 /// A machine, or any other unit that fails as a whole.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Host {
     /// Unique name.
     pub name: String,
     /// Addresses without ports, in order of preference.
+    #[serde(with = "outrigger_net::rpc::addresses")]
     pub addresses: Vec<String>,
     /// Addresses (`host:port`) of the host's agent, in order of preference.
+    #[serde(with = "outrigger_net::rpc::addresses")]
     pub agent_addresses: Vec<String>,
     /// Rack of the host, if known.
     pub rack: Option<String>,
@@ -44,7 +47,7 @@ pub struct Host {
 }
 
 /// The role that an instance was created for. A rebalance restores it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum PreferredRole {
     /// Primary.
     Primary,
@@ -53,7 +56,7 @@ pub enum PreferredRole {
 }
 
 /// Desired state of an instance's process.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
 pub enum DesiredState {
     /// Stopped.
     #[default]
@@ -70,7 +73,7 @@ pub enum DesiredState {
 }
 
 /// Method of a rebuild.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Rebuild {
     /// Compare hashes of key ranges, and copy only the ranges that differ.
     Differential,
@@ -79,7 +82,7 @@ pub enum Rebuild {
 }
 
 /// An instance: its location and desired state.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Instance {
     /// The shard that it serves.
     pub shard: ShardId,
@@ -90,6 +93,7 @@ pub struct Instance {
     /// Name of its host.
     pub host: String,
     /// Addresses (`host:port`) that it listens on, in order of preference.
+    #[serde(with = "outrigger_net::rpc::addresses")]
     pub addresses: Vec<String>,
     /// Its data directory.
     pub data_dir: String,
@@ -123,7 +127,7 @@ impl Instance {
 }
 
 /// History row: an event of an instance, or of the cluster (dbid 0).
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HistoryEntry {
     /// Time of the event, in microseconds UTC by the coordinator's clock. For information only.
     pub at: u64,
@@ -134,7 +138,7 @@ pub struct HistoryEntry {
 }
 
 /// Whether the cluster should be up.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub enum ClusterRunState {
     /// The cluster is being created. Its instances are not monitored yet.
     #[default]

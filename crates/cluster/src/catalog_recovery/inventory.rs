@@ -1,6 +1,7 @@
 //! Inventory of a cluster that has lost its catalog: backups on agents, control files of instances,
 //! and the voters' state.
 
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 

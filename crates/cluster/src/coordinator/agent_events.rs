@@ -1,6 +1,7 @@
 //! Connections and responses of agents.
 
 use bytes::Bytes;
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::DenialReason;
 
 use super::event::{Action, Event};

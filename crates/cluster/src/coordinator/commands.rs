@@ -1,10 +1,11 @@
 //! Requests of administrators and clients.
 //!
-//! Every request is authorized ([`crate::authorization`]). A promotion is refused while the primary
+//! A promotion is refused while the primary
 //! responds, and while it is too early to tell. Refusals name their reason.
 
 use bytes::Bytes;
 use outrigger_net::message::{Message, Role};
+use outrigger_net::rpc::{Call, Encoding, Principal, Service};
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::{Denial, DenialReason};
@@ -15,7 +16,6 @@ use super::event::{Action, Event};
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::admin::{Answer, LossPolicy, Request};
-use crate::authorization::{Command, Principal, is_allowed};
 use crate::catalog::{CatalogError, Change};
 
 impl Coordinator {
@@ -23,17 +23,18 @@ impl Coordinator {
         &mut self,
         requester: Requester,
         role: Role,
+        service: Service,
         body: &Bytes,
         out: &mut Vec<Action>,
     ) {
-        let request = match Request::decode(body) {
+        let request = match Request::decode_for(service, body) {
             Ok(request) => request,
             Err(error) => {
                 self.deny(requester, format!("cannot read the request: {error}"), out);
                 return;
             }
         };
-        if !is_allowed(Principal::claimed(role), &Command::Coordinator(&request)) {
+        if !service.permits(Principal::identify(None, role)) {
             self.deny(requester, "only an administrator may send this request".to_owned(), out);
             return;
         }

@@ -10,6 +10,7 @@
 
 use outrigger_net::heartbeat::InstancePhase;
 use outrigger_net::message::Message;
+use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::config::register::{Conflict, Initiator};
 use outrigger_wal::{InstanceId, ShardId};
@@ -154,8 +155,12 @@ impl Coordinator {
         for mirror in mirrors.iter().filter(|mirror| config.is_in_sync(**mirror)) {
             let health = self.detection.observation(*mirror).map(|seen| seen.health);
             if let Some(detect::Health::Dead { reason: detect::FailureReason::Disk, .. }) = health {
-                let body = detect::DiskVerdict(*mirror).encode();
-                self.send(link, Message::Request { op: 0, body }, out);
+                let body = detect::DiskVerdict(*mirror).encode().unwrap_or_default();
+                self.send(
+                    link,
+                    Message::Request { op: 0, service: Service::DiskVerdict, body },
+                    out,
+                );
             }
         }
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use outrigger_net::heartbeat::Heartbeat;
 use outrigger_net::message::{Envelope, Message, RefusalReason, Role};
+use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::core::LinkId;
@@ -30,8 +31,8 @@ impl Coordinator {
         let Peer { role, shard, instance, .. } = peer;
         match (role, message) {
             (_, Message::Keepalive) => {}
-            (_, Message::Request { op, body }) => {
-                self.handle_request(Requester { link, op }, role, &body, out);
+            (_, Message::Request { op, service, body }) => {
+                self.handle_request(Requester { link, op }, role, service, &body, out);
             }
             (Role::Instance, Message::ReadConfig { op }) => {
                 let config = self.catalog.config(shard);
@@ -194,7 +195,11 @@ impl Coordinator {
             let link = self.connections.to(ping.shard, ping.to).next();
             if let Some(link) = link {
                 let body = Bytes::copy_from_slice(&ping.encode());
-                self.send(link, Message::Request { op: ping.counter, body }, out);
+                self.send(
+                    link,
+                    Message::Request { op: ping.counter, service: Service::Heartbeat, body },
+                    out,
+                );
             }
         }
     }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use outrigger_net::message::Message;
+use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{InstanceId, ShardId};
@@ -39,7 +40,11 @@ impl Coordinator {
         }
         let request = heartbeat_request(instance, shard, 0, &self.catalog);
         let body = Bytes::copy_from_slice(&request.encode());
-        self.send(requester.link, Message::Request { op: CHECK_OP, body }, out);
+        self.send(
+            requester.link,
+            Message::Request { op: CHECK_OP, service: Service::Heartbeat, body },
+            out,
+        );
         self.mirror_removals.insert(shard, (requester, seen, new));
     }
 

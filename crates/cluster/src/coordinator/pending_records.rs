@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_wal::Micros;
 
@@ -72,7 +73,7 @@ impl Coordinator {
     }
 
     /// Handles the answer to [`AgentRequest::ReadVoter`]. An agent without a voter gets one.
-    pub(super) fn voter_read(&mut self, host: &str, body: &[u8], out: &mut Vec<Action>) {
+    pub(super) fn voter_read(&mut self, host: &str, body: &bytes::Bytes, out: &mut Vec<Action>) {
         let cluster = self.catalog.identity().cluster;
         let voter = Acceptor::decode(body).ok().filter(|voter| voter.cluster() == cluster);
         let id = voter.map(|voter| voter.id());

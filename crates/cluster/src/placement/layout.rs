@@ -5,6 +5,7 @@
 use std::fmt;
 
 use outrigger_wal::ShardId;
+use serde::{Deserialize, Serialize};
 
 /// The shard of the catalog. Its replicas are the coordinator and the standby.
 pub const CATALOG: ShardId = ShardId(-1);
@@ -50,7 +51,9 @@ pub enum Mirroring {
 }
 
 /// Number of an instance in the catalog.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize,
+)]
 pub struct Dbid(pub u16);
 
 /// Role of an instance in its shard.

@@ -286,8 +286,8 @@ impl Fleet {
         }
         self.world.op += 1;
         let op = self.world.op;
-        let body = request.encode().unwrap();
-        self.world.say(OPERATOR, Message::Request { op, body });
+
+        self.world.say(OPERATOR, super::request_message(op, request));
         self.carry_out();
         op
     }
@@ -469,7 +469,9 @@ impl Fleet {
             }
             // The coordinator checks whether a primary that removes a healthy mirror can hear it.
             Action::Send {
-                link, message: Message::Request { op: op @ u64::MAX, body }, ..
+                link,
+                message: Message::Request { op: op @ u64::MAX, body, .. },
+                ..
             } => {
                 let by = self.fakes.values().find(|fake| fake.link == Some(link) && !fake.quiet);
                 if let Some(by) = by.cloned() {

@@ -19,6 +19,7 @@ use outrigger_cluster::coordinator::{
 use outrigger_net::message::{
     Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
 };
+use outrigger_net::rpc::{Call, Encoding};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::Denial;
 use outrigger_replica::config::dual_slot_file::MemorySlots;
@@ -251,7 +252,7 @@ impl World {
         }
         self.op += 1;
         let op = self.op;
-        self.say(OPERATOR, Message::Request { op, body: request.encode().unwrap() });
+        self.say(OPERATOR, request_message(op, request));
         self.apply();
         self.answer(op).expect("an answer")
     }
@@ -327,4 +328,9 @@ pub(crate) fn hello(role: Role, from: InstanceId) -> Message {
         capabilities: Capabilities::CURRENT,
         history: History::default(),
     }
+}
+
+/// Returns the message that carries a request to the coordinator.
+pub(crate) fn request_message(op: u64, request: &Request) -> Message {
+    Message::Request { op, service: request.service(), body: request.encode().unwrap() }
 }

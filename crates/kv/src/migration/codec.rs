@@ -26,11 +26,6 @@ const TEXT: &str = "a text";
 /// Size of the smallest encoded row.
 const ROW_BYTES: usize = 5;
 
-/// Returns whether the body is a migration request.
-pub(crate) fn is_request(body: &[u8]) -> bool {
-    body.first() == Some(&MAGIC)
-}
-
 fn begin_message(kind: u8) -> FieldWriter {
     FieldWriter::with_head(&[MAGIC, VERSION, kind])
 }

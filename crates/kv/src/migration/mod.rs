@@ -50,7 +50,7 @@ use outrigger::store::kv::{MoveToken, OwnershipChange};
 use outrigger::wal::{Micros, ShardId};
 
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
-pub(crate) use codec::is_request;
+
 pub(crate) use handler::handle;
 pub(crate) use mover::Mover;
 

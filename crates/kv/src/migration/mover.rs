@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use outrigger::cluster::{MoveConditions, PartitionMap, PartitionMapWriter};
-use outrigger::rpc::RpcError;
+use outrigger::rpc::{RpcError, Service, Tls};
 use outrigger::wal::{Micros, ShardId};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -33,11 +33,11 @@ pub(crate) struct Mover {
 }
 
 impl Mover {
-    pub(crate) fn new(routes: RouteReceiver, writer: PartitionMapWriter) -> Self {
+    pub(crate) fn new(routes: RouteReceiver, writer: PartitionMapWriter, tls: Option<Tls>) -> Self {
         Self {
             routes,
             writer,
-            pool: ConnectionPool::default(),
+            pool: ConnectionPool::new(tls),
             started: Instant::now(),
             epoch: 0,
             steps: BucketMigration::new(0, 0),
@@ -177,7 +177,7 @@ impl Mover {
         let exchange = async {
             let connection =
                 self.pool.connection(routes.cluster, shard, route, Purpose::Migration).await?;
-            connection.request(body)?.wait().await
+            connection.request(Service::MoveRows, body)?.wait().await
         };
         let answer = timeout(REQUEST_TIMEOUT, exchange)
             .await

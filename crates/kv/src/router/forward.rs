@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::rpc::{RpcConnection, RpcError};
+use outrigger::rpc::{RpcConnection, RpcError, Service};
 use outrigger::wal::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -132,8 +132,10 @@ impl Router {
         if connection.pending_requests() >= MAX_PENDING_REQUESTS {
             return Some(Answer::Busy);
         }
-        let requests =
-            connection.request(body).map_err(|RpcError(reason)| wait.reason = reason).ok()?;
+        let requests = connection
+            .request(Service::Rows, body)
+            .map_err(|RpcError(reason)| wait.reason = reason)
+            .ok()?;
         match timeout_at(wait.deadline, requests.wait()).await {
             Ok(Ok(body)) => match Answer::decode(body) {
                 Ok(Answer::NotPrimary { .. }) => {

@@ -30,32 +30,33 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_connection::{ClientConnection, SMALL_BYTES};
 use outrigger::cluster::RoutedRequests;
-use outrigger::replica::ClientHandle;
-use outrigger::rpc::ConnectionId;
+use outrigger::replica::{ClientHandle, RequestHandler};
+use outrigger::rpc::{ConnectionId, Tls};
 use outrigger::wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use write_queue::RoutedRequest;
 
 use super::connection_pool::ConnectionPool;
 use super::protocol::{Answer, BucketOwners, Change, Request};
 use super::routes::{RouteReceiver, Routes};
 
-use write_queue::RoutedRequest;
-
 /// Passes the requests of clients to a router.
 pub(crate) struct RouterRequests(pub(crate) Arc<Router>);
 
-impl RoutedRequests for RouterRequests {
-    fn connected(&self, client: &ClientHandle) {
-        self.0.clients.lock().insert(client.id(), ClientConnection::new(client.clone()));
-    }
-
+impl RequestHandler for RouterRequests {
     fn request(&self, client: &ClientHandle, op: u64, body: Bytes) {
         let client = self.0.clients.lock().get(&client.id()).cloned();
         if let Some(client) = client {
             self.0.request(&client, op, body);
         }
+    }
+}
+
+impl RoutedRequests for RouterRequests {
+    fn connected(&self, client: &ClientHandle) {
+        self.0.clients.lock().insert(client.id(), ClientConnection::new(client.clone()));
     }
 
     fn disconnected(&self, client: ConnectionId) {
@@ -108,14 +109,18 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    pub(crate) fn new(options: RouterOptions, routes: RouteReceiver) -> Arc<Self> {
+    pub(crate) fn new(
+        options: RouterOptions,
+        routes: RouteReceiver,
+        tls: Option<Tls>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             options,
             routes,
             clients: Mutex::default(),
             pending_bytes: AtomicU64::new(0),
             page_permits: Semaphore::new(MAX_BUFFERED_PAGES),
-            pool: ConnectionPool::default(),
+            pool: ConnectionPool::new(tls),
         })
     }
 

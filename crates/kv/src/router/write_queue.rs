@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger::rpc::PendingResponse;
+use outrigger::rpc::{PendingResponse, Service};
 use outrigger::wal::ShardId;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
@@ -141,7 +141,7 @@ async fn send(
                 }
                 // If the connection has ended meanwhile, nothing was sent.
                 if let Some(connection) = connection
-                    && let Ok(response) = connection.request(request.body.clone())
+                    && let Ok(response) = connection.request(Service::Rows, request.body.clone())
                 {
                     let client = Arc::clone(client);
                     in_flight.spawn(wait_response(client, response, shard, number, request));

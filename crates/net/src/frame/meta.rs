@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::message::{
     Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
 };
+use crate::service::Service;
 
 /// Largest number of epochs that are sent; older ones are left out.
 pub const MAX_EPOCHS: usize = 256;
@@ -45,6 +46,7 @@ codes!(reasons: RefusalReason {
     6 = NoCommonVersion, 7 = UnknownFeature, 8 = NoCommonFormat, 9 = BlocksTooLarge,
     10 = StaleEpoch, 11 = EpochConflict, 12 = StaleVersion, 13 = StaleCoordinator,
     14 = UnexpectedMessage, 15 = Corrupt, 16 = NotReady, 17 = Denied,
+    18 = NoSuchService,
 });
 
 const fn role_code(role: Role) -> u8 {
@@ -223,7 +225,12 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
         Message::ReadIndex { last_read } | Message::ReadIndexAck { last_read } => {
             out.u64(*last_read)
         }
-        Message::Request { op, body } | Message::Response { op, body } => {
+        Message::Request { op, service, body } => {
+            out.u8(service.number());
+            put_before_body(out, *op, body.len());
+            out.slice(body);
+        }
+        Message::Response { op, body } => {
             put_before_body(out, *op, body.len());
             out.slice(body);
         }
@@ -308,7 +315,11 @@ fn take_message(kind: u8, reader: &mut FieldReader<'_>) -> Result<Message, Error
             applied: reader.lsn()?,
             truncated_to: reader.option(FieldReader::lsn)?,
         },
-        17 => Message::Request { op: reader.u64()?, body: reader.bytes(BODY, usize::MAX)? },
+        17 => Message::Request {
+            service: Service::from_number(reader.u8()?),
+            op: reader.u64()?,
+            body: reader.bytes(BODY, usize::MAX)?,
+        },
         RESPONSE => Message::Response { op: reader.u64()?, body: reader.bytes(BODY, usize::MAX)? },
         19 => Message::Join,
         20 => Message::Joined { durable: reader.lsn()? },

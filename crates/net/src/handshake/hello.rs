@@ -6,6 +6,7 @@
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use crate::message::{Capabilities, Envelope, Message, RefusalReason, Role};
+use crate::service::Naming;
 
 /// Smallest block limit that can be negotiated: a control block takes one page.
 pub const MIN_BLOCK_BYTES: u32 = 4096;
@@ -83,12 +84,15 @@ pub fn check_hello(
     negotiate(&local.capabilities, capabilities, blocks)
 }
 
-/// Returns whether a `Hello` names both a cluster and an instance. If [`check_hello`] has accepted
-/// it, they are those of this side.
+/// Returns what a `Hello` names. If [`check_hello`] has accepted it, the names are those of this
+/// side.
 #[must_use]
-pub fn is_named(envelope: &Envelope, hello: &Message) -> bool {
-    envelope.cluster != ClusterId::default()
-        && matches!(hello, Message::Hello { to, .. } if *to != InstanceId::default())
+pub fn naming(envelope: &Envelope, hello: &Message) -> Naming {
+    match hello {
+        _ if envelope.cluster == ClusterId::default() => Naming::Nothing,
+        Message::Hello { to, .. } if *to != InstanceId::default() => Naming::Instance,
+        _ => Naming::Cluster,
+    }
 }
 
 /// Checks the answer to `hello`, which was sent in the envelope `sent`.

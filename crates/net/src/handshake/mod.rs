@@ -12,4 +12,4 @@ mod compare;
 mod hello;
 
 pub use compare::{Divergence, RebuildReason, Verdict, compare, find_divergence};
-pub use hello::{LocalIdentity, MIN_BLOCK_BYTES, Negotiated, check_hello, check_welcome, is_named};
+pub use hello::{LocalIdentity, MIN_BLOCK_BYTES, Negotiated, check_hello, check_welcome, naming};

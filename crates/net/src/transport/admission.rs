@@ -28,7 +28,6 @@ pub(super) enum PeerClass {
 
 impl PeerClass {
     /// Returns the class by the certificate, whatever the peer states.
-    #[cfg(feature = "tls")]
     pub(super) const fn from_certificate(identity: &crate::peer_identity::PeerIdentity) -> Self {
         match identity {
             crate::peer_identity::PeerIdentity::Client(_) => Self::Client,

@@ -26,7 +26,6 @@ pub(super) async fn establish_and_run<W: ConnectionObserver>(
     observer: &W,
 ) -> Result<ConnectionEnd, Error> {
     prepare(&stream, &settings.tcp, &shared);
-    #[cfg(feature = "tls")]
     if let Some(tls) = &settings.tls {
         shared.disable_inline_sends();
         let secured = handshake_tls(tls, stream, side, settings, &shared, observer).await;
@@ -51,7 +50,6 @@ pub(super) async fn establish_and_run<W: ConnectionObserver>(
 }
 
 /// Performs the TLS handshake, until its deadline or an eviction.
-#[cfg(feature = "tls")]
 async fn handshake_tls<W: ConnectionObserver>(
     tls: &super::tls::Tls,
     stream: TcpStream,

@@ -28,7 +28,6 @@ mod path_failover;
 mod resolver;
 mod staggered_dial;
 mod tcp;
-#[cfg(feature = "tls")]
 pub mod tls;
 
 use std::sync::Arc;
@@ -93,7 +92,6 @@ pub struct TransportConfig {
     /// one replaces the oldest. Default 32.
     pub max_unidentified: usize,
     /// This side's certificates and the trusted ones. Default `None`: no encryption.
-    #[cfg(feature = "tls")]
     pub tls: Option<tls::Tls>,
 }
 
@@ -113,7 +111,6 @@ impl Default for TransportConfig {
             max_clients: 256,
             reserved_connections: 64,
             max_unidentified: 32,
-            #[cfg(feature = "tls")]
             tls: None,
         }
     }

@@ -355,7 +355,6 @@ impl Shared {
 
     /// Makes the task write all frames from now on: it encrypts them, and their order must be the
     /// same.
-    #[cfg(feature = "tls")]
     pub(super) fn disable_inline_sends(&self) {
         self.lock().socket = None;
     }

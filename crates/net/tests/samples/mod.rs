@@ -6,6 +6,7 @@ use outrigger_net::frame::encode;
 use outrigger_net::message::{
     Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
 };
+use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::{
     AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
 };
@@ -206,7 +207,10 @@ pub(crate) fn all() -> Vec<(&'static str, Message, Vec<Bytes>)> {
         plain("give_up", Message::StepDown { to: InstanceId(2), timeout_millis: 1_000 }),
         plain("ask", Message::ReadIndex { last_read: 7 }),
         plain("answer", Message::ReadIndexAck { last_read: u64::MAX }),
-        plain("request", Message::Request { op: 5, body: Bytes::from_static(b"get k") }),
+        plain(
+            "request",
+            Message::Request { op: 5, service: Service::Rows, body: Bytes::from_static(b"get k") },
+        ),
         plain("response", Message::Response { op: 5, body: Bytes::new() }),
     ]
 }

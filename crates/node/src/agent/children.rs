@@ -561,14 +561,9 @@ mod tests {
 
     #[test]
     fn a_rebuild_without_a_source_is_told_from_one_that_failed() {
-        let no_source = Error::NoSource { address: "h1:6000".to_owned(), cause: "down".to_owned() };
-        let taken_port = Error::Peer {
-            address: "h1:6000".to_owned(),
-            what: "cannot be bound",
-            cause: "in use".to_owned(),
-            advice: "free it",
-        };
-        let corrupt = Error::Partial("the store is corrupt".to_owned());
+        let no_source = Error::peer("h1:6000", "no base backup", "down", "");
+        let taken_port = Error::peer("h1:6000", "cannot be bound", "in use", "free it");
+        let corrupt = Error::new(crate::ErrorKind::InvalidData, "the store is corrupt");
         for (error, expected) in [
             (no_source, ExitCause::SourceUnavailable),
             (taken_port, ExitCause::Interrupted),

@@ -46,11 +46,11 @@ impl DataDirs {
         if self.roots.iter().any(|root| resolve(root).is_ok_and(|it| resolved.starts_with(it))) {
             return Ok(());
         }
-        Err(Error::Path {
-            path: dir.to_owned(),
-            cause: "is outside the `data_roots` of the agent".to_owned(),
-            advice: "choose a directory below them, or extend them in the agent's file",
-        })
+        Err(Error::path(
+            dir,
+            "is outside the `data_roots` of the agent",
+            "choose a directory below them, or extend them in the agent's file",
+        ))
     }
 
     /// Checks that an instance may be created or rebuilt in a directory.
@@ -130,7 +130,7 @@ fn overlaps(dir: &Path, other: &Path, what: &str) -> Error {
 }
 
 fn refusal(dir: &Path, cause: String) -> Error {
-    Error::Path { path: dir.to_owned(), cause, advice: "choose another directory" }
+    Error::path(dir, cause, "choose another directory")
 }
 
 /// Resolves the links in a path whose last parts may not exist yet. A dangling link is an error.

@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(config.advertise.len(), 2);
         assert_eq!(config.listen, config.advertise);
         assert_eq!(config.tls, Some("/etc/outrigger".into()));
-        let identity = config.identity.ok_or("no identity")?;
+        let identity = config.identity;
         assert_eq!(identity.instance, InstanceId(0xA));
         assert_eq!(identity.shard, 3);
         Ok(())
@@ -281,7 +281,7 @@ mod tests {
         let path = write(folder.path(), Dbid(1), ClusterId(0xC), &spec, &inherited())?;
         let config: crate::config::CoordinatorConfig = crate::config::read(&path)?;
         assert_eq!(config.voters, [["127.0.0.1:6900", "127.0.1.1:6900"]]);
-        assert_eq!(config.identity.ok_or("no identity")?.log, LogId(0xB));
+        assert_eq!(config.identity.log, LogId(0xB));
         Ok(())
     }
 }

@@ -9,24 +9,27 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, AgentState, Input};
-use outrigger_cluster::authorization::{Command, Principal, is_allowed};
-use outrigger_net::frame::{Limits, encode};
+use outrigger_cluster::catalog::tables::MAX_ROW_TEXT_BYTES;
+use outrigger_net::codec::truncated;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::agent_id;
-use outrigger_net::transport::{ConnectionId, Listener, Outbox, PeerEvent, TransportConfig};
+use outrigger_net::rpc::{ConnectionHandle, Naming, Reply, Services};
+use outrigger_net::transport::{ConnectionId, Listener, PeerEvent, TransportConfig};
+use outrigger_replica::config::voters::VoterRequest;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::AgentEvent;
 use super::restores::Restores;
-use crate::archive::{self, restore};
+use crate::ErrorKind;
+use crate::archive::restore::RestoreCall;
 use crate::config::AgentConfig;
 use crate::error::Error;
-use crate::machine_rpc::{self, MachineRequest};
+use crate::identity::Certificates;
+use crate::machine_rpc::MachineRequest;
 use crate::reserved_ports::ReservedPorts;
 
 /// A client with more unread bytes of answers is disconnected.
@@ -39,20 +42,25 @@ pub(super) struct AgentListener {
 }
 
 struct Shared {
-    events: UnboundedSender<AgentEvent>,
+    services: Services,
     connections: Mutex<BTreeMap<ConnectionId, ClientConnection>>,
-    /// For each pending request: its connection, and its number on that connection.
-    pending: Mutex<BTreeMap<u64, (ConnectionId, u64)>>,
-    last_op: AtomicU64,
-    restores: Mutex<Restores>,
+    pending: Arc<Mutex<PendingRequests>>,
     /// The agent's cluster and host; nil and empty until it is claimed.
     names: Mutex<(ClusterId, String)>,
 }
 
+/// The requests that wait for the agent's step function, by the number that it knows them by.
+#[derive(Default)]
+struct PendingRequests {
+    replies: BTreeMap<u64, Reply<AgentRequest>>,
+    last_op: u64,
+}
+
+#[derive(Clone)]
 struct ClientConnection {
-    outbox: Outbox,
-    hello: Option<Envelope>,
-    wanted: Wanted,
+    handle: ConnectionHandle,
+    /// The envelope of the answers and the names, once the client has greeted.
+    greeting: Option<(Envelope, Wanted)>,
 }
 
 /// The names in a `Hello`; nil where it left one out.
@@ -63,36 +71,22 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// Checks a message against the names of the agent. Each message is checked, because an agent
-    /// may be claimed while a connection is open.
-    fn check(
-        self,
-        cluster: ClusterId,
-        host: &str,
-        message: &Message,
-    ) -> Result<(), (RefusalReason, String)> {
-        if cluster == ClusterId::default() {
-            return Ok(());
-        }
+    /// Compares these names with those of the agent. An agent that is not claimed yet may become
+    /// whichever one is wanted.
+    fn check(self, cluster: ClusterId, host: &str) -> Result<Naming, (RefusalReason, String)> {
         let (has_cluster, has_agent) =
             (self.cluster != ClusterId::default(), self.agent != InstanceId::default());
-        let (reason, fault) = if has_cluster && self.cluster != cluster {
-            (RefusalReason::WrongCluster, format!("not to cluster {}", self.cluster))
-        } else if has_agent && self.agent != agent_id(host) {
-            (RefusalReason::WrongInstance, "not as the host that was named".to_owned())
-        } else {
-            let body = match message {
-                Message::Request { body, .. } if !(has_cluster && has_agent) => body,
-                _ => return Ok(()),
-            };
-            match AgentRequest::decode(body) {
-                Ok(request) if request.is_discovery() => return Ok(()),
-                // The request itself names the voter, which may have moved to another host.
-                Ok(AgentRequest::Vote { .. }) if has_cluster => return Ok(()),
-                _ => {
-                    (RefusalReason::WrongInstance, "and the connection does not name it".to_owned())
-                }
+        let (reason, fault) = match (has_cluster, has_agent) {
+            _ if cluster == ClusterId::default() => return Ok(Naming::Instance),
+            (true, _) if self.cluster != cluster => {
+                (RefusalReason::WrongCluster, format!("not to cluster {}", self.cluster))
             }
+            (_, true) if self.agent != agent_id(host) => {
+                (RefusalReason::WrongInstance, "not as the host that was named".to_owned())
+            }
+            (true, true) => return Ok(Naming::Instance),
+            (true, false) => return Ok(Naming::Cluster),
+            (false, _) => return Ok(Naming::Nothing),
         };
         Err((reason, format!("this agent belongs to cluster {cluster} as host {host:?}, {fault}")))
     }
@@ -106,32 +100,35 @@ impl AgentListener {
     pub(super) async fn open(
         config: &AgentConfig,
         state: &AgentState,
+        certificates: &Certificates,
         events: UnboundedSender<AgentEvent>,
     ) -> Result<Self, Error> {
         let addresses = &config.listen;
+        let pending = Arc::default();
         let shared = Arc::new(Shared {
-            restores: Mutex::new(Restores::new(config)),
+            services: services(config, certificates.clone(), events, Arc::clone(&pending)),
             names: Mutex::new((state.cluster, state.host.clone())),
-            events,
             connections: Mutex::default(),
-            pending: Mutex::default(),
-            last_op: AtomicU64::new(0),
+            pending,
         });
         let settings = TransportConfig {
             send_window_bytes: SEND_WINDOW_BYTES,
             max_clients: MAX_CONNECTIONS,
-            tls: crate::identity::process_tls(),
+            tls: certificates.tls().cloned(),
             ..TransportConfig::default()
         };
         let ports = ReservedPorts::reserve(addresses)?;
         let to = Arc::clone(&shared);
         let listener =
             Listener::bind_all(ports.bound(), settings, Arc::new(move |event| to.on_event(event)));
-        let listener = listener.await.map_err(|error| Error::Peer {
-            address: addresses.join(", "),
-            what: "cannot be listened on",
-            cause: error.to_string(),
-            advice: "stop the process that uses it, or choose another address",
+        let listener = listener.await.map_err(|error| {
+            Error::peer(
+                addresses.join(", "),
+                "cannot be listened on",
+                error,
+                "stop the process that uses it, or choose another address",
+            )
+            .with_kind(ErrorKind::InUse)
         })?;
         Ok(Self { listener, shared })
     }
@@ -148,207 +145,122 @@ impl AgentListener {
 
     /// Answers a request.
     pub(super) fn respond(&self, op: u64, response: &AgentResponse) {
-        let Some((id, asked)) = self.shared.pending.lock().remove(&op) else { return };
-        match response.encode() {
-            Ok(body) => self.shared.send(id, &Message::Response { op: asked, body }),
-            Err(error) => {
-                tracing::error!(%error, "an answer cannot be encoded; closing the connection");
-                self.shared.disconnect(id);
-            }
+        let reply = self.shared.pending.lock().replies.remove(&op);
+        if let Some(reply) = reply {
+            reply.send(response);
         }
     }
 }
 
+/// Returns the services of an agent. Sending an event fails only while the process exits.
+fn services(
+    config: &AgentConfig,
+    certificates: Certificates,
+    events: UnboundedSender<AgentEvent>,
+    pending: Arc<Mutex<PendingRequests>>,
+) -> Services {
+    let (votes, machine) = (events.clone(), events.clone());
+    let restores = Arc::new(Mutex::new(Restores::new(config)));
+    crate::release::serve(Services::default())
+        .serve(move |request: VoterRequest, reply| {
+            drop(votes.send(AgentEvent::Vote(request, reply)))
+        })
+        .serve(move |request: MachineRequest, reply| {
+            drop(machine.send(AgentEvent::Machine(request, reply)))
+        })
+        .serve(move |RestoreCall(job), reply| {
+            let restores = Arc::clone(&restores);
+            tokio::task::spawn_blocking(move || {
+                reply.send(&restores.lock().answer(job).map_err(|error| error.to_string()));
+            });
+        })
+        .serve(move |request, reply| match request {
+            AgentRequest::SurveyNetwork { names } => {
+                tokio::task::spawn_blocking(move || {
+                    reply.send(&AgentResponse::Network(super::network_survey::survey(&names)));
+                });
+            }
+            AgentRequest::LogEvent { text } => {
+                let text = truncated(&text, MAX_ROW_TEXT_BYTES).replace(char::is_control, " ");
+                tracing::warn!(target: crate::EVENT_TARGET, "{text}");
+                reply.send(&AgentResponse::Accepted { number: 0 });
+            }
+            AgentRequest::Certificate => {
+                reply.send(&AgentResponse::Certificate(certificates.expiry().map(Into::into)));
+            }
+            request => {
+                let mut pending = pending.lock();
+                pending.last_op += 1;
+                let op = pending.last_op;
+                pending.replies.insert(op, reply);
+                drop(events.send(AgentEvent::Agent(Input::Request { op, request })));
+            }
+        })
+}
+
 impl Shared {
-    fn on_event(self: &Arc<Self>, event: PeerEvent) {
+    fn on_event(&self, event: PeerEvent) {
         match event {
             PeerEvent::Connected { outbox, .. } => {
-                self.connections.lock().insert(
-                    outbox.id(),
-                    ClientConnection { outbox, hello: None, wanted: Wanted::default() },
-                );
+                let handle = ConnectionHandle::new(outbox);
+                self.connections
+                    .lock()
+                    .insert(handle.id(), ClientConnection { handle, greeting: None });
             }
             PeerEvent::Frame { id, frame, .. } => {
-                self.on_message(id, frame.envelope, frame.message);
+                self.on_message(id, frame.envelope, frame.message)
             }
             PeerEvent::Closed { id, .. } => {
                 self.connections.lock().remove(&id);
-                self.pending.lock().retain(|_, (of, _)| *of != id);
+                self.pending.lock().replies.retain(|_, reply| reply.caller().id() != id);
             }
             _ => {}
         }
     }
 
-    fn on_message(self: &Arc<Self>, id: ConnectionId, envelope: Envelope, message: Message) {
-        let known = self.connections.lock().get(&id).and_then(|it| it.hello.map(|_| it.wanted));
-        let greeted = known.is_some();
-        let wanted = match (known, &message) {
-            (None, Message::Hello { to, .. }) => Wanted { cluster: envelope.cluster, agent: *to },
-            (known, _) => known.unwrap_or_default(),
+    fn on_message(&self, id: ConnectionId, envelope: Envelope, message: Message) {
+        let Some(connection) = self.connections.lock().get(&id).cloned() else { return };
+        let ClientConnection { handle, greeting } = connection;
+        let refuse = |reason, text| {
+            handle.client(envelope, Role::Operator, Naming::Nothing).refuse(reason, text)
         };
+        let wanted = match (greeting, &message) {
+            (Some((_, wanted)), _) => wanted,
+            (None, Message::Hello { to, .. }) => Wanted { cluster: envelope.cluster, agent: *to },
+            (None, _) => Wanted::default(),
+        };
+        // Each message is checked, because an agent may be claimed while a connection is open.
         let (cluster, host) = self.names.lock().clone();
-        if let Err((reason, text)) = wanted.check(cluster, &host, &message) {
-            self.send(id, &Message::Refuse { reason, text });
-            return self.disconnect(id);
-        }
-        match message {
-            Message::Hello { role: Role::Operator, .. } if !greeted => {
-                // An agent that is not claimed yet may become whichever one is wanted.
+        let naming = match wanted.check(cluster, &host) {
+            Ok(naming) => naming,
+            Err((reason, text)) => return refuse(reason, text),
+        };
+        match (greeting, message) {
+            (None, Message::Hello { role: Role::Operator, .. }) => {
                 let (envelope, from) = if cluster == ClusterId::default() {
                     (envelope, wanted.agent)
                 } else {
                     (Envelope { cluster, ..envelope }, agent_id(&host))
                 };
-                if let Some(connection) = self.connections.lock().get_mut(&id) {
-                    connection.wanted = wanted;
-                    connection.hello = Some(envelope);
-                    connection.outbox.open(Limits::REQUESTS);
-                    if let Ok(keepalive) = encode(&envelope, &Message::Keepalive) {
-                        connection.outbox.set_keepalive(keepalive);
-                    }
-                }
-                let welcome = Message::Welcome {
-                    from,
-                    protocol: 1,
-                    capabilities: Capabilities::CURRENT,
-                    history: History::default(),
-                };
-                self.send(id, &welcome);
+                let greeted =
+                    ClientConnection { handle: handle.clone(), greeting: Some((envelope, wanted)) };
+                self.connections.lock().insert(id, greeted);
+                let (capabilities, history) = (Capabilities::CURRENT, History::default());
+                handle.send(
+                    &envelope,
+                    &Message::Welcome { from, protocol: 1, capabilities, history },
+                );
+                handle.keep_alive(&envelope);
             }
-            Message::Request { op, body } if greeted && body == crate::release::QUESTION => {
-                self.send(id, &Message::Response { op, body: crate::release::answer() });
+            (Some((envelope, _)), Message::Request { op, service, body }) => {
+                let caller = handle.client(envelope, Role::Operator, naming);
+                self.services.dispatch(&caller, op, service, body);
             }
-            Message::Request { op, body } if greeted && body.starts_with(restore::QUESTION) => {
-                let shared = Arc::clone(self);
-                tokio::task::spawn_blocking(move || {
-                    let answer = match archive::decode(restore::QUESTION, &body) {
-                        _ if !shared.is_allowed(id, &Command::Restore) => {
-                            Err("this certificate does not permit it".to_owned())
-                        }
-                        Some(job) => {
-                            shared.restores.lock().answer(job).map_err(|error| error.to_string())
-                        }
-                        None => {
-                            Err("the request cannot be read; is it of another release?".to_owned())
-                        }
-                    };
-                    shared.send(id, &Message::Response { op, body: archive::encode(b"", &answer) });
-                });
-            }
-            Message::Request { op, body } if greeted && body.starts_with(machine_rpc::QUESTION) => {
-                let shared = Arc::clone(self);
-                tokio::spawn(async move {
-                    let answer = shared.ask_machine(id, &body).await;
-                    shared.send(id, &Message::Response { op, body: archive::encode(b"", &answer) });
-                });
-            }
-            Message::Request { op, body } if greeted => match AgentRequest::decode(&body) {
-                Ok(ask) if !self.is_allowed(id, &Command::Agent(&ask)) => {
-                    let text = "this certificate does not permit it".to_owned();
-                    let body = AgentResponse::Denied(text.into()).encode().unwrap_or_default();
-                    self.send(id, &Message::Response { op, body });
-                }
-                Ok(AgentRequest::SurveyNetwork { names }) => {
-                    let shared = Arc::clone(self);
-                    tokio::task::spawn_blocking(move || {
-                        let view = AgentResponse::Network(super::network_survey::survey(&names));
-                        let body = view.encode().unwrap_or_default();
-                        shared.send(id, &Message::Response { op, body });
-                    });
-                }
-                Ok(AgentRequest::LogEvent { text }) => {
-                    tracing::warn!(target: crate::EVENT_TARGET, "{}", text.replace(char::is_control, " "));
-                    let body = AgentResponse::Accepted { number: 0 }.encode().unwrap_or_default();
-                    self.send(id, &Message::Response { op, body });
-                }
-                Ok(AgentRequest::Certificate) => {
-                    let end = crate::identity::process_expiry().map(Into::into);
-                    let body = AgentResponse::Certificate(end).encode().unwrap_or_default();
-                    self.send(id, &Message::Response { op, body });
-                }
-                Ok(ask) => {
-                    // Relaxed: the number only has to be unique.
-                    let number = self.last_op.fetch_add(1, Ordering::Relaxed);
-                    self.pending.lock().insert(number, (id, op));
-                    // If the queue is closed, the process is ending.
-                    drop(
-                        self.events
-                            .send(AgentEvent::Agent(Input::Request { op: number, request: ask })),
-                    );
-                }
-                Err(error) => {
-                    let text = format!("the request cannot be read: {error}");
-                    let body = AgentResponse::Denied(text.into()).encode().unwrap_or_default();
-                    self.send(id, &Message::Response { op, body });
-                }
-            },
-            Message::Keepalive if greeted => {}
+            (Some(_), Message::Keepalive) => {}
             _ => {
-                let text =
-                    "an agent only answers administrators, and only after a Hello".to_owned();
-                self.send(id, &Message::Refuse { reason: RefusalReason::UnexpectedMessage, text });
-                self.disconnect(id);
+                let text = "an agent only answers administrators, and only after a Hello";
+                refuse(RefusalReason::UnexpectedMessage, text.to_owned());
             }
-        }
-    }
-
-    async fn ask_machine(
-        &self,
-        id: ConnectionId,
-        body: &[u8],
-    ) -> Result<machine_rpc::MachineReport, String> {
-        let request = archive::decode(machine_rpc::QUESTION, body)
-            .ok_or("the request cannot be read; is it of another release?")?;
-        let command = match request {
-            MachineRequest::Describe { .. } => Command::DescribeMachine,
-            _ => Command::MoveMachine,
-        };
-        if !self.is_allowed(id, &command) {
-            return Err("this certificate does not permit it".to_owned());
-        }
-        let (answer, report) = tokio::sync::oneshot::channel();
-        drop(self.events.send(AgentEvent::Machine(request, answer)));
-        report.await.map_err(|_| "the agent is exiting")?
-    }
-
-    /// Returns whether the client may send this request.
-    fn is_allowed(&self, id: ConnectionId, command: &Command<'_>) -> bool {
-        let connections = self.connections.lock();
-        let peer = connections.get(&id).and_then(|connection| connection.outbox.peer_identity());
-        // All other roles are refused at the handshake.
-        let allowed = is_allowed(Principal::identify(peer, Role::Operator), command);
-        if let (false, Some(peer)) = (allowed, peer) {
-            outrigger_net::limited!(tracing::warn!(
-                %peer,
-                "refused a request that this certificate does not permit; give that peer a \
-                 certificate of the right kind"
-            ));
-        }
-        allowed
-    }
-
-    fn send(&self, id: ConnectionId, message: &Message) {
-        let connections = self.connections.lock();
-        let Some(connection) = connections.get(&id) else { return };
-        let envelope = connection.hello.unwrap_or_default();
-        match encode(&envelope, message) {
-            Ok(head) => {
-                if connection.outbox.try_send(head, Vec::new()).is_err() {
-                    // The client does not read its answers.
-                    connection.outbox.close();
-                }
-            }
-            Err(error) => {
-                tracing::warn!(%error, "an answer is too large for a frame; closing the \
-                                        connection");
-                connection.outbox.close();
-            }
-        }
-    }
-
-    fn disconnect(&self, id: ConnectionId) {
-        if let Some(connection) = self.connections.lock().get(&id) {
-            connection.outbox.close();
         }
     }
 }

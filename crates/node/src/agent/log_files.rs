@@ -36,11 +36,11 @@ impl LogLimiter {
         let work = move || queue.iter().for_each(|present| limit_folder(&folder, &present));
         match std::thread::Builder::new().name("log-files".to_owned()).spawn(work) {
             Ok(_) => Ok(Self(requests)),
-            Err(cause) => Err(Error::System {
-                what: "a thread cannot be started",
+            Err(cause) => Err(Error::system(
+                "a thread cannot be started",
                 cause,
-                advice: "check the limits of processes and memory",
-            }),
+                "check the limits of processes and memory",
+            )),
         }
     }
 

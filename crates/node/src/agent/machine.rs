@@ -13,6 +13,7 @@ use outrigger_cluster::agent::AgentState;
 use outrigger_cluster::catalog::addresses::addresses_in_use;
 use outrigger_cluster::catalog::tables::{DesiredState, Host};
 use outrigger_cluster::catalog::{CatalogBackup, CatalogState};
+use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_net::transport::{Resolver, join_address, split_address};
 use outrigger_replica::runtime::Replica;
 use outrigger_wal::ClusterId;
@@ -24,7 +25,6 @@ use crate::agent_rpc::AgentTarget;
 use crate::archive::{InstanceArchive, load, save};
 use crate::error::Error;
 use crate::known_addresses;
-use crate::known_cluster::KnownCluster;
 use crate::machine_rpc::{
     MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
 };
@@ -52,6 +52,7 @@ struct Record {
 
 #[derive(Clone)]
 pub(super) struct Machine {
+    client: RpcClient,
     dir: PathBuf,
     /// The IP addresses on which the agent listens.
     listen: Vec<IpAddr>,
@@ -66,10 +67,16 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn open(dir: &Path, listen: &[String], state: &AgentState) -> Result<Self, Error> {
+    pub(super) fn open(
+        dir: &Path,
+        listen: &[String],
+        state: &AgentState,
+        client: RpcClient,
+    ) -> Result<Self, Error> {
         let listen = listen.iter().flat_map(|at| Resolver::system().resolve_blocking(at));
         let backup = state.catalog_backup.body.clone();
         Ok(Self {
+            client,
             dir: dir.to_owned(),
             listen: listen.flatten().map(|at| at.ip()).collect(),
             incarnation: crate::data_dir::random()?,
@@ -181,7 +188,7 @@ impl Machine {
     }
 
     async fn find_original(&self, host: &Host, ips: &[IpAddr]) -> Option<String> {
-        let cluster = KnownCluster::from(self.cluster);
+        let cluster = self.client.for_cluster(self.cluster);
         let probe = |address: String| {
             let agent = AgentTarget::of_host(&cluster, &self.host, std::slice::from_ref(&address));
             let own = self.incarnation;
@@ -198,7 +205,7 @@ impl Machine {
     /// Asks the other hosts about this one. With `sources`, they are asked only where this machine
     /// reaches them from one of those addresses, and have to know them all as this host's.
     async fn ask_witnesses(&self, sources: Option<&[IpAddr]>) -> Vec<Witness> {
-        let cluster = KnownCluster::from(self.cluster);
+        let cluster = self.client.for_cluster(self.cluster);
         let ask = |other: &Host| {
             let mut addresses = other.agent_addresses.clone();
             if let Some(sources) = sources {
@@ -239,7 +246,7 @@ impl Machine {
         let own = self.rows.hosts.get(&self.host).map(|host| agent_addresses_at(host, &recorded));
         let mut addresses = own.unwrap_or_default();
         addresses.extend(self.rows.hosts.values().flat_map(|host| host.agent_addresses.clone()));
-        find_neighbours(&self.cluster.into(), addresses).await
+        find_neighbours(&self.client.for_cluster(self.cluster), addresses).await
     }
 
     pub(super) fn report(&self, resolved_host: Option<&str>) -> MachineReport {
@@ -321,7 +328,7 @@ impl Machine {
     pub(super) fn rename_data(&self, state: &AgentState, cluster: ClusterId) -> Result<(), Error> {
         if self.stays_out.is_none() {
             let text = "this machine has its recorded addresses, so it is not a copy".to_owned();
-            return Err(Error::Denied { text });
+            return Err(Error::refused(text));
         }
         for spec in state.specs.values().filter(|it| it.desired_state != DesiredState::Removed) {
             let dir = Path::new(&spec.data_dir);
@@ -385,7 +392,9 @@ mod tests {
     #[test]
     fn a_machine_remembers_its_original_until_an_administrator_lets_it_in() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || Machine::open(dir.path(), &[], &AgentState::default()).unwrap();
+        let open = || {
+            Machine::open(dir.path(), &[], &AgentState::default(), RpcClient::new(None)).unwrap()
+        };
         let original = Some("10.0.0.1:7070".to_owned());
         open().judge(Some(&Evidence { original, ..Evidence::default() }));
         assert!(open().report(None).is_copy);

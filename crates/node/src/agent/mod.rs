@@ -37,13 +37,13 @@ use outrigger_cluster::agent::{
     Action, Agent, AgentRequest, AgentResponse, AgentState, ExitCause, Input,
 };
 use outrigger_cluster::catalog::tables::DesiredState;
+use outrigger_net::rpc::{Encoding, Reply, RpcClient};
 use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
-use outrigger_replica::config::voters::Acceptor;
+use outrigger_replica::config::voters::{Acceptor, VoterRequest};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::oneshot;
 
 use self::children::ChildProcesses;
 use self::listener::AgentListener;
@@ -53,12 +53,11 @@ use self::voter::AgentVoter;
 use crate::application::OnListening;
 use crate::config::AgentConfig;
 use crate::data_dir;
-use crate::error::{Error, Verdict};
-use crate::identity::{self, ProcessKind};
+use crate::error::Error;
+use crate::identity::{self, Certificates, ProcessKind};
 use crate::known_addresses::KnownAddresses;
 use crate::machine_rpc::{MachineReport, MachineRequest};
 use crate::monitoring::report_agent;
-use crate::process::exit_result;
 use crate::signals::{Signals, Stop};
 
 /// A watch request is answered after this time even if nothing has changed.
@@ -69,7 +68,8 @@ pub(crate) enum AgentEvent {
     /// The other voters that answered after the start.
     OtherVoters(Vec<Acceptor>),
     /// A request about the machine, and where its answer goes.
-    Machine(MachineRequest, oneshot::Sender<Result<MachineReport, String>>),
+    Machine(MachineRequest, Reply<MachineRequest>),
+    Vote(VoterRequest, Reply<VoterRequest>),
     /// The machine was examined again.
     Examined(Option<admission::Evidence>),
 }
@@ -83,14 +83,14 @@ pub fn run(
     config: &AgentConfig,
     die_with_agent: bool,
     on_listening: OnListening,
-) -> Result<Verdict, Error> {
+) -> Result<Stop, Error> {
     let runtime = crate::process::runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     let mut addresses = KnownAddresses::load(dir);
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
-    identity::init(config.tls.as_deref(), ProcessKind::Agent)?;
+    let certificates = Certificates::load(config.tls.as_deref(), ProcessKind::Agent)?;
     data_dir::create_dir(dir)?;
     let _lock = DirLock::acquire(dir)?;
     crate::release::check(dir)?;
@@ -101,7 +101,7 @@ pub fn run(
     let (memory_file, body) = DualSlotFile::open(slots, FileKind::Agent).map_err(failed)?;
     let mut memory = match body {
         None => AgentState::default(),
-        Some(body) => Agent::decode_state(&body).map_err(|cause| {
+        Some(body) => AgentState::decode(&body).map_err(|cause| {
             failed(outrigger_replica::config::Error::Malformed {
                 place: memory_file.location(),
                 cause,
@@ -114,11 +114,12 @@ pub fn run(
         tracing::info!("a new agent, in no cluster yet; `outrigger init` creates one");
     }
     let voter = AgentVoter::open(dir);
-    let machine = Machine::open(dir, &config.listen, &memory)?;
+    let machine = Machine::open(dir, &config.listen, &memory, certificates.client())?;
     memory.coordinator_epoch = inspection::followed_epoch(&memory);
     let agent = Agent::new(memory);
     let logs = LogLimiter::start(dir.join("instances"))?;
     let mut agent_loop = AgentLoop {
+        client: certificates.client(),
         agent,
         memory_file,
         children,
@@ -131,21 +132,23 @@ pub fn run(
     runtime.block_on(async {
         let evidence = agent_loop.machine.clone().examine().await;
         agent_loop.machine.judge(evidence.as_ref());
-        let listener = AgentListener::open(config, agent_loop.agent.state(), events).await?;
+        let listener =
+            AgentListener::open(config, agent_loop.agent.state(), &certificates, events).await?;
         on_listening(listener.local_addr());
         agent_loop.listener = Some(listener);
         agent_loop.start()?;
         let stop = agent_loop.run(queue, &mut signals, &mut addresses).await?;
         let Some(stop) = stop else {
             tracing::info!("SIGHUP: the agent ends, and its instances keep running");
-            return Ok(Verdict::Good);
+            return Ok(Stop::Terminated);
         };
         agent_loop.children.stop_all(config.stop_timeout_ms).await;
-        exit_result(stop)
+        Ok(stop)
     })
 }
 
 struct AgentLoop {
+    client: RpcClient,
     agent: Agent,
     memory_file: DualSlotFile,
     children: ChildProcesses,
@@ -171,7 +174,7 @@ impl AgentLoop {
         self.agent.start(&found, &mut out);
         match self.machine.stays_out() {
             Some(_) => self.examine_later(),
-            None => self.voter.ask_others(self.events.clone()),
+            None => self.voter.ask_others(&self.client, self.events.clone()),
         }
         self.perform(out)
     }
@@ -198,14 +201,15 @@ impl AgentLoop {
                 Some(()) = async { hangup.as_mut()?.recv().await } => return Ok(None),
                 heard = queue.recv() => match heard {
                     Some(AgentEvent::Agent(Input::Request { op, request }))
-                        if AgentVoter::handles(&request) => out.extend(self.ask_voter(op, request)),
+                        if AgentVoter::handles(&request) => out.push(self.ask_voter(op, &request)),
+                    Some(AgentEvent::Vote(request, reply)) => self.vote(request, reply),
                     Some(AgentEvent::Agent(Input::Request {
                         op,
                         request: AgentRequest::CheckNewDirs { dirs },
                     })) => out.push(Action::Respond { op, response: self.check_new_dirs(&dirs) }),
                     Some(AgentEvent::OtherVoters(others)) => {
-                        for (op, request) in self.voter.catch_up(&others) {
-                            out.extend(self.ask_voter(op, request));
+                        for (request, reply) in self.voter.catch_up(&others) {
+                            self.vote(request, reply);
                         }
                     }
                     Some(AgentEvent::Machine(request, answer)) => self.ask_machine(request, answer),
@@ -257,7 +261,7 @@ impl AgentLoop {
 
     /// Does what the agent has left undone while its machine stayed out.
     fn take_part(&mut self) -> Result<(), Error> {
-        self.voter.ask_others(self.events.clone());
+        self.voter.ask_others(&self.client, self.events.clone());
         let mut out = Vec::new();
         for dbid in self.agent.state().specs.keys().copied().collect::<Vec<_>>() {
             self.agent.step(Input::StartAgain { dbid }, &mut out);
@@ -265,18 +269,14 @@ impl AgentLoop {
         self.perform(out)
     }
 
-    fn ask_machine(
-        &mut self,
-        request: MachineRequest,
-        answer: oneshot::Sender<Result<MachineReport, String>>,
-    ) {
+    fn ask_machine(&mut self, request: MachineRequest, answer: Reply<MachineRequest>) {
         let (done, resolve) = match request {
             MachineRequest::Describe { resolve } => (Ok(()), resolve),
             MachineRequest::Probe => {
                 let machine = self.machine.clone();
                 tokio::spawn(async move {
                     let report = machine.report(None);
-                    answer.send(Ok(MachineReport {
+                    answer.send(&Ok(MachineReport {
                         neighbours: machine.neighbours().await,
                         ..report
                     }))
@@ -287,15 +287,14 @@ impl AgentLoop {
             MachineRequest::NewId { cluster } => (self.set_cluster(ClusterId(cluster)), None),
         };
         let report = done.map(|()| self.machine.report(resolve.as_deref()));
-        // The administrator may have given up.
-        drop(answer.send(report.map_err(|error| error.to_string())));
+        answer.send(&report.map_err(|error| error.to_string()));
     }
 
     /// Assigns everything on a copied machine to another cluster.
     fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), Error> {
         self.machine.rename_data(self.agent.state(), cluster)?;
-        let dir = self.memory_file.location().into();
-        self.voter.set_cluster(cluster).map_err(|error| Error::Catalog { dir, error })?;
+        let dir = self.memory_file.location();
+        self.voter.set_cluster(cluster).map_err(|error| Error::at(dir, error))?;
         // ORDER: the agent's own state is saved last, because it shows that the rest is done.
         self.save(&AgentState { cluster, ..self.agent.state().clone() })?;
         self.agent.set_cluster(cluster);
@@ -360,18 +359,26 @@ impl AgentLoop {
         }
     }
 
-    fn ask_voter(&mut self, op: u64, request: AgentRequest) -> Option<Action> {
-        let response = match self.machine.stays_out().filter(|_| !request.is_discovery()) {
-            Some(reason) => AgentResponse::Denied(reason.into()),
-            None => self.voter.handle(op, request, self.agent.state())?,
-        };
-        Some(Action::Respond { op, response })
+    fn ask_voter(&mut self, op: u64, request: &AgentRequest) -> Action {
+        let response =
+            match self.machine.stays_out().filter(|_| *request != AgentRequest::ReadVoter) {
+                Some(reason) => AgentResponse::Denied(reason.into()),
+                None => self.voter.handle(request, self.agent.state()),
+            };
+        Action::Respond { op, response }
+    }
+
+    fn vote(&mut self, request: VoterRequest, reply: Reply<VoterRequest>) {
+        match self.machine.stays_out() {
+            Some(reason) => reply.send(&Err(reason.into())),
+            None => self.voter.answer(request, reply, self.agent.state()),
+        }
     }
 
     fn save(&mut self, memory: &AgentState) -> Result<(), Error> {
         let place = self.memory_file.location();
-        let failed = |error| Error::Catalog { dir: place.clone().into(), error };
-        let body = Agent::encode_state(memory).map_err(|cause| {
+        let failed = |error| Error::at(place.clone(), error);
+        let body = memory.encode().map_err(|cause| {
             failed(outrigger_replica::config::Error::Malformed { place: place.clone(), cause })
         })?;
         self.children.set_cluster(memory.cluster);

@@ -71,7 +71,7 @@ mod tests {
             fs::write(&file, "rows").unwrap();
             assert!(find(dir.path()).is_none());
             fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
-            assert!(matches!(find(dir.path()), Some(Error::File { path, .. }) if path == file));
+            assert!(find(dir.path()).unwrap().to_string().starts_with(file.to_str().unwrap()));
         };
         std::thread::spawn(check).join().unwrap();
     }

@@ -6,10 +6,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, AgentState, is_plausible_epoch};
+use outrigger_net::rpc::{Encoding, Reply, RpcClient};
 use outrigger_replica::config::Error;
 use outrigger_replica::config::dual_slot_file::FileSlots;
-use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterFile, VoterRequest};
+use outrigger_replica::config::voters::{
+    Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest,
+};
 use outrigger_replica::rules::Rules;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -20,11 +24,13 @@ use crate::voter_host::VoterHost;
 /// How long the other voters are waited for. A host that is down must not stop the rest.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
+pub(super) type PendingVote = (VoterRequest, Reply<VoterRequest>);
+
 pub(super) struct AgentVoter {
     dir: PathBuf,
     voter: Option<VoterHost>,
     /// The requests for a vote, while the other voters are asked.
-    waiting: Option<Vec<(u64, AgentRequest)>>,
+    waiting: Option<Vec<PendingVote>>,
 }
 
 impl AgentVoter {
@@ -42,11 +48,12 @@ impl AgentVoter {
     }
 
     /// Asks the other voters what they hold. [`AgentEvent::OtherVoters`] follows.
-    pub(super) fn ask_others(&self, events: UnboundedSender<AgentEvent>) {
+    pub(super) fn ask_others(&self, client: &RpcClient, events: UnboundedSender<AgentEvent>) {
         let Some(own) = self.voter.as_ref().map(VoterHost::acceptor) else { return };
-        let (cluster, others) = (own.cluster(), own.other_voters().map(Vec::from).collect());
+        let (cluster, others) =
+            (client.for_cluster(own.cluster()), own.other_voters().map(Vec::from).collect());
         tokio::spawn(async move {
-            let others = read_voters(cluster, others, CATCH_UP_TIMEOUT).await;
+            let others = read_voters(&cluster, others, CATCH_UP_TIMEOUT).await;
             let others = others.into_iter().map(|(voter, _)| voter).collect();
             // If the queue is closed, the process is ending.
             drop(events.send(AgentEvent::OtherVoters(others)));
@@ -66,14 +73,11 @@ impl AgentVoter {
 
     /// Returns whether a request is for the voter.
     pub(super) const fn handles(request: &AgentRequest) -> bool {
-        matches!(
-            request,
-            AgentRequest::Vote { .. } | AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter
-        )
+        matches!(request, AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter)
     }
 
     /// Adopts what the other voters hold. Returns the requests that have waited.
-    pub(super) fn catch_up(&mut self, others: &[Acceptor]) -> Vec<(u64, AgentRequest)> {
+    pub(super) fn catch_up(&mut self, others: &[Acceptor]) -> Vec<PendingVote> {
         match self.voter.as_mut().map(|voter| voter.catch_up(others)) {
             Some(Ok(true)) => tracing::warn!(
                 "this agent was away or was put back from an image; its vote has adopted what \
@@ -85,28 +89,36 @@ impl AgentVoter {
         self.waiting.take().unwrap_or_default()
     }
 
-    /// Answers a request, unless it must wait. The voter's state is durable when this returns.
-    pub(super) fn handle(
-        &mut self,
-        op: u64,
-        request: AgentRequest,
-        agent: &AgentState,
-    ) -> Option<AgentResponse> {
-        let response = match (&request, &mut self.waiting) {
-            (AgentRequest::Vote { .. }, Some(waiting)) => {
-                waiting.push((op, request));
-                return None;
-            }
-            (AgentRequest::Vote { body }, None) => self.vote(body, agent),
-            (AgentRequest::CreateVoter { body }, _) => self.create(body, agent),
+    /// Creates or reads the voter. Its state is durable when this returns.
+    pub(super) fn handle(&mut self, request: &AgentRequest, agent: &AgentState) -> AgentResponse {
+        let response = match request {
+            AgentRequest::CreateVoter { body } => self.create(body, agent),
             _ => self.read(),
         };
-        Some(response.unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into())))
+        response.unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
     }
 
-    fn vote(&mut self, body: &[u8], agent: &AgentState) -> Response {
+    /// Answers a candidate, unless it must wait. The voter's state is durable before the answer.
+    pub(super) fn answer(
+        &mut self,
+        request: VoterRequest,
+        reply: Reply<VoterRequest>,
+        agent: &AgentState,
+    ) {
+        match &mut self.waiting {
+            Some(waiting) => waiting.push((request, reply)),
+            None => {
+                reply.send(&self.vote(&request, agent).map_err(|error| error.to_string().into()))
+            }
+        }
+    }
+
+    fn vote(
+        &mut self,
+        request: &VoterRequest,
+        agent: &AgentState,
+    ) -> Result<VoterReply, Box<dyn std::error::Error>> {
         let voter = self.voter.as_mut().ok_or("this agent has no vote")?;
-        let request = VoterRequest::decode(body)?;
         let claimed = match &request.request {
             PaxosRequest::Prepare { epoch } => epoch.number,
             PaxosRequest::Accept { value } => value.config.epoch.number,
@@ -117,12 +129,12 @@ impl AgentVoter {
             let text = format!("no elections lead from epoch {promised} to epoch {claimed}");
             return Err(text.into());
         }
-        let mut reply = voter.handle(&request).inspect_err(log_failure)?;
+        let mut reply = voter.handle(request).inspect_err(log_failure)?;
         reply.missed_epoch = voter.acceptor().missed_epoch(agent.coordinator_epoch);
-        Ok(AgentResponse::Voted { body: reply.encode()? })
+        Ok(reply)
     }
 
-    fn create(&mut self, body: &[u8], agent: &AgentState) -> Response {
+    fn create(&mut self, body: &Bytes, agent: &AgentState) -> Response {
         let acceptor = Acceptor::decode(body)?;
         if acceptor.cluster() != agent.cluster {
             return Err("this agent gets no vote of a cluster that has not claimed it".into());

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use outrigger_archive::{Archive, ArchiveError, Failure, RestorePoint, Target, Time};
 use outrigger_cluster::catalog::{Catalog, CatalogState};
 use outrigger_cluster::settings::{self, RESTORED_EPOCH, RESTORED_SHARDS};
+use outrigger_net::rpc::{self, RpcClient};
 use outrigger_wal::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -32,11 +33,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const POINT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The archive's tasks of a coordinator process.
-#[derive(Default)]
-pub(crate) struct ClusterArchive(Option<(Arc<Term>, AbortHandle)>);
+pub(crate) struct ClusterArchive {
+    client: RpcClient,
+    running: Option<(Arc<Term>, AbortHandle)>,
+}
 
 /// The work under one coordinator epoch and one value of the settings.
 struct Term {
+    client: RpcClient,
     catalog: Arc<Catalog>,
     cluster: ClusterId,
     /// With the epochs of a restore's source, as moves of rows count them.
@@ -49,6 +53,9 @@ struct Term {
 }
 
 impl ClusterArchive {
+    pub(crate) const fn new(client: RpcClient) -> Self {
+        Self { client, running: None }
+    }
     /// Returns the epoch for moves of rows. It exceeds those that restored stores have seen.
     pub(crate) fn move_epoch(state: &CatalogState, epoch: u64) -> u64 {
         epoch.saturating_add(settings::value(state, RESTORED_EPOCH))
@@ -67,18 +74,21 @@ impl ClusterArchive {
             (it.archive_settings.clone(), epoch.map(|epoch| Self::move_epoch(it, epoch)))
         });
         if let Some((_, task)) =
-            self.0.take_if(|(term, _)| Some(term.epoch) != epoch || term.encoded != encoded)
+            self.running.take_if(|(term, _)| Some(term.epoch) != epoch || term.encoded != encoded)
         {
             task.abort();
         }
-        let Some(epoch) = epoch.filter(|_| self.0.is_none() && !encoded.is_empty()) else { return };
-        let Some(settings) = super::decode::<ArchiveSettings>(b"", &encoded) else { return };
+        let Some(epoch) = epoch.filter(|_| self.running.is_none() && !encoded.is_empty()) else {
+            return;
+        };
+        let Some(settings) = rpc::decode::<ArchiveSettings>(&encoded).ok() else { return };
         let report = Mutex::new(ArchiveReport {
             settings: settings.clone(),
             since: Time::now(),
             ..ArchiveReport::default()
         });
         let term = Arc::new(Term {
+            client: self.client.clone(),
             catalog: Arc::clone(catalog),
             cluster,
             epoch,
@@ -87,11 +97,11 @@ impl ClusterArchive {
             report,
             recorded_shards: Mutex::default(),
         });
-        self.0 = Some((Arc::clone(&term), tokio::spawn(term.run()).abort_handle()));
+        self.running = Some((Arc::clone(&term), tokio::spawn(term.run()).abort_handle()));
     }
 
     fn term(&self) -> Option<&Arc<Term>> {
-        self.0.as_ref().map(|(term, _)| term)
+        self.running.as_ref().map(|(term, _)| term)
     }
 
     /// Returns whether the service may create a partition map, or begin to move rows.
@@ -113,7 +123,8 @@ impl ClusterArchive {
     /// Returns the encoded [`ArchiveReport`], or nothing without settings.
     pub(crate) fn report(&self) -> Bytes {
         let encode = |term: &Arc<Term>| {
-            super::encode(b"", &ArchiveReport { now: Time::now(), ..term.report.lock().clone() })
+            rpc::encode(&ArchiveReport { now: Time::now(), ..term.report.lock().clone() })
+                .unwrap_or_default()
         };
         self.term().map(encode).unwrap_or_default()
     }
@@ -149,7 +160,7 @@ impl Term {
     }
 
     async fn keep_surveying(&self, surveys: watch::Sender<Survey>) {
-        let mut surveyor = Surveyor::default();
+        let mut surveyor = Surveyor::new(&self.client);
         let first = (0..START_ROUNDS).map(|_| START_INTERVAL);
         for pause in
             first.chain(std::iter::repeat(SURVEY_INTERVAL.min(self.settings.options.interval / 2)))
@@ -210,7 +221,7 @@ impl Term {
     /// Waits for a cut, and has the primaries upload it.
     async fn cut(&self, name: String) -> RestorePoint {
         let order = Order { coordinator_epoch: self.epoch, settings: None, is_claimed: false };
-        let mut surveyor = Surveyor::default();
+        let mut surveyor = Surveyor::new(&self.client);
         loop {
             // A first snapshot that is taken later could not restore the point.
             let is_archived = self.report.lock().restorable_until().is_some();

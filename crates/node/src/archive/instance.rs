@@ -5,23 +5,22 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use outrigger_archive::{
     Archive, ArchiveError, Archiver, Failure, Follower, Position, confirmed_position,
 };
-use outrigger_replica::runtime::{ClientHandle, Replica, RetainReason};
+use outrigger_net::derive_encoding;
+use outrigger_net::rpc::{Call, Reply, Service};
+use outrigger_replica::runtime::{Replica, RetainReason};
 use outrigger_replica::store::StateStore;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
 
-/// The first bytes of an [`Order`].
-pub(crate) const QUESTION: &[u8] = b"?archive";
 const FILE_NAME: &str = "archive.json";
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Order {
+pub(crate) struct Order {
     pub(super) coordinator_epoch: u64,
     /// `None`: they stay, and the primary uploads its log at once.
     pub(super) settings: Option<ArchiveSettings>,
@@ -30,12 +29,24 @@ pub(super) struct Order {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Reply {
-    /// Behind all commits before the order arrived. Only from a primary.
+pub(crate) struct Outcome {
+    /// After all commits before the order arrived. Only from a primary.
     pub(super) position: Option<Position>,
     pub(super) report: ShardReport,
     /// Whether the instance writes to the URL of the order, so that an archive must exist there.
     pub(super) has_archive: bool,
+}
+
+derive_encoding!(Order, Outcome);
+
+impl Call for Order {
+    type Response = Outcome;
+
+    const SERVICES: &'static [Service] = &[Service::Archive];
+
+    fn service(&self) -> Service {
+        Service::Archive
+    }
 }
 
 #[derive(Default)]
@@ -93,22 +104,18 @@ impl InstanceArchive {
     }
 
     /// Answers an order in the background.
-    pub(crate) fn request(self: Arc<Self>, caller: &ClientHandle, op: u64, body: &Bytes) {
-        let Some(order) = super::decode::<Order>(QUESTION, body) else { return caller.hang_up() };
-        let caller = caller.clone();
+    pub(crate) fn request(self: Arc<Self>, order: Order, reply: Reply<Order>) {
         self.replica.clone().spawn(async move {
             // ORDER: an upload that the order asks for includes this position.
             let position = confirmed_position(&self.replica).await;
             match tokio::task::spawn_blocking(move || self.obey(order)).await {
-                Ok(Some(reply)) => {
-                    caller.respond(op, super::encode(b"", &Reply { position, ..reply }))
-                }
-                _ => caller.hang_up(),
+                Ok(Some(outcome)) => reply.send(&Outcome { position, ..outcome }),
+                _ => reply.caller().hang_up(),
             }
         });
     }
 
-    fn obey(&self, order: Order) -> Option<Reply> {
+    fn obey(&self, order: Order) -> Option<Outcome> {
         let mut state = self.state.lock();
         let state = state.as_mut().filter(|it| it.coordinator_epoch <= order.coordinator_epoch)?;
         state.coordinator_epoch = order.coordinator_epoch;
@@ -119,7 +126,7 @@ impl InstanceArchive {
                 .iter()
                 .filter(|_| self.replica.status().serving_epoch.is_some())
                 .for_each(Archiver::flush);
-            return Some(Reply::default());
+            return Some(Outcome::default());
         };
         let is_usable = order.is_claimed || wanted.location.is_none();
         let location = if is_usable { &wanted.location } else { &state.settings.location }.clone();
@@ -137,7 +144,7 @@ impl InstanceArchive {
             .as_ref()
             .zip(wanted.location)
             .is_some_and(|(own, it)| own.url == it.url);
-        Some(Reply { position: None, report, has_archive })
+        Some(Outcome { position: None, report, has_archive })
     }
 
     /// Stops what has other settings, and saves the new ones.

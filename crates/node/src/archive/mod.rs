@@ -2,8 +2,8 @@
 //!
 //! The catalog holds the settings. The coordinator passes them to every instance, and gets its
 //! status in return, so they change without a restart. An instance keeps them in a file, and
-//! archives also while no coordinator runs. Requests and files are JSON. The files have a
-//! checksum, because one changed digit could shorten the retention.
+//! archives also while no coordinator runs. The files have a checksum,
+//! because one changed digit could shorten the retention.
 //!
 //! # Layout
 //! - `settings`: the settings, and the status that administrators see
@@ -19,28 +19,19 @@ mod survey;
 
 use std::path::Path;
 
-use bytes::Bytes;
+use outrigger_net::rpc;
 use outrigger_replica::slot::SlotFormat;
-use outrigger_wal::disk::plain;
-use outrigger_wal::disk::private;
+use outrigger_wal::disk::{plain, private};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub(crate) use self::coordinator::ClusterArchive;
-pub(crate) use self::instance::{InstanceArchive, QUESTION};
-pub use self::settings::{ArchiveReport, ArchiveSettings, FollowSettings, ShardReport};
 use crate::error::Error;
 
+pub(crate) use self::coordinator::ClusterArchive;
+pub(crate) use self::instance::{InstanceArchive, Order};
+pub use self::settings::{ArchiveReport, ArchiveSettings, FollowSettings, ShardReport};
+
 const FILE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", version: 1 };
-
-/// Encodes a message behind the word that identifies it.
-pub(crate) fn encode(word: &[u8], value: &impl Serialize) -> Bytes {
-    [word, &serde_json::to_vec(value).unwrap_or_default()].concat().into()
-}
-
-pub(crate) fn decode<T: DeserializeOwned>(word: &[u8], bytes: &[u8]) -> Option<T> {
-    serde_json::from_slice(bytes.strip_prefix(word)?).ok()
-}
 
 /// Reads a file that [`save`] wrote. Returns `None` if it is missing or corrupt.
 pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
@@ -48,13 +39,13 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
         tracing::warn!(path = %path.display(), "the file is corrupt; going on without it");
         return None;
     };
-    decode(b"", &body)
+    rpc::decode(&body).ok()
 }
 
 /// Replaces a file atomically and durably.
 pub(crate) fn save(path: &Path, value: &impl Serialize) -> Result<(), Error> {
     let new = path.with_extension("new");
-    private::write(&new, FILE_FORMAT.encode(0, &encode(b"", value)))
+    private::write(&new, FILE_FORMAT.encode(0, &rpc::encode(value).unwrap_or_default()))
         .and_then(|()| plain::replace(&new, path).map_err(std::io::Error::other))
         .map_err(|cause| Error::file("cannot be written", path, cause))
 }

@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 
 use outrigger_archive::restore::{OpenStore, stage};
 use outrigger_archive::{Archive, FollowSource, Location, Plan, ShardPlan, Target, Time};
+use outrigger_net::derive_encoding;
+use outrigger_net::rpc::{Call, Service};
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, Verdict};
-use crate::rpc::RpcError;
+use crate::error::Error;
 
-/// The first bytes of a request to an agent. An optional [`HostJob`] follows.
-pub(crate) const QUESTION: &[u8] = b"?restore";
 /// The command of an instance's program, which `--config FILE` follows.
 pub const COMMAND: &str = "restore-content";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,6 +46,22 @@ pub struct HostJob {
     pub program: Vec<String>,
     /// The shard and the data directory of each instance.
     pub instances: Vec<(i32, PathBuf)>,
+}
+
+/// Asks an agent for its progress, after it has started the job if there is one.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RestoreCall(pub(crate) Option<HostJob>);
+
+derive_encoding!(RestoreCall);
+
+impl Call for RestoreCall {
+    type Response = Result<HostProgress, String>;
+
+    const SERVICES: &'static [Service] = &[Service::Restore];
+
+    fn service(&self) -> Service {
+        Service::Restore
+    }
 }
 
 /// The progress of one instance.
@@ -100,29 +115,15 @@ pub async fn ask_agent(
     job: Option<&HostJob>,
     max_wait: Duration,
 ) -> Result<HostProgress, Error> {
-    let exchange = async {
-        let connection = agent.connect().await?;
-        let answer = connection.request(super::encode(QUESTION, &job))?.wait().await?;
-        super::decode(b"", &answer)
-            .unwrap_or_else(|| Err("its release cannot restore".to_owned()))
-            .map_err(RpcError)
-    };
-    let answer = tokio::time::timeout(max_wait, exchange)
-        .await
-        .unwrap_or_else(|_| Err(RpcError("no answer".to_owned())));
-    answer.map_err(|RpcError(cause)| Error::Peer {
-        address: agent.addresses.join(", "),
-        what: "the request to the agent failed",
-        cause,
-        advice: "check the agent, then repeat the command, which continues",
-    })
+    let progress = crate::agent_rpc::ask_agent(agent, &RestoreCall(job.cloned()), max_wait).await?;
+    progress.map_err(|reason| agent.error(reason))
 }
 
 /// Runs [`COMMAND`]: restores one data directory, and prints the bytes that are done.
 ///
 /// # Errors
 /// The archive is corrupt or cannot be read, or the directory cannot be written.
-pub fn run(task: &Path, open: OpenStore<'_>) -> Result<Verdict, Error> {
+pub fn run(task: &Path, open: OpenStore<'_>) -> Result<(), Error> {
     let unreadable = || Error::file("cannot be read", task, std::io::ErrorKind::InvalidData.into());
     let Task { from, plan, data_dir, follower } = super::load(task).ok_or_else(unreadable)?;
     let marks = follower
@@ -141,5 +142,5 @@ pub fn run(task: &Path, open: OpenStore<'_>) -> Result<Verdict, Error> {
             }
         },
     )?;
-    Ok(Verdict::Good)
+    Ok(())
 }

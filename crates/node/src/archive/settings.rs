@@ -7,6 +7,7 @@ use outrigger_archive::{
     ArchiveOptions, ArchiveStatus, Failure, FollowMode, FollowSource, FollowStatus, Location, Time,
 };
 use outrigger_cluster::admin::Diagnostics;
+use outrigger_net::rpc;
 use serde::{Deserialize, Serialize};
 
 /// Where a cluster writes its archive, and which one it follows.
@@ -38,7 +39,7 @@ impl ArchiveSettings {
     /// Returns the value for the catalog.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        super::encode(b"", self)
+        rpc::encode(self).unwrap_or_default()
     }
 }
 
@@ -74,7 +75,7 @@ impl ArchiveReport {
     /// Returns the report of a cluster that has, or once had, an archive.
     #[must_use]
     pub fn of(diagnostics: &Diagnostics) -> Option<Self> {
-        super::decode(b"", &diagnostics.archive)
+        rpc::decode(&diagnostics.archive).ok()
     }
 
     /// Returns the newest moment to which all shards can be restored.

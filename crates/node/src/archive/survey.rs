@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use outrigger_archive::{Cut, Failure, Layout, RowMap, Time};
 use outrigger_cluster::catalog::{Catalog, CatalogState};
 use outrigger_net::message::Role;
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcTarget};
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::instance::{Order, QUESTION, Reply};
+use super::instance::{Order, Outcome};
 use super::settings::ShardReport;
-use crate::rpc::{RpcConnection, RpcTarget};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Errors in one report, so that it fits into a message.
@@ -32,14 +31,18 @@ pub(super) struct Survey {
     pub(super) shards: Vec<ShardReport>,
 }
 
-/// The connections to the instances that answered last time.
-#[derive(Default)]
-pub(super) struct Surveyor(BTreeMap<InstanceId, RpcConnection>);
+pub(super) struct Surveyor {
+    client: RpcClient,
+    /// The connections to the instances that answered last time.
+    connections: BTreeMap<InstanceId, RpcConnection>,
+}
 
 impl Surveyor {
+    pub(super) fn new(client: &RpcClient) -> Self {
+        Self { client: client.clone(), connections: BTreeMap::new() }
+    }
     pub(super) async fn ask(&mut self, catalog: &Catalog, order: &Order) -> Survey {
-        let (mut known, mut asked, body) =
-            (std::mem::take(&mut self.0), JoinSet::new(), super::encode(QUESTION, order));
+        let (mut known, mut asked) = (std::mem::take(&mut self.connections), JoinSet::new());
         let (began, mut shards) = (Time::now(), BTreeMap::new());
         let layout = catalog.read(|state| {
             for (shard, entry) in &state.shards {
@@ -57,7 +60,12 @@ impl Surveyor {
                     };
                     let request = timeout(
                         REQUEST_TIMEOUT,
-                        exchange(known.remove(&instance), target.clone(), body.clone()),
+                        exchange(
+                            self.client.clone(),
+                            known.remove(&instance),
+                            target.clone(),
+                            order.clone(),
+                        ),
                     );
                     // A replica that is out gets its orders, but a lost host may delay no round.
                     if is_in_sync {
@@ -70,12 +78,12 @@ impl Surveyor {
             layout(state)
         });
         let (mut positions, mut failures, mut any_archive) = (BTreeMap::new(), 0, None);
-        for (target, (connection, Reply { position, mut report, has_archive })) in
+        for (target, (connection, Outcome { position, mut report, has_archive })) in
             asked.join_all().await.into_iter().flatten()
         {
             let (shard, address) =
                 (target.shard.0, target.addresses.first().map_or("", String::as_str));
-            self.0.insert(target.instance, connection);
+            self.connections.insert(target.instance, connection);
             any_archive = any_archive.max(Some(has_archive));
             positions
                 .extend(position.filter(|_| layout.shards.contains(&shard)).map(|it| (shard, it)));
@@ -102,15 +110,16 @@ impl Surveyor {
 }
 
 async fn exchange(
+    client: RpcClient,
     known: Option<RpcConnection>,
     target: RpcTarget,
-    body: Bytes,
-) -> Option<(RpcConnection, Reply)> {
+    order: Order,
+) -> Option<(RpcConnection, Outcome)> {
     let connection = match known.filter(|it| !it.is_closed()) {
         Some(connection) => connection,
-        None => RpcConnection::connect(&target).await.ok()?,
+        None => client.connect(&target).await.ok()?,
     };
-    let reply = super::decode(b"", &connection.request(body).ok()?.wait().await.ok()?)?;
+    let reply = connection.call(&order).await.ok()?;
     Some((connection, reply))
 }
 

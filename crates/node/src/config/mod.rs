@@ -69,17 +69,17 @@ pub fn read<C: ConfigFile>(path: &Path) -> Result<C, Error> {
     let file = File::open(path).map_err(unreadable)?;
     file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(unreadable)?;
     if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(Error::Path {
-            path: path.to_owned(),
-            cause: "is larger than 1 MiB".to_owned(),
-            advice: "check that it is a configuration file",
-        });
+        return Err(Error::path(
+            path,
+            "is larger than 1 MiB",
+            "check that it is a configuration file",
+        ));
     }
     parse(path, &text)
 }
 
 fn parse<C: ConfigFile>(path: &Path, text: &str) -> Result<C, Error> {
-    let wrong = |line, cause| Error::Config { path: path.to_owned(), line, cause };
+    let wrong = |line, cause| Error::config(path, line, cause);
     let line_of =
         |error: &toml::de::Error| error.span().map_or(0, |span| keys::line_of(text, span.start));
     let found = keys::find_keys(text, C::KEYS)

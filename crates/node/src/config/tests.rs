@@ -39,7 +39,7 @@ fn instance(more: &str) -> Result<InstanceConfig, String> {
 #[test]
 fn required_keys_are_sufficient() {
     let config = instance("").unwrap();
-    assert_eq!((config.shard, config.replica_grace_ms), (0, 200));
+    assert_eq!(config.replica_grace_ms, 200);
     let config: CoordinatorConfig = parse(Path::new("c.toml"), COORDINATOR).unwrap();
     assert_eq!(config.log, "info");
 }

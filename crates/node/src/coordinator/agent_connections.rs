@@ -4,12 +4,12 @@
 //! an agent, and the end of its connection, are passed on at once.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::coordinator::Input;
-use outrigger_wal::ClusterId;
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError};
 use tokio::sync::mpsc::{
     Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
 };
@@ -18,7 +18,6 @@ use tokio::time::{sleep, timeout};
 
 use super::event_loop::LoopEvent;
 use crate::agent_rpc::AgentTarget;
-use crate::rpc::{RpcConnection, RpcError};
 
 /// Time until an unreachable agent is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,14 +30,14 @@ const MAX_WAITING_EVENTS: usize = 256;
 
 /// The connections; they end when this is dropped.
 pub(super) struct AgentConnections {
-    cluster: ClusterId,
+    cluster: RpcClient,
     events: UnboundedSender<LoopEvent>,
     connections: BTreeMap<String, AgentConnection>,
 }
 
 struct AgentConnection {
     addresses: Vec<String>,
-    requests: UnboundedSender<Bytes>,
+    requests: UnboundedSender<AgentRequest>,
     log_lines: Sender<String>,
     task: AbortHandle,
 }
@@ -50,7 +49,7 @@ impl Drop for AgentConnection {
 }
 
 impl AgentConnections {
-    pub(super) const fn new(cluster: ClusterId, events: UnboundedSender<LoopEvent>) -> Self {
+    pub(super) const fn new(cluster: RpcClient, events: UnboundedSender<LoopEvent>) -> Self {
         Self { cluster, events, connections: BTreeMap::new() }
     }
 
@@ -71,7 +70,7 @@ impl AgentConnections {
             let connection_task = ConnectionTask {
                 host: host.clone(),
                 addresses: addresses.clone(),
-                cluster: self.cluster,
+                cluster: self.cluster.clone(),
                 events: self.events.clone(),
             };
             let task = tokio::spawn(connection_task.run(queue, lines)).abort_handle();
@@ -93,12 +92,9 @@ impl AgentConnections {
     }
 
     /// Sends a request to an agent. Without a connection it is dropped.
-    pub(super) fn send(&self, host: &str, ask: &AgentRequest) {
-        let Some(kept) = self.connections.get(host) else { return };
-        match ask.encode() {
-            Ok(body) => drop(kept.requests.send(body)),
-            Err(error) => tracing::error!(%error, %host, "a request to an agent cannot be \
-                                                          encoded; it was not sent"),
+    pub(super) fn send(&self, host: &str, request: AgentRequest) {
+        if let Some(connection) = self.connections.get(host) {
+            drop(connection.requests.send(request));
         }
     }
 }
@@ -106,13 +102,13 @@ impl AgentConnections {
 struct ConnectionTask {
     host: String,
     addresses: Vec<String>,
-    cluster: ClusterId,
+    cluster: RpcClient,
     events: UnboundedSender<LoopEvent>,
 }
 
 impl ConnectionTask {
-    async fn run(self, mut requests: UnboundedReceiver<Bytes>, mut lines: Receiver<String>) {
-        let agent = AgentTarget::of_host(&self.cluster.into(), &self.host, &self.addresses);
+    async fn run(self, mut requests: UnboundedReceiver<AgentRequest>, mut lines: Receiver<String>) {
+        let agent = AgentTarget::of_host(&self.cluster, &self.host, &self.addresses);
         loop {
             match agent.connect().await {
                 Ok(connection) => {
@@ -141,8 +137,7 @@ impl ConnectionTask {
         }
     }
 
-    /// Sends events to the agent, and asks for its certificate in between. An agent of an earlier
-    /// release refuses both, which has no effect.
+    /// Sends events to the agent, and asks for its certificate in between.
     async fn inform(
         &self,
         connection: &RpcConnection,
@@ -150,9 +145,7 @@ impl ConnectionTask {
     ) -> Result<(), RpcError> {
         let mut request = AgentRequest::Certificate;
         loop {
-            let body = request.encode().map_err(|error| RpcError(error.to_string()))?;
-            let answer = connection.request(body)?.wait().await?;
-            if let Ok(AgentResponse::Certificate(Some(end))) = AgentResponse::decode(&answer) {
+            if let AgentResponse::Certificate(Some(end)) = connection.call(&request).await? {
                 drop(self.events.send(LoopEvent::Certificate(self.host.clone(), end)));
             }
             request = match timeout(CERTIFICATE_INTERVAL, lines.recv()).await {
@@ -172,59 +165,35 @@ impl ConnectionTask {
     async fn serve(
         &self,
         connection: &RpcConnection,
-        requests: &mut UnboundedReceiver<Bytes>,
+        requests: &mut UnboundedReceiver<AgentRequest>,
     ) -> RpcError {
+        let call = async |request| {
+            let response = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
+            response.unwrap_or_else(|_| Err(RpcError("it does not answer".to_owned())))
+        };
+        let report =
+            |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });
         let watching = async {
-            let mut seen = 0;
+            let mut known_generation = 0;
             loop {
-                let body = match (AgentRequest::Watch { known_generation: seen }).encode() {
-                    Ok(body) => body,
-                    Err(error) => return RpcError(error.to_string()),
-                };
-                let asked = match connection.request(body) {
-                    Ok(asked) => asked,
-                    Err(broken) => return broken,
-                };
-                match timeout(RESPONSE_TIMEOUT, asked.wait()).await {
-                    Ok(Ok(body)) => match AgentResponse::decode(&body) {
-                        Ok(response) => {
-                            if let AgentResponse::Status { generation, .. } = &response {
-                                seen = *generation;
-                            }
-                            self.send_event(Input::AgentResponse {
-                                host: self.host.clone(),
-                                response,
-                            });
-                        }
-                        Err(error) => return RpcError(error.to_string()),
-                    },
-                    Ok(Err(broken)) => return broken,
-                    Err(_) => return RpcError("it does not answer".to_owned()),
+                let response = call(AgentRequest::Watch { known_generation }).await?;
+                if let AgentResponse::Status { generation, .. } = &response {
+                    known_generation = *generation;
                 }
+                report(response);
             }
         };
         let asking = async {
-            while let Some(body) = requests.recv().await {
-                let asked = match connection.request(body) {
-                    Ok(asked) => asked,
-                    Err(broken) => return broken,
-                };
-                match timeout(RESPONSE_TIMEOUT, asked.wait()).await {
-                    Ok(Ok(body)) => match AgentResponse::decode(&body) {
-                        Ok(response) => self
-                            .send_event(Input::AgentResponse { host: self.host.clone(), response }),
-                        Err(error) => return RpcError(error.to_string()),
-                    },
-                    Ok(Err(broken)) => return broken,
-                    Err(_) => return RpcError("it does not answer".to_owned()),
-                }
+            while let Some(request) = requests.recv().await {
+                report(call(request).await?);
             }
-            RpcError("the coordinator has no more requests".to_owned())
+            Err(RpcError("the coordinator has no more requests".to_owned()))
         };
-        tokio::select! {
-            broken = watching => broken,
-            broken = asking => broken,
-        }
+        let Err(error): Result<Infallible, _> = tokio::select! {
+            ended = watching => ended,
+            ended = asking => ended,
+        };
+        error
     }
 }
 
@@ -235,7 +204,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_is_replaced_for_a_new_address_is_reported_as_lost() {
         let (events, mut queue) = unbounded_channel();
-        let mut connections = AgentConnections::new(ClusterId(1), events);
+        let mut connections = AgentConnections::new(RpcClient::new(None), events);
         for address in ["127.0.0.1:1", "127.0.0.1:1", "127.0.0.2:1"] {
             connections.set_agents(vec![("sdw1".to_owned(), vec![address.to_owned()])]);
         }

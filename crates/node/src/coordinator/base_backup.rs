@@ -8,18 +8,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use outrigger_cluster::catalog::Catalog;
+use outrigger_net::transport::tls::Tls;
 use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::rebuild::Mode;
 use outrigger_replica::rules::Rules;
-use outrigger_replica::runtime::{ClientHandle, Replica, RequestHandler};
+use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::FileId;
 use outrigger_wal::disk::lock::DirLock;
 
-use crate::application::ApplicationRequests;
 use crate::config::CoordinatorConfig;
 use crate::error::Error;
 use crate::{data_dir, rebuild};
@@ -28,23 +27,6 @@ use crate::{data_dir, rebuild};
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the coordinator may refuse a base backup, or be unreachable.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The catalog behind the backup service: it has no rows for clients.
-pub(super) struct NoRows;
-
-impl RequestHandler for NoRows {
-    fn request(&self, caller: &ClientHandle, _op: u64, _body: Bytes) {
-        caller.hang_up();
-    }
-}
-
-impl ApplicationRequests for NoRows {
-    fn set_replica(&self, _replica: &Replica) {}
-
-    fn moves_rows(&self, _body: &[u8]) -> bool {
-        false
-    }
-}
 
 /// Returns the addresses of the coordinator once it has told this empty standby to fetch the state.
 pub(super) async fn needed_from(replica: &Replica) -> Vec<String> {
@@ -62,7 +44,11 @@ pub(super) async fn needed_from(replica: &Replica) -> Vec<String> {
 }
 
 /// Replaces the closed replica by a base backup.
-pub(super) async fn fetch(config: &CoordinatorConfig, from: Vec<String>) -> Result<(), Error> {
+pub(super) async fn fetch(
+    config: &CoordinatorConfig,
+    tls: Option<&Tls>,
+    from: Vec<String>,
+) -> Result<(), Error> {
     let _lock = DirLock::acquire(&config.data_dir)?;
     let options = rebuild::Options {
         from,
@@ -73,10 +59,10 @@ pub(super) async fn fetch(config: &CoordinatorConfig, from: Vec<String>) -> Resu
         identity: None,
         keep_old: false,
         source_timeout: SOURCE_TIMEOUT,
-        on_progress: Arc::new(|_| Ok(())),
+        on_progress: Arc::new(|_| ()),
         open_store: Arc::new(open_store),
     };
-    rebuild::rebuild(&config.data_dir, config.tls.as_deref(), &options).await?;
+    rebuild::rebuild(&config.data_dir, tls, &options).await?;
     tracing::info!("fetched the catalog from the coordinator; the standby must start again");
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The event loop of a coordinator process: it steps the coordinator and carries out its actions.
 //!
 //! Events are handled in the order in which they arrive, and nothing here waits for the disk or the
-//! network. Requests without permission are refused here ([`outrigger_cluster::authorization`]).
+//! network.
 //! While its own replica of the catalog is not primary, the process accepts one request only: to
 //! become the coordinator.
 
@@ -9,24 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use outrigger_cluster::admin::{Answer, CertificateEnd, Notice, Request};
-use outrigger_cluster::authorization::{Command, Principal, is_allowed};
 use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
     Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoreEvent, Input,
 };
 use outrigger_cluster::detect::Health;
-use outrigger_net::handshake::{LocalIdentity, check_hello, is_named};
+use outrigger_net::handshake::{LocalIdentity, check_hello, naming};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::PeerIdentity;
+use outrigger_net::rpc::{Call, ConnectionHandle, ConnectionHandler, Naming, Reply, Services};
 use outrigger_net::transport::ConnectionId;
 use outrigger_replica::core::LinkId;
-use outrigger_replica::rebuild::protocol::is_request as is_backup_request;
-use outrigger_replica::runtime::{
-    ConnectionHandle, ConnectionHandler, Replica, RequestHandler as _, Status, StreamState,
-    StreamStatus,
-};
+use outrigger_replica::runtime::{Replica, Status, StreamState, StreamStatus};
 use outrigger_wal::{ClusterId, LogId, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
@@ -35,7 +30,6 @@ use super::event_log::EventLog;
 use super::partition_maps::MapRequests;
 use crate::EVENT_TARGET;
 use crate::archive::ClusterArchive;
-use crate::backup_service::RequestDispatcher;
 use crate::disk_probe::DiskProbe;
 use crate::heartbeat_prober::HeartbeatProber;
 use crate::monitoring::{ClusterReport, HANG_LIMIT, HISTORY_ENTRIES, ReplicaReporter};
@@ -63,8 +57,8 @@ pub(super) enum LoopEvent {
     Disconnected(ConnectionId),
     /// The voters say that this process is no replica of the catalog; the text says what to do.
     NotACatalogReplica(String),
-    /// An activation has ended: who asked for it, and the answer.
-    Activated(ConnectionHandle, Envelope, u64, Answer),
+    /// An activation has ended, with this answer.
+    Activated(Reply<Request>, Answer),
     /// The service replaces the partition map.
     PartitionMap(MapRequest),
 }
@@ -98,16 +92,14 @@ fn is_relevant(message: &Message, peer: Option<&PeerIdentity>) -> bool {
 pub(super) struct EventLoop {
     pub(super) coordinator: Coordinator,
     pub(super) replica: Replica,
-    pub(super) backups: Arc<RequestDispatcher>,
+    pub(super) services: Arc<Services>,
     pub(super) started: Instant,
     pub(super) event_log: EventLog,
     pub(super) connections: BTreeMap<LinkId, ConnectionHandle>,
     /// Administrators who connected while this process was not the coordinator.
     pub(super) standby_clients: BTreeSet<LinkId>,
-    /// The role that each client named in its `Hello`.
-    pub(super) client_roles: BTreeMap<LinkId, Role>,
-    /// Administrators who did not name this process. They get the handshake and nothing else.
-    pub(super) unnamed_clients: BTreeSet<LinkId>,
+    /// The role and the names in the `Hello` of each connection.
+    pub(super) greetings: BTreeMap<LinkId, (Role, Naming)>,
     pub(super) events: UnboundedSender<LoopEvent>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) identity: CoordinatorIdentity,
@@ -260,46 +252,32 @@ impl EventLoop {
             LoopEvent::Message(connection, envelope, message) => {
                 let link = LinkId(connection.id().0);
                 match &message {
+                    // An instance wants whichever process coordinates its cluster. The coordinator
+                    // checks its cluster, its own id and its epochs.
+                    Message::Hello { role: Role::Instance, .. } => {
+                        self.greetings.entry(link).or_insert((Role::Instance, Naming::Instance));
+                    }
                     Message::Hello { role, .. } => {
-                        self.client_roles.insert(link, *role);
-                        // An instance wants whichever process coordinates its cluster. The
-                        // coordinator checks its cluster, its own id and its epochs.
-                        if *role != Role::Instance && !is_named(&envelope, &message) {
-                            self.unnamed_clients.insert(link);
+                        self.greetings.entry(link).or_insert((*role, naming(&envelope, &message)));
+                    }
+                    Message::Request { op, service, body } => {
+                        let (role, naming) = self
+                            .greetings
+                            .get(&link)
+                            .copied()
+                            .unwrap_or((Role::Client, Naming::Nothing));
+                        let caller = connection.client(envelope, role, naming);
+                        if !Request::SERVICES.contains(service) {
+                            return self.services.dispatch(&caller, *op, *service, body.clone());
                         }
-                    }
-                    Message::Keepalive => {}
-                    _ if self.unnamed_clients.contains(&link) => {
-                        return connection.client(envelope, Role::Operator, false).refuse_unnamed();
-                    }
-                    Message::Request { op, body } if body == crate::release::QUESTION => {
-                        let (op, body) = (*op, crate::release::answer());
-                        return connection.send(&envelope, &Message::Response { op, body });
-                    }
-                    Message::Request { op, body } if is_backup_request(body) => {
-                        let role = self.client_roles.get(&link).copied().unwrap_or(Role::Client);
-                        return self.backups.request(
-                            &connection.client(envelope, role, true),
-                            *op,
-                            body.clone(),
-                        );
-                    }
-                    Message::Request { op, body } => {
-                        if let Some(answer) = self.answer_directly(link, &connection, body) {
-                            let body = answer.encode().unwrap_or_default();
-                            return connection
-                                .send(&envelope, &Message::Response { op: *op, body });
-                        }
-                        if let Ok(Request::CreateRestorePoint(name)) = Request::decode(body)
-                            && self.create_restore_point(name, &connection, envelope, *op)
-                        {
+                        if !caller.admit(*service) {
                             return;
                         }
-                        // A coordinator whose majority is lost for good is forced like a standby.
-                        // The end of its epoch must not close this connection.
-                        if Request::decode(body) == Ok(Request::Activate { force: true }) {
-                            self.connections.remove(&link);
-                            self.standby_clients.insert(link);
+                        // The step function answers a request that cannot be read.
+                        if let Ok(request) = Request::decode_for(*service, body)
+                            && self.handle_outside_of_core(link, request, caller.reply(*op))
+                        {
+                            return;
                         }
                     }
                     _ => {}
@@ -323,14 +301,12 @@ impl EventLoop {
                 let link = LinkId(id.0);
                 self.connections.remove(&link);
                 self.standby_clients.remove(&link);
-                self.client_roles.remove(&link);
-                self.unnamed_clients.remove(&link);
+                self.greetings.remove(&link);
                 self.step_coordinator(Input::Closed(link));
             }
-            LoopEvent::Activated(connection, envelope, op, answer) => {
+            LoopEvent::Activated(reply, answer) => {
                 self.event_log.is_activation_requested &= matches!(answer, Answer::Done { .. });
-                let body = answer.encode().unwrap_or_default();
-                connection.send(&envelope, &Message::Response { op, body });
+                reply.send(&answer);
             }
             LoopEvent::PartitionMap(request) => {
                 let input = self.map_requests.insert(request);
@@ -340,76 +316,69 @@ impl EventLoop {
         }
     }
 
-    /// Answers in the background. Returns `false` if there is no archive.
-    fn create_restore_point(
-        &self,
-        name: String,
-        connection: &ConnectionHandle,
-        envelope: Envelope,
-        op: u64,
-    ) -> bool {
-        let Some(creation) = self.archive.create_point(name.clone()) else { return false };
-        let connection = connection.clone();
-        tokio::spawn(async move {
-            let answer = match creation.await {
-                Ok(time) => Answer::Done {
-                    text: format!("the restore point {name} has every commit before {time}"),
-                },
-                Err(error) => Answer::Denied(error.to_string().into()),
-            };
-            connection.send(
-                &envelope,
-                &Message::Response { op, body: answer.encode().unwrap_or_default() },
-            );
-        });
-        true
-    }
-
-    /// Answers what the coordinator does not need to see: requests without permission,
-    /// diagnostics, and heartbeat keys.
-    fn answer_directly(
+    /// Handles the requests that need more than the step function has. Returns `false` for all others.
+    fn handle_outside_of_core(
         &mut self,
         link: LinkId,
-        connection: &ConnectionHandle,
-        body: &Bytes,
-    ) -> Option<Answer> {
-        // The coordinator answers malformed requests.
-        let request = Request::decode(body).ok()?;
-        let role = self.client_roles.get(&link).copied().unwrap_or(Role::Client);
-        if !is_allowed(
-            Principal::identify(connection.peer_identity(), role),
-            &Command::Coordinator(&request),
-        ) {
-            let peer = connection
-                .peer_identity()
-                .map_or_else(|| format!("{role:?}"), PeerIdentity::to_string);
-            outrigger_net::limited!(tracing::warn!(
-                %peer,
-                "refused a request that this certificate or role does not permit; give that peer \
-                 a certificate of the right kind"
-            ));
-            return Some(Answer::Denied((format!("{peer} is not permitted to do this")).into()));
-        }
-        match (request, connection.peer_identity()) {
-            (Request::Diagnostics, _) if self.coordinator.serving().is_some() => {
+        request: Request,
+        reply: Reply<Request>,
+    ) -> bool {
+        let is_serving = self.coordinator.serving().is_some();
+        let is_standby_client = self.standby_clients.contains(&link);
+        let answer = match (request, reply.caller().peer_identity()) {
+            // A coordinator whose majority is lost for good is forced like a standby.
+            (Request::Activate { force }, _) if force || is_standby_client => {
+                // The end of the present epoch must not close this connection.
+                self.connections.remove(&link);
+                self.standby_clients.insert(link);
+                self.event_log.is_activation_requested = true;
+                let (voters, events) = (Arc::clone(&self.voter_client), self.events.clone());
+                tokio::spawn(async move {
+                    let outcome = voters.activate(force).await;
+                    let answer = outcome.map_or_else(Answer::Denied, |text| Answer::Done { text });
+                    drop(events.send(LoopEvent::Activated(reply, answer)));
+                });
+                return true;
+            }
+            (Request::CreateRestorePoint(name), _) => {
+                let Some(creation) = self.archive.create_point(name.clone()) else { return false };
+                tokio::spawn(async move {
+                    reply.send(&match creation.await {
+                        Ok(time) => Answer::Done {
+                            text: format!(
+                                "the restore point {name} has every commit before {time}"
+                            ),
+                        },
+                        Err(error) => Answer::Denied(error.to_string().into()),
+                    });
+                });
+                return true;
+            }
+            (Request::Diagnostics, _) if is_serving => {
                 self.report_events();
-                Some(Answer::Diagnostics(
+                Answer::Diagnostics(
                     self.catalog
                         .read(|state| self.event_log.diagnostics(state, self.archive.report())),
-                ))
+                )
             }
-            (Request::Expand(_), _) if self.archive.is_following() => Some(Answer::Denied(
+            (Request::Expand(_), _) if self.archive.is_following() => Answer::Denied(
                 "a second site keeps the contents of its source until `outrigger backup promote`"
                     .into(),
-            )),
+            ),
             (Request::HeartbeatKey { key }, Some(PeerIdentity::Instance { id, .. }))
-                if self.coordinator.serving().is_some() =>
+                if is_serving =>
             {
                 self.prober.set_key(*id, key);
-                Some(Answer::Done { text: "heartbeats use this key from now on".to_owned() })
+                Answer::Done { text: "heartbeats use this key from now on".to_owned() }
             }
-            _ => None,
-        }
+            _ if is_standby_client => {
+                reply.caller().refuse(RefusalReason::NotReady, self.event_log.why_not_serving());
+                return true;
+            }
+            _ => return false,
+        };
+        reply.send(&answer);
+        true
     }
 
     /// Handles an administrator's message while this process is not the coordinator. Returns
@@ -427,10 +396,6 @@ impl EventLoop {
                 true
             }
             Message::Keepalive if self.standby_clients.contains(&link) => true,
-            Message::Request { op, body } if self.standby_clients.contains(&link) => {
-                self.handle_standby_request(connection, envelope, *op, body);
-                true
-            }
             _ => false,
         }
     }
@@ -466,31 +431,6 @@ impl EventLoop {
                 connection.hang_up();
             }
         }
-    }
-
-    fn handle_standby_request(
-        &mut self,
-        connection: &ConnectionHandle,
-        envelope: &Envelope,
-        op: u64,
-        body: &Bytes,
-    ) {
-        let Ok(Request::Activate { force }) = Request::decode(body) else {
-            let text = self.event_log.why_not_serving();
-            connection.send(envelope, &Message::Refuse { reason: RefusalReason::NotReady, text });
-            connection.hang_up();
-            return;
-        };
-        self.event_log.is_activation_requested = true;
-        let voting = Arc::clone(&self.voter_client);
-        let (connection, envelope, events) = (connection.clone(), *envelope, self.events.clone());
-        tokio::spawn(async move {
-            let answer = match voting.activate(force).await {
-                Ok(text) => Answer::Done { text },
-                Err(denial) => Answer::Denied(denial),
-            };
-            drop(events.send(LoopEvent::Activated(connection, envelope, op, answer)));
-        });
     }
 
     fn step_coordinator(&mut self, event: Input) {
@@ -554,7 +494,7 @@ impl EventLoop {
                 self.voter_client.change_voters(change);
             }
             Action::ConnectAgents { agents } => self.agents.set_agents(agents),
-            Action::AskAgent { host, request: ask } => self.agents.send(&host, &ask),
+            Action::AskAgent { host, request: ask } => self.agents.send(&host, ask),
             Action::PartitionMapDecided { id, result } => self.map_requests.decided(id, result),
             Action::Ping { address, ping } => {
                 let addresses = self.catalog.read(|state| {

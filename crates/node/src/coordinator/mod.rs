@@ -30,6 +30,8 @@ use outrigger_cluster::catalog::Catalog;
 use outrigger_cluster::coordinator::{
     CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Input,
 };
+use outrigger_net::rpc::Services;
+use outrigger_net::transport::tls::Tls;
 use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::config::voters::{QuorumOptions, VoterList};
 use outrigger_replica::control::Identity;
@@ -52,12 +54,12 @@ use crate::client_port::ClientPort;
 use crate::config::CoordinatorConfig;
 use crate::data_dir;
 use crate::disk_probe::DiskProbe;
-use crate::error::{Error, Verdict};
+use crate::error::Error;
 use crate::heartbeat_prober::HeartbeatProber;
-use crate::identity::{self, ProcessKind};
+use crate::identity::{self, Certificates, ProcessKind};
 use crate::monitoring::{self, ReplicaReporter};
 use crate::partition_map_writer::PartitionMapWriter;
-use crate::process::{StartMode, close_replica, exit_result, replica_error};
+use crate::process::{StartMode, close_replica, replica_error};
 use crate::reserved_ports::ReservedPorts;
 use crate::routing_table::{RoutingTable, RoutingTablePublisher};
 use crate::signals::{Signals, Stop};
@@ -87,13 +89,17 @@ pub fn run(
     config: &CoordinatorConfig,
     begin: StartMode,
     (start_router, on_listening): (StartRouter, OnListening),
-) -> Result<Verdict, Error> {
+) -> Result<Stop, Error> {
     let runtime = crate::process::runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     crate::known_addresses::inherit();
     identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
+    let own = ProcessKind::Instance(config.identity.instance);
+    let certificates = Certificates::load(config.tls.as_deref(), own)?;
+    let (tls, client) =
+        (certificates.tls(), certificates.client().for_cluster(config.identity.cluster));
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
     base_backup::settle_interrupted(dir)?;
@@ -107,7 +113,7 @@ pub fn run(
         identity: coordinator_identity,
         routes,
         voter_client,
-    } = open(config, ports.bound(), &events, start_router)?;
+    } = open(config, ports.bound(), tls, &events, start_router)?;
     on_listening(catalog_replica.local_addr());
     let mut options = CoordinatorOptions::default();
     options.copied_from = crate::archive::load(&copied_from_path(dir)).map(ClusterId);
@@ -126,11 +132,11 @@ pub fn run(
     // With a single address, heartbeats are sent from it. Otherwise the system chooses one for each
     // route.
     let source = (config.listen.len() == 1).then(|| catalog_replica.local_addr().ip());
-    let prober = HeartbeatProber::start(source, identity::process_tls().is_some(), move |event| {
+    let prober = HeartbeatProber::start(source, tls.is_some(), move |event| {
         // If the queue is closed, the process is ending.
         drop(tell.send(LoopEvent::Coordinator(event)));
     })?;
-    let backups = RequestDispatcher::new(Arc::new(base_backup::NoRows));
+    let backups = Arc::new(RequestDispatcher::default());
     let store = Arc::clone(&catalog) as Arc<dyn StateStore>;
     let backup_thread = backups.start_backups(&catalog_replica, store, None, 0)?;
     let mut event_log = EventLog::new(coordinator_identity.instance);
@@ -138,16 +144,15 @@ pub fn run(
     event_log
         .set_config(Replica::read_control(dir).ok().and_then(|control| control.config).as_ref());
     let mut event_loop = EventLoop {
-        backups,
+        services: backups.add_to(Services::default()),
         coordinator,
         replica: catalog_replica.clone(),
         started,
         connections: BTreeMap::new(),
         event_log,
         standby_clients: BTreeSet::new(),
-        client_roles: BTreeMap::new(),
-        unnamed_clients: BTreeSet::new(),
-        agents: AgentConnections::new(coordinator_identity.cluster, events.clone()),
+        greetings: BTreeMap::new(),
+        agents: AgentConnections::new(client.clone(), events.clone()),
         map_requests: MapRequests::default(),
         events,
         catalog,
@@ -159,16 +164,12 @@ pub fn run(
         prober,
         disk_probe: DiskProbe::start(vec![dir.clone(), dir.join("wal")], monitoring::INTERVAL)?,
         has_automatic_takeover: config.coordinator_takeover_ms > 0,
-        archive: ClusterArchive::default(),
+        archive: ClusterArchive::new(client),
     };
     let mut backup_source = None;
     let ended_by = runtime.block_on(async {
         tokio::select! {
-            failed = event_loop.run(&mut queue) => Err(Error::Path {
-                path: dir.clone(),
-                cause: failed,
-                advice: "check the disk, then start the coordinator again",
-            }),
+            failed = event_loop.run(&mut queue) => Err(Error::path(&dir, failed, "check the disk, then start the coordinator again")),
             removed = data_dir::removed(dir) => Err(removed),
             stop = signals.next() => Ok(stop),
             from = base_backup::needed_from(&catalog_replica) => {
@@ -185,9 +186,9 @@ pub fn run(
     let stop: Stop = ended_by?;
     closed?;
     if let Some(from) = backup_source {
-        runtime.block_on(base_backup::fetch(config, from))?;
+        runtime.block_on(base_backup::fetch(config, tls, from))?;
     }
-    exit_result(stop)
+    Ok(stop)
 }
 
 /// Returns the file that names the cluster from which the catalog in `dir` was copied.
@@ -229,21 +230,21 @@ struct OpenCoordinator {
 fn open(
     config: &CoordinatorConfig,
     listen: &[String],
+    tls: Option<&Tls>,
     events: &UnboundedSender<LoopEvent>,
     start_router: StartRouter,
 ) -> Result<OpenCoordinator, Error> {
     let dir = &config.data_dir;
     let identity = data_dir::read_identity(dir, config.identity)?;
     if identity.shard != CATALOG {
-        return Err(Error::Path {
-            path: dir.clone(),
-            cause: format!("belongs to an instance of content {}", identity.shard),
-            advice: "choose another directory for the coordinator",
-        });
+        return Err(Error::path(
+            &dir,
+            format!("belongs to an instance of content {}", identity.shard),
+            "choose another directory for the coordinator",
+        ));
     }
     let lock = crate::process::lock_replica(dir)?;
     data_dir::finish(dir)?;
-    identity::init(config.tls.as_deref(), ProcessKind::Instance(identity.instance))?;
     let advice = "use the other replica of the catalog, or `outrigger rebuild-catalog`";
     let failed = |error| Error::slots(dir, error, advice);
     let slots = |stem| Box::new(FileSlots::new(dir.join(STORE_DIR), stem));
@@ -251,7 +252,9 @@ fn open(
     let voter_events = events.clone();
     let voter_client = VoterClient::start(
         identity,
-        (quorum_options(config.coordinator_takeover_ms), data_dir::random()?),
+        quorum_options(config.coordinator_takeover_ms),
+        tls.cloned(),
+        data_dir::random()?,
         Box::new(move |event| {
             let event = match event {
                 VoterEvent::Recorded(value) => {
@@ -285,7 +288,8 @@ fn open(
         drop(map_events.send(LoopEvent::PartitionMap(request)));
     });
     let network = Arc::new(NetworkEvents { events: events.clone() });
-    let ClientRouter { requests, task } = start_router(routes.subscribe(), map_writer);
+    let ClientRouter { requests, task } =
+        start_router(routes.subscribe(), map_writer, tls.cloned());
     let port = ClientPort::new(routes.subscribe(), requests, Some(network));
     let mut listen = listen.iter().cloned();
     let mut options = ReplicaOptions::new(dir, listen.next().unwrap_or_default());
@@ -302,7 +306,7 @@ fn open(
     options.core.window_bytes = SEND_WINDOW_BYTES / 2;
     options.net.receive_window_bytes = RECEIVE_WINDOW_BYTES;
     options.net.reserved_connections = RESERVED_CONNECTIONS;
-    options.net.tls = identity::process_tls();
+    options.net.tls = tls.cloned();
     options.net.tcp = config.tcp.into();
     let catalog_replica = Replica::open_locked(
         lock,

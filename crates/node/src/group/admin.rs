@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use outrigger_net::rpc::{RpcError, RpcTarget};
+use outrigger_net::transport::tls::Tls;
 use outrigger_wal::{ClusterId, InstanceId};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -17,7 +19,6 @@ use super::local_node::LocalNode;
 use super::protocol::{MemberChange, NodeRequest, NodeResponse, anybody_at, ask, target};
 use crate::error::Error;
 use crate::release::Release;
-use crate::rpc::{RpcError, RpcTarget};
 
 /// Time that a node has for its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,6 +99,7 @@ pub struct GroupState {
     pub nodes: BTreeMap<String, Result<NodeReport, String>>,
     /// The group's report of the newest epoch, of its primary if that answers.
     pub newest: NodeReport,
+    tls: Option<Tls>,
 }
 
 impl GroupState {
@@ -106,21 +108,21 @@ impl GroupState {
     ///
     /// # Errors
     /// None of these nodes answers.
-    pub async fn read(peers: &[String]) -> Result<Self, Error> {
-        let mut nodes = reports(peers.to_vec()).await;
+    pub async fn read(peers: &[String], tls: Option<&Tls>) -> Result<Self, Error> {
+        let mut nodes = reports(tls, peers.to_vec()).await;
         let Some(mut known) = representative(&nodes) else {
             let causes = nodes.into_values().filter_map(Result::err);
-            return Err(Error::Peer {
-                address: peers.join(","),
-                what: "no node answers",
-                cause: causes.collect::<Vec<_>>().join("; "),
-                advice: "give the nodes' own addresses with --peers, and --tls if they use it",
-            });
+            return Err(Error::peer(
+                peers.join(","),
+                "no node answers",
+                causes.collect::<Vec<_>>().join("; "),
+                "give the nodes' own addresses with --peers, and --tls if they use it",
+            ));
         };
         // An empty node only names its peers, which may name further members.
         for _ in 0..if known.group.is_some() { 1 } else { 2 } {
             let others = known.members.iter().filter(|address| !nodes.contains_key(*address));
-            nodes.extend(reports(others.cloned().collect()).await);
+            nodes.extend(reports(tls, others.cloned().collect()).await);
             let of_group = nodes.values().flatten().filter(|node| node.group == known.group);
             let newest = match known.group {
                 Some(_) => of_group.max_by_key(|node| recency(node)).cloned(),
@@ -136,7 +138,7 @@ impl GroupState {
         let (answered, silent): (Vec<_>, Vec<_>) =
             nodes.into_iter().map(rename).partition(|(_, report)| report.is_ok());
         let silent = silent.into_iter().filter(|(address, _)| known.members.contains(address));
-        Ok(Self { nodes: silent.chain(answered).collect(), newest: known })
+        Ok(Self { nodes: silent.chain(answered).collect(), newest: known, tls: tls.cloned() })
     }
 
     /// Returns the reports of the nodes that belong to the group.
@@ -180,19 +182,19 @@ impl GroupState {
         let empty = self.nodes.values().flatten().find(|node| node.group.is_none());
         // The empty node may have lost its disk, and not know the rest of its group as peers.
         if let (Some(empty), Some(group), 1..) = (empty, self.newest.group(), self.newest.epoch) {
-            return Err(Error::Denied {
-                text: format!(
-                    "{} is empty, but {} belongs to group {group}, so no group was founded; see \
+            return Err(Error::refused(format!(
+                "{} is empty, but {} belongs to group {group}, so no group was founded; see \
                      `outrigger group state`",
-                    empty.address, self.newest.address
-                ),
-            });
+                empty.address, self.newest.address
+            )));
         }
         let (node, mut deadline) = (empty.unwrap_or(&self.newest).target(), None);
         loop {
             // A node closes its connections when its new replica takes over the port. The request
             // can be repeated, and the member that the node is by then answers it.
-            let answer = ask(&node, &NodeRequest::Init).await.map_err(|RpcError(cause)| cause);
+            let answer = ask(self.tls.as_ref(), &node, &NodeRequest::Init)
+                .await
+                .map_err(|RpcError(cause)| cause);
             let now = Instant::now();
             if answer.is_ok() || now >= *deadline.get_or_insert(now + limit) {
                 return outcome(&node, answer);
@@ -208,18 +210,17 @@ impl GroupState {
     pub async fn switch_over(&self, address: &str, limit: Duration) -> Result<(), Error> {
         self.check_unambiguous()?;
         let mirror = self.reports().find(|node| node.address == address);
-        let mirror = mirror.ok_or_else(|| Error::Denied {
-            text: format!("no node of this group answers at {address}"),
-        })?;
-        execute(&mirror.target(), &NodeRequest::TakeOver, limit).await
+        let mirror = mirror
+            .ok_or_else(|| Error::refused(format!("no node of this group answers at {address}")))?;
+        execute(self.tls.as_ref(), &mirror.target(), &NodeRequest::TakeOver, limit).await
     }
 
     async fn change(&self, change: MemberChange, limit: Duration) -> Result<(), Error> {
         self.check_unambiguous()?;
-        self.primary().ok_or_else(|| Error::Denied {
-            text: "the group has no primary; see `outrigger group state`".to_owned(),
+        self.primary().ok_or_else(|| {
+            Error::refused("the group has no primary; see `outrigger group state`")
         })?;
-        execute(&self.newest.target(), &NodeRequest::Change(change), limit).await
+        execute(self.tls.as_ref(), &self.newest.target(), &NodeRequest::Change(change), limit).await
     }
 
     /// Refuses a change if a node of another group answers at an address that this group does not
@@ -228,20 +229,23 @@ impl GroupState {
         let outside = self.nodes.iter().filter(|(at, _)| !self.newest.members.contains(at));
         let mut groups = outside.filter_map(|(at, node)| Some((at, node.as_ref().ok()?.group()?)));
         match groups.find(|(_, group)| Some(*group) != self.newest.group()) {
-            Some((address, group)) => Err(Error::Denied {
-                text: format!(
-                    "{address} belongs to group {group}, and {} to another one; name the nodes of \
+            Some((address, group)) => Err(Error::refused(format!(
+                "{address} belongs to group {group}, and {} to another one; name the nodes of \
                      one group only",
-                    self.newest.address
-                ),
-            }),
+                self.newest.address
+            ))),
             None => Ok(()),
         }
     }
 }
 
-async fn execute(node: &RpcTarget, request: &NodeRequest, limit: Duration) -> Result<(), Error> {
-    outcome(node, ask_within(node, request, limit).await)
+async fn execute(
+    tls: Option<&Tls>,
+    node: &RpcTarget,
+    request: &NodeRequest,
+    limit: Duration,
+) -> Result<(), Error> {
+    outcome(node, ask_within(tls, node, request, limit).await)
 }
 
 fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) -> Result<(), Error> {
@@ -252,14 +256,22 @@ fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) -> Result<(),
         Ok(_) => ("the outcome is unknown", "it sent an unexpected answer".to_owned()),
     };
     let advice = "see `outrigger group state`, then repeat the command";
-    Err(Error::Peer { address: node.addresses.join(", "), what, cause, advice })
+    Err(Error::peer(node.addresses.join(", "), what, cause, advice))
 }
 
-async fn reports(addresses: Vec<String>) -> Reports {
+async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Reports {
     let mut asked = JoinSet::new();
     for address in addresses {
+        let tls = tls.cloned();
         asked.spawn(async move {
-            match ask_within(&anybody_at(&address), &NodeRequest::Report, REPORT_TIMEOUT).await {
+            match ask_within(
+                tls.as_ref(),
+                &anybody_at(&address),
+                &NodeRequest::Report,
+                REPORT_TIMEOUT,
+            )
+            .await
+            {
                 Ok(NodeResponse::Report(report)) => (address, Ok(report)),
                 Ok(_) => (address, Err("it sent an unexpected answer".to_owned())),
                 Err(cause) => (address, Err(cause)),
@@ -286,10 +298,11 @@ fn recency(node: &NodeReport) -> (u64, bool) {
 }
 
 async fn ask_within(
+    tls: Option<&Tls>,
     node: &RpcTarget,
     request: &NodeRequest,
     limit: Duration,
 ) -> Result<NodeResponse, String> {
-    let answer = timeout(limit, ask(node, request)).await;
+    let answer = timeout(limit, ask(tls, node, request)).await;
     answer.map_err(|_| format!("no answer within {limit:?}"))?.map_err(|RpcError(cause)| cause)
 }

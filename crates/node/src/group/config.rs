@@ -75,8 +75,7 @@ pub struct NodeConfig {
     #[serde(default)]
     pub client_address: Option<String>,
     /// The folder with the certificate of this host, as `outrigger cert` makes it. Then the nodes
-    /// use TLS 1.3, and accept only each other. All nodes in one process share one certificate, so
-    /// run one node in each process. Default: none.
+    /// use TLS 1.3, and accept only each other.  Default: none.
     #[serde(default)]
     pub tls: Option<PathBuf>,
     /// Whether to listen on other addresses than loopback without TLS. Then every host that reaches
@@ -223,10 +222,8 @@ impl NodeConfig {
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
-        let invalid = |cause: String| Error::Path {
-            path: self.data_dir.clone(),
-            cause,
-            advice: "correct the configuration of the node",
+        let invalid = |cause: String| {
+            Error::path(&self.data_dir, cause, "correct the configuration of the node")
         };
         if !self.peers.contains(&self.address) {
             return Err(invalid(format!("{} is not one of the peers", self.address)));

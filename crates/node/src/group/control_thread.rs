@@ -22,13 +22,7 @@ impl ControlThread {
             drop(runtime.block_on(ended));
             runtime.shutdown_background();
         };
-        std::thread::Builder::new().name("node".to_owned()).spawn(work).map_err(|cause| {
-            Error::System {
-                what: "the node's thread cannot be started",
-                cause,
-                advice: "check the process limit (ulimit -u)",
-            }
-        })?;
+        crate::process::spawn_thread("node", work)?;
         Ok(Self { handle, _running: running })
     }
 

@@ -72,11 +72,11 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
     if let (Some(vote), Some(group)) = (&vote, replica_group)
         && vote.acceptor().cluster() != group
     {
-        return Err(Error::Path {
-            path: dir.clone(),
-            cause: "holds a vote and a replica of different groups".to_owned(),
-            advice: "move the directory away; the node joins again",
-        });
+        return Err(Error::path(
+            &dir,
+            "holds a vote and a replica of different groups",
+            "move the directory away; the node joins again",
+        ));
     }
     Ok(NodeFiles { lock, instance, replica_group, vote })
 }
@@ -99,11 +99,11 @@ fn check_names_are_free(dir: &Path) -> Result<(), Error> {
     let Some(name) = names.find(is_taken) else {
         return Ok(());
     };
-    Err(Error::Path {
-        path: dir.to_owned(),
-        cause: format!("is not the directory of a node, and `{name}` in it has other data"),
-        advice: "a node begins with an empty state, so choose an empty directory",
-    })
+    Err(Error::path(
+        dir,
+        format!("is not the directory of a node, and `{name}` in it has other data"),
+        "a node begins with an empty state, so choose an empty directory",
+    ))
 }
 
 fn is_in_use(path: &Path) -> bool {
@@ -118,15 +118,15 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
     let has_state = if config.restore.is_some() && !store.exists() {
         false
     } else {
-        let opened = open_store(&store).map_err(|error| Error::Store { dir: store, error })?;
+        let opened = open_store(&store).map_err(|error| Error::at(store, error))?;
         opened.applied() > Lsn::ZERO
     };
     if has_state || is_in_use(&dir.join("wal")) {
-        return Err(Error::Path {
-            path: dir.clone(),
-            cause: "holds a log or a state, but neither a control file nor a vote".to_owned(),
-            advice: "move the directory away, or choose an empty one",
-        });
+        return Err(Error::path(
+            &dir,
+            "holds a log or a state, but neither a control file nor a vote",
+            "move the directory away, or choose an empty one",
+        ));
     }
     Ok(())
 }
@@ -158,7 +158,7 @@ fn instance_file(dir: &Path) -> PathBuf {
 pub(super) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, Error> {
     let slots = Box::new(FileSlots::new(dir.join(VOTE_DIR), "voter"));
     let file = VoterFile::create(slots, acceptor, Rules::all());
-    file.map(VoterHost::new).map_err(|error| Error::Catalog { dir: dir.to_owned(), error })
+    file.map(VoterHost::new).map_err(|error| Error::at(dir, error))
 }
 
 /// Removes a closed vote. The node then counts only after a primary has accepted a new one.

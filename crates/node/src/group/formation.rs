@@ -210,7 +210,7 @@ mod tests {
         let (mut node, mut value) = (member(address, 1, true), first(1));
         value.voters = value.voters.iter().take(voters).map(|(id, at)| (id, at.to_vec())).collect();
         (value.config.epoch.number, value.config.version.0) = (epoch, version);
-        node.vote.as_mut().unwrap().accepted = value.encode().unwrap().to_vec();
+        node.vote.as_mut().unwrap().accepted = value.clone();
         node
     }
 

@@ -7,14 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use outrigger_net::rpc::{Call, Encoding, RpcConnection, RpcError, RpcTarget};
+use outrigger_net::transport::tls::Tls;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::local_node::LocalNode;
-use super::protocol::{NodeRequest, NodeResponse, decode, encode};
-use crate::rpc::{RpcConnection, RpcError, RpcTarget};
+use super::protocol::{NodeRequest, NodeResponse};
 
 /// Time that a replaced primary still has for an answer. After a switchover it answers every write.
 const LAST_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -26,6 +27,7 @@ type ConnectOutcome = Result<Arc<RpcConnection>, RpcError>;
 pub(super) struct Forwarder {
     /// Runs the connection, which has to outlive the request that opened it.
     tasks: Handle,
+    tls: Option<Tls>,
     latest: Mutex<Option<ConnectAttempt>>,
 }
 
@@ -36,8 +38,8 @@ struct ConnectAttempt {
 }
 
 impl Forwarder {
-    pub(super) fn new(tasks: Handle) -> Self {
-        Self { tasks, latest: Mutex::default() }
+    pub(super) fn new(tasks: Handle, tls: Option<Tls>) -> Self {
+        Self { tasks, tls, latest: Mutex::default() }
     }
 
     /// Sends a request to the primary that `local` knows, and waits for the answer.
@@ -65,7 +67,8 @@ impl Forwarder {
             return NodeResponse::NotWritten("the primary does not answer".to_owned());
         };
         // The connection is kept until the answer has come, even if a newer one replaces it.
-        let sent = connection.and_then(|it| Ok((it.request(encode(request))?, it)));
+        let sent =
+            connection.and_then(|it| Ok((it.request(request.service(), request.encode()?)?, it)));
         let (pending, _connection) = match sent {
             Ok(sent) => sent,
             Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
@@ -80,7 +83,7 @@ impl Forwarder {
             }
         };
         match answered {
-            Ok(Ok(body)) => decode(&body).unwrap_or_else(|| {
+            Ok(Ok(body)) => NodeResponse::decode(&body).unwrap_or_else(|_| {
                 NodeResponse::InDoubt("the primary sent an unexpected answer".to_owned())
             }),
             Ok(Err(RpcError(reason))) => NodeResponse::InDoubt(reason),
@@ -107,9 +110,9 @@ impl Forwarder {
         }
         let (publish, outcome) = watch::channel(None);
         *latest = Some(ConnectAttempt { target: target.clone(), outcome: outcome.clone() });
-        let target = target.clone();
+        let (target, tls) = (target.clone(), self.tls.clone());
         self.tasks.spawn(async move {
-            let connected = RpcConnection::connect(&target).await;
+            let connected = RpcConnection::connect(&target, tls.as_ref()).await;
             if connected.is_err() {
                 sleep(RECONNECT_PAUSE).await;
             }
@@ -132,7 +135,7 @@ mod tests {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let primary =
             target(vec![port.local_addr().unwrap().to_string()], ClusterId(1), InstanceId(1));
-        let forwarder = Arc::new(Forwarder::new(Handle::current()));
+        let forwarder = Arc::new(Forwarder::new(Handle::current(), None));
         let connect = |_| {
             let (forwarder, primary) = (Arc::clone(&forwarder), primary.clone());
             async move { forwarder.connect(&primary).await.is_err() }

@@ -210,7 +210,7 @@ pub(super) mod tests {
     pub(in crate::group) fn member(address: &str, life: u128, has_started: bool) -> Description {
         let node = empty(address, life);
         let id = first_voter(InstanceId(node.instance)).0;
-        let accepted = first(life).encode().unwrap().to_vec();
+        let accepted = first(life).clone();
         let vote = Some(VoteState { id, has_started, accepted });
         Description { group: Some(life), vote, ..node }
     }

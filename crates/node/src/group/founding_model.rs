@@ -74,7 +74,7 @@ fn describe(at: usize, disk: Disk) -> Description {
     let vote = disk.vote.map(|founding| VoteState {
         id: first_voter(InstanceId(node.instance)).0,
         has_started: disk.has_started,
-        accepted: founding.value().encode().unwrap().to_vec(),
+        accepted: founding.value().clone(),
     });
     Description { group: disk.vote.map(Founding::id), vote, wants_founding: true, ..node }
 }

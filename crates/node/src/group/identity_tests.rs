@@ -79,7 +79,7 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
     std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
     let founder = open(&group, 0, &group.peers[..1]).await;
     wait_until_waiting(&founder, "name one of its running members").await;
-    let state = GroupState::read(&group.peers).await.unwrap();
+    let state = GroupState::read(&group.peers, None).await.unwrap();
     let refused = state.init(Duration::from_secs(60)).await;
     assert!(refused.is_err(), "nor does an administrator who names the survivors");
     assert_eq!(second.write(add("a")).await, Ok(2));
@@ -108,7 +108,8 @@ async fn a_node_changes_nothing_for_a_caller_that_has_not_named_it_and_its_group
     let node = group.open(0).await;
     assert_eq!(node.write(add("a")).await, Ok(1));
     let (id, instance) = (node.status().borrow().group.unwrap(), node.shared.local.instance);
-    let write = NodeRequest::Write { name: None, command: encode_command(&add("a")).unwrap() };
+    let write =
+        NodeRequest::Write { name: None, command: encode_command(&add("a")).unwrap().into() };
     let remove = NodeRequest::Change(MemberChange::Remove { address: "127.0.0.1:1".to_owned() });
     let names = [
         (ClusterId::default(), InstanceId::default()),
@@ -119,11 +120,11 @@ async fn a_node_changes_nothing_for_a_caller_that_has_not_named_it_and_its_group
     ];
     for (id, instance) in names {
         for request in [&write, &remove, &NodeRequest::TakeOver] {
-            let answer = ask(&target(group.peers.clone(), id, instance), request).await;
+            let answer = ask(None, &target(group.peers.clone(), id, instance), request).await;
             assert!(answer.is_err(), "{id}, {instance}: {answer:?}");
         }
     }
-    ask(&target(group.peers.clone(), id, instance), &write).await.unwrap();
+    ask(None, &target(group.peers.clone(), id, instance), &write).await.unwrap();
     assert_eq!(node.write(add("a")).await, Ok(3));
 }
 
@@ -155,7 +156,7 @@ async fn a_directory_of_an_earlier_group_at_the_same_addresses_disturbs_nobody()
     let third = group.open(2).await;
     assert_eq!(third.write(add("a")).await, Ok(2), "a member starts beside the stranger");
     assert_eq!(first.status().borrow().epoch, epoch);
-    let state = GroupState::read(&group.peers).await.unwrap();
+    let state = GroupState::read(&group.peers, None).await.unwrap();
     assert_eq!(state.primary(), Some(&*group.peers[0]));
     assert_eq!(state.nodes[&group.peers[1]].as_ref().unwrap().group(), earlier);
     assert_ne!(state.newest.group(), earlier);

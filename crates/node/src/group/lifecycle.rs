@@ -26,12 +26,11 @@ use super::requests::NodeRequests;
 use super::running::Running;
 use super::{Shared, blocking_task, directory};
 use crate::application::OpenStore;
-use crate::backup_service::RequestDispatcher;
+use crate::data_dir;
 use crate::error::Error;
 use crate::process::{replica_error, runtime};
 use crate::rebuild::{self, RebuildProgress};
 use crate::state_machine::ReplicatedState;
-use crate::{data_dir, identity};
 
 /// Pause after the replica could not be opened.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,12 +91,12 @@ impl<S: ReplicatedState> Shared<S> {
         if port.is_none() {
             let settings = TransportConfig {
                 tcp: local.config.tcp,
-                tls: identity::process_tls(),
+                tls: local.tls().cloned(),
                 ..TransportConfig::default()
             };
             let identity = directory::identity(local.group().unwrap_or_default(), local.instance);
             let requests = NodeRequests::new(Arc::clone(local), self.control.handle().clone());
-            let handler = RequestDispatcher::new(requests);
+            let handler = crate::release::serve(requests.services());
             let opened =
                 RequestPort::open(local.config.listen_address(), settings, identity, handler);
             *port = Some(opened.map_err(|error| replica_error(&local.config.data_dir, error))?);
@@ -162,9 +161,11 @@ impl<S: ReplicatedState> Shared<S> {
                 }
             }
         };
-        vote.map_err(|cause| Error::Catalog {
-            dir: local.config.data_dir.clone(),
-            error: outrigger_replica::config::Error::Malformed { place: "vote".to_owned(), cause },
+        vote.map_err(|cause| {
+            Error::at(
+                &local.config.data_dir,
+                outrigger_replica::config::Error::Malformed { place: "vote".to_owned(), cause },
+            )
         })
     }
 
@@ -187,16 +188,16 @@ impl<S: ReplicatedState> Shared<S> {
         let (shared, sources) = (Arc::clone(self), primary.addresses.join(", "));
         let store = blocking_task(move || shared.close_replica()).await?;
         if need.risk == RebuildRisk::LosesCommits {
-            return Err(Error::Path {
-                path: self.local.config.data_dir.clone(),
-                cause: format!(
+            return Err(Error::path(
+                &self.local.config.data_dir,
+                format!(
                     "holds commits that the primary at {sources} lacks, and may be their last \
                      copy, so its files are kept as they are ({})",
                     need.reason
                 ),
-                advice: "save what you need from this directory, then move it away and start the \
+                "save what you need from this directory, then move it away and start the \
                          node again with an empty one",
-            });
+            ));
         }
         tracing::info!(reason = %need.reason, "replacing the replica of this node");
         if need.risk == RebuildRisk::Unproven {
@@ -265,7 +266,7 @@ impl<S: ReplicatedState> Shared<S> {
             on_progress: Arc::new(log_progress),
             open_store: store_opener::<S>(),
         };
-        let rebuilding = rebuild::rebuild(dir, local.config.tls.as_deref(), &options);
+        let rebuilding = rebuild::rebuild(dir, local.tls(), &options);
         runtime()?.block_on(self.unless_closed(rebuilding)).unwrap_or(Ok(()))
     }
 
@@ -295,9 +296,7 @@ pub(super) fn store_opener<S: ReplicatedState>() -> OpenStore {
     Arc::new(|dir: &Path| S::open_store(dir).map(|store| Arc::new(store) as Arc<dyn StateStore>))
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "a command's output may fail")]
-fn log_progress(progress: &RebuildProgress<'_>) -> Result<(), Error> {
+fn log_progress(progress: &RebuildProgress<'_>) {
     let RebuildProgress { step, done_bytes, total_bytes, waits_for, .. } = progress;
     tracing::info!(?step, done_bytes, total_bytes, ?waits_for, "fetching the primary's state");
-    Ok(())
 }

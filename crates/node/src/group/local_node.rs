@@ -6,8 +6,10 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use outrigger_net::rpc::RpcTarget;
 use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::config::voters::{Acceptor, VoterRequest};
+use outrigger_net::transport::tls::Tls;
+use outrigger_replica::config::voters::{Acceptor, VoterReply, VoterRequest};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
@@ -22,7 +24,7 @@ use super::protocol::{self, Description, Survey, VoteState, describe_all};
 use super::{NodeStatus, blocking_task};
 use crate::data_dir;
 use crate::error::Error;
-use crate::rpc::RpcTarget;
+use crate::identity::Certificates;
 use crate::voter_host::VoterHost;
 
 /// Interval at which a caller of `init` checks the progress of the founding.
@@ -31,6 +33,7 @@ const INIT_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct LocalNode {
     pub(super) config: NodeConfig,
     pub(super) instance: InstanceId,
+    certificates: Certificates,
     /// Drawn at each start, so that it differs between two copies of one directory.
     process: u128,
     /// The group of the replica that the directory held at the start.
@@ -60,7 +63,12 @@ pub(super) struct FoundingProgress {
 impl LocalNode {
     pub(super) fn new(config: NodeConfig, files: NodeFiles) -> Result<Arc<Self>, Error> {
         let NodeFiles { lock, instance, replica_group, vote } = files;
+        let certificates = Certificates::load(
+            config.tls.as_deref(),
+            crate::identity::ProcessKind::Instance(instance),
+        )?;
         let local = Self {
+            certificates,
             config,
             instance,
             process: data_dir::random()?,
@@ -76,6 +84,10 @@ impl LocalNode {
             local.set_vote(vote);
         }
         Ok(Arc::new(local))
+    }
+
+    pub(super) fn tls(&self) -> Option<&Tls> {
+        self.certificates.tls()
     }
 
     pub(super) fn set_vote(&self, vote: VoterHost) {
@@ -96,7 +108,7 @@ impl LocalNode {
 
     /// Answers a request to the vote, and says whether it came from the primary. This blocks until
     /// the answer is durable.
-    pub(super) fn answer_vote(&self, request: &VoterRequest) -> Option<(bytes::Bytes, bool)> {
+    pub(super) fn answer_vote(&self, request: &VoterRequest) -> Option<(VoterReply, bool)> {
         let mut vote = self.vote.lock();
         let host = vote.as_mut()?;
         let reply = host.handle(request).inspect_err(|error| {
@@ -106,7 +118,7 @@ impl LocalNode {
         if self.member().is_none() {
             self.status.send_if_modified(|status| status.set_config(Some(config)));
         }
-        Some((reply.ok()?.encode().ok()?, request.from == config.primary))
+        Some((reply.ok()?, request.from == config.primary))
     }
 
     /// Adopts the newer values that other votes of the group have accepted, as if their requests
@@ -178,7 +190,7 @@ impl LocalNode {
             vote: vote.map(|vote| VoteState {
                 id: vote.id().0,
                 has_started: vote.promised().number > 0,
-                accepted: vote.accepted().encode().unwrap_or_default().to_vec(),
+                accepted: vote.accepted().clone(),
             }),
             terms: self.config.founding_terms(),
             wants_founding: self.config.init || callers > 0,
@@ -194,12 +206,12 @@ impl LocalNode {
     pub(super) async fn survey(&self) -> Survey {
         let mut asked = [self.config.peers.clone(), self.members()].concat();
         asked.retain(|address| *address != self.config.address);
-        let mut nodes = describe_all(asked.iter().cloned().collect()).await;
+        let mut nodes = describe_all(self.tls(), asked.iter().cloned().collect()).await;
         let group = self.group();
         let named = nodes.values().filter(|node| group.is_none() || node.group() == group);
         let named = named.flat_map(Description::known_addresses);
         let more = named.filter(|at| *at != self.config.address && !asked.contains(at)).collect();
-        nodes.extend(describe_all(more).await);
+        nodes.extend(describe_all(self.tls(), more).await);
         nodes
     }
 

@@ -11,7 +11,7 @@ use outrigger_replica::config::voters::{QuorumOptions, RegisterValue, VoterList}
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
 use outrigger_replica::runtime::{
-    BaseBackupNeed, ClientService, ConfigStore, Replica, ReplicaOptions, RequestHandler, Status,
+    BaseBackupNeed, ClientService, ConfigStore, Replica, ReplicaOptions, Status,
 };
 use outrigger_replica::store::StateStore;
 use outrigger_wal::InstanceId;
@@ -21,7 +21,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::config::NodeConfig;
 use super::formation::{Findings, FormationStep, Membership, is_rolled_back_founder, next_step};
 use super::local_node::LocalNode;
 use super::protocol::{
@@ -31,11 +30,11 @@ use super::protocol::{
 use super::requests::NodeRequests;
 use super::{NodeRole, blocking_task, directory};
 use crate::backup_service::{BackupThread, RequestDispatcher};
+use crate::data_dir;
 use crate::error::Error;
 use crate::process::{close_replica, replica_error};
 use crate::repair_worker::RepairWorker;
 use crate::voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterEvent};
-use crate::{data_dir, identity};
 
 /// Interval at which the replica's view of its primary is reported to the voters' client.
 const WATCH_INTERVAL: Duration = Duration::from_millis(20);
@@ -87,8 +86,8 @@ impl Member {
         let identity = Replica::read_identity(dir).map_err(failed)?;
         let value = Arc::new(watch::Sender::new(None));
         let rollback = Arc::default();
-        let voters = voter_client(config, identity, Arc::clone(&value), Arc::clone(&rollback))?;
-        let dispatcher = RequestDispatcher::new(requests);
+        let voters = voter_client(&local, identity, Arc::clone(&value), Arc::clone(&rollback))?;
+        let dispatcher = Arc::new(RequestDispatcher::default());
         let mut options = ReplicaOptions::new(dir, config.listen_address());
         options.core.replica_stall_millis = crate::process::UNWATCHED_STALL_MILLIS;
         // A primary that has just taken over must not wait long for the one that it replaces.
@@ -98,16 +97,16 @@ impl Member {
         options.core.log.compress = config.compress;
         options.net.tcp = config.tcp;
         options.is_archived = archive.is_some();
-        options.net.tls = identity::process_tls();
+        options.net.tls = local.tls().cloned();
         let replica = Replica::open_locked(
             lock,
             options,
             Arc::clone(&store),
             Arc::clone(&voters) as Arc<_>,
-            ClientService::Requests(Arc::clone(&dispatcher) as Arc<dyn RequestHandler>),
+            ClientService::Requests(dispatcher.add_to(requests.services())),
         )
         .map_err(failed)?;
-        let repairs = RepairWorker::start(&replica, SCRUB_BYTES_PER_SECOND)?;
+        let repairs = RepairWorker::start(&replica, SCRUB_BYTES_PER_SECOND, local.tls())?;
         let backups = dispatcher.start_backups(&replica, Arc::clone(&store), repairs.queue(), 0)?;
         let archiver =
             archive.map(|(archive, options)| Archiver::start(&replica, store, archive, options));
@@ -213,7 +212,7 @@ impl Member {
     async fn member_step(&self, value: &RegisterValue, change: &MemberChange) -> MemberStep {
         let (address, added) = match change {
             MemberChange::Remove { address } => {
-                let node = describe(address).await;
+                let node = describe(self.local.tls(), address).await;
                 return match node.filter(|node| node.group() == self.local.group()) {
                     Some(_) => MemberStep::Refuse("the node runs; shut it down first"),
                     None => membership::remove(value, address),
@@ -222,7 +221,7 @@ impl Member {
             MemberChange::Rejoin { address } => (address, None),
             MemberChange::Add { address, holds_data } => (address, Some(*holds_data)),
         };
-        let Some(node) = describe(address).await else {
+        let Some(node) = describe(self.local.tls(), address).await else {
             return MemberStep::Wait("the node does not answer");
         };
         if node.group.is_some() && node.group() != self.local.group() {
@@ -242,7 +241,7 @@ impl Member {
         // A node that has moved must not run at its old address, too.
         let old = value.voters.addresses(node.voter).and_then(<[String]>::first);
         if let Some(old) = old.filter(|old| **old != node.address)
-            && let Some(other) = describe(old).await
+            && let Some(other) = describe(self.local.tls(), old).await
             && InstanceId(other.instance) == node.instance
         {
             return MemberStep::Refuse("a node with the same files runs at another address");
@@ -255,12 +254,12 @@ impl Member {
     /// restart.
     async fn abandon_old_files(&self, witness: &str) {
         let (local, member) = (Arc::clone(&self.local), self.local.member());
-        let refusal = Error::Path {
-            path: local.config.data_dir.clone(),
-            cause: format!("was rolled back to before {witness} was added, and lacks later writes"),
-            advice: "move the directory away, and start the node again with the other members \
+        let refusal = Error::path(
+            &local.config.data_dir,
+            format!("was rolled back to before {witness} was added, and lacks later writes"),
+            "move the directory away, and start the node again with the other members \
                      among its peers",
-        };
+        );
         blocking_task(move || {
             local.close_vote();
             if let Err(error) = directory::discard_vote(&local.config.data_dir) {
@@ -283,7 +282,10 @@ impl Member {
             let mut group = others.iter().filter(|(_, node)| node.group() == self.local.group());
             let (address, primary) = group.find(|(_, node)| node.is_serving)?;
             let (primary, request) = (primary.target(address)?, NodeRequest::Change(change));
-            timeout(self.local.config.write_timeout(), ask(&primary, &request)).await.ok()?.ok()?
+            timeout(self.local.config.write_timeout(), ask(self.local.tls(), &primary, &request))
+                .await
+                .ok()?
+                .ok()?
         };
         tracing::debug!(?answer, "asked the primary to record this node");
         if let NodeResponse::Refused(reason) = answer { Some(reason) } else { None }
@@ -294,7 +296,8 @@ impl Member {
         let group = others.iter().filter(|(_, node)| node.group() == self.local.group());
         let ask = |witness| {
             let request = NodeRequest::DescribeAt { address: self.local.config.address.clone() };
-            async move { ask_to_describe(&witness, &request, DESCRIBE_TIMEOUT * 2).await }
+            let tls = self.local.tls().cloned();
+            async move { ask_to_describe(tls.as_ref(), &witness, &request, DESCRIBE_TIMEOUT * 2).await }
         };
         let asked: JoinSet<_> = group.filter_map(|(at, node)| node.target(at)).map(ask).collect();
         asked.join_all().await.into_iter().flatten().collect()
@@ -314,11 +317,11 @@ impl Member {
         let reason = match step {
             FormationStep::Wait(reason) => reason,
             FormationStep::Refuse(cause) => {
-                return Err(Error::Path {
-                    path: config.data_dir.clone(),
-                    cause: cause.to_owned(),
-                    advice: "the node takes no part in the group until then",
-                });
+                return Err(Error::path(
+                    &config.data_dir,
+                    cause.to_owned(),
+                    "the node takes no part in the group until then",
+                ));
             }
             FormationStep::Contradict(reason) => {
                 self.rejoin(&others).await;
@@ -424,14 +427,14 @@ impl PollPause {
 }
 
 fn voter_client(
-    config: &NodeConfig,
+    local: &LocalNode,
     identity: Identity,
     value: Arc<watch::Sender<Option<RegisterValue>>>,
     rollback: Arc<Mutex<Option<String>>>,
 ) -> Result<Arc<VoterClient>, Error> {
     let options = QuorumOptions {
         watch_millis: ALIVE_MILLIS,
-        takeover_millis: Some(config.takeover_millis),
+        takeover_millis: Some(local.config.takeover_millis),
         ..QuorumOptions::default()
     };
     let on_event = Box::new(move |event| match event {
@@ -440,7 +443,7 @@ fn voter_client(
         VoterEvent::NotAReplica(_) => tracing::debug!("this node votes, and holds no data"),
         VoterEvent::RolledBack(reason) => *rollback.lock() = Some(reason),
     });
-    Ok(VoterClient::start(identity, (options, data_dir::random()?), on_event))
+    Ok(VoterClient::start(identity, options, local.tls().cloned(), data_dir::random()?, on_event))
 }
 
 /// Takes the steps of the formation until this node is a member of its group.
@@ -471,7 +474,9 @@ async fn form_group(weak: Weak<Member>) {
 async fn learn_client_address(member: Arc<Member>, primary: Option<String>) {
     let Some(address) = &primary else { return };
     while member.local.status.borrow().primary == primary && !member.is_closed() {
-        if let Some(node) = describe(address).await.filter(|it| it.group() == member.local.group())
+        if let Some(node) = describe(member.local.tls(), address)
+            .await
+            .filter(|it| it.group() == member.local.group())
         {
             *member.client_address.lock() = Some((primary, node.client_address));
             return;

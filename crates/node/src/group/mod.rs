@@ -64,19 +64,19 @@ use tokio::sync::watch;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
-pub use self::config::{NodeConfig, Restore};
 use self::control_thread::ControlThread;
 use self::forwarding::Forwarder;
-pub use self::founding::InitError;
 use self::local_node::LocalNode;
 use self::protocol::{MemberChange, NodeRequest, NodeResponse};
 use self::running::Running;
 use crate::error::Error;
-use crate::identity::{self, ProcessKind};
 use crate::state_machine::encoding::decode_message;
-pub use crate::state_machine::write::WriteError;
 use crate::state_machine::write::{Attempt, encode_command};
 use crate::state_machine::{ReplicatedState, WriteName};
+
+pub use self::config::{NodeConfig, Restore};
+pub use self::founding::InitError;
+pub use crate::state_machine::write::WriteError;
 
 /// Pause before a write is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -227,15 +227,15 @@ impl<S: ReplicatedState> Node<S> {
     pub fn open_blocking(config: NodeConfig) -> Result<Self, Error> {
         config.check()?;
         let files = directory::open(&config, &lifecycle::store_opener::<S>())?;
-        identity::init(config.tls.as_deref(), ProcessKind::Instance(files.instance))?;
+        let local = LocalNode::new(config, files)?;
         let control = ControlThread::start()?;
         let shared = Arc::new(Shared {
-            local: LocalNode::new(config, files)?,
             running: RwLock::default(),
             port: Mutex::default(),
             replacing: tokio::sync::Mutex::default(),
             closing: watch::Sender::new(false),
-            forwarder: Forwarder::new(control.handle().clone()),
+            forwarder: Forwarder::new(control.handle().clone(), local.tls().cloned()),
+            local,
             control,
         });
         shared.start()?;
@@ -318,7 +318,8 @@ impl<S: ReplicatedState> Node<S> {
 
     /// Adds a new node to the group: one that was started with an empty directory, and with nodes
     /// of this group among its peers. It becomes a voter, and also holds the data if `holds_data`.
-    /// Any node accepts this.
+    /// Any node accepts this; with TLS only the primary does, because the certificate of a host
+    /// gives no right to administer another node.
     ///
     /// # Errors
     /// The change can be repeated after either error.
@@ -489,7 +490,7 @@ impl<S: ReplicatedState> Shared<S> {
         if let Some(running) = self.serving() {
             return running.write(name, command, deadline).await;
         }
-        let request = NodeRequest::Write { name, command: command.to_vec() };
+        let request = NodeRequest::Write { name, command: bytes::Bytes::copy_from_slice(command) };
         match self.forwarder.forward(&self.local, &request, deadline).await {
             NodeResponse::Written(reply) => match decode_message(&reply) {
                 Ok(reply) => Attempt::Replied(reply),
@@ -510,6 +511,10 @@ impl<S: ReplicatedState> Shared<S> {
         loop {
             let response = if let Some(running) = self.serving() {
                 running.member.change_members(&change).await
+            } else if self.local.tls().is_some() {
+                let reason = "with TLS, only the primary and an administrator's certificate can change the \
+                              members";
+                return Err(WriteError::NotWritten { reason: reason.to_owned() });
             } else {
                 let request = NodeRequest::Change(change.clone());
                 // The primary's own answer comes at its deadline.

@@ -1,31 +1,24 @@
 //! Requests between the nodes of a group.
-//!
-//! They are bodies of requests at a node's port: `N`, then the message in the encoding of
-//! `postcard`. Votes travel as requests to agents, so an agent and a node are the same to a
-//! candidate.
-//!
-//! Only discovery and founding work on a connection that does not name the group and the instance
-//! ([`NodeRequest::needs_names`]). A request for a vote names the group and the voter itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_net::derive_encoding;
 use outrigger_net::message::Role;
+use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
+use outrigger_net::transport::tls::Tls;
 use outrigger_replica::config::voters::{RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::admin::NodeReport;
-use crate::rpc::{RpcConnection, RpcError, RpcTarget};
 use crate::state_machine::WriteName;
 
 /// The only shard of a group.
 pub(super) const SHARD: ShardId = ShardId(0);
-const MAGIC: u8 = b'N';
 /// Time that a node has to describe itself.
 pub(super) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -34,25 +27,38 @@ pub(super) enum NodeRequest {
     /// Describe the node.
     Describe,
     /// Write an encoded command, if the node is the primary.
-    Write { name: Option<WriteName>, command: Vec<u8> },
+    Write { name: Option<WriteName>, command: Bytes },
     /// Change the members of the group, if the node is the primary.
     Change(MemberChange),
     /// Report the state of the node to an administrator.
     Report,
     /// Become the primary by a switchover.
     TakeOver,
+    /// The same, at the request of a primary that shuts down.
+    Succeed,
     /// Found a group, unless the node is a member of one.
     Init,
     /// Describe the node that the receiver reaches at this address.
     DescribeAt { address: String },
 }
 
-impl NodeRequest {
-    /// Returns whether a node serves this only to a caller that has named it and its group.
-    pub(super) const fn needs_names(&self) -> bool {
+derive_encoding!(NodeRequest, NodeResponse);
+
+impl Call for NodeRequest {
+    type Response = NodeResponse;
+
+    const SERVICES: &'static [Service] =
+        &[Service::NodeDiscovery, Service::NodeFounding, Service::NodePeers, Service::NodeAdmin];
+
+    fn service(&self) -> Service {
         match self {
-            Self::Describe | Self::Report | Self::Init => false,
-            Self::Write { .. } | Self::Change(_) | Self::TakeOver | Self::DescribeAt { .. } => true,
+            Self::Describe | Self::Report => Service::NodeDiscovery,
+            Self::Init => Service::NodeFounding,
+            Self::Write { .. }
+            | Self::DescribeAt { .. }
+            | Self::Succeed
+            | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
+            Self::Change(_) | Self::TakeOver => Service::NodeAdmin,
         }
     }
 }
@@ -71,7 +77,7 @@ pub(super) enum MemberChange {
 pub(super) enum NodeResponse {
     Description(Description),
     /// The encoded reply of the state machine.
-    Written(Vec<u8>),
+    Written(Bytes),
     /// Nothing was written.
     NotWritten(String),
     /// The write may take effect.
@@ -130,8 +136,8 @@ pub(super) struct VoteState {
     pub(super) id: u64,
     /// Whether a primary has ever started.
     pub(super) has_started: bool,
-    /// The encoded value that the vote has accepted last.
-    pub(super) accepted: Vec<u8>,
+    /// The value that the vote has accepted last.
+    pub(super) accepted: RegisterValue,
 }
 
 impl Description {
@@ -149,7 +155,7 @@ impl Description {
 
     /// Returns the value that the node's vote has accepted last.
     pub(super) fn accepted(&self) -> Option<RegisterValue> {
-        RegisterValue::decode(&self.vote.as_ref()?.accepted).ok()
+        Some(self.vote.as_ref()?.accepted.clone())
     }
 
     /// Returns the addresses of the primary and the members that the node knows.
@@ -180,22 +186,26 @@ pub(super) fn anybody_at(address: &str) -> RpcTarget {
 }
 
 /// Asks whichever node is at this address to describe itself.
-pub(super) async fn describe(address: &str) -> Option<Description> {
-    ask_to_describe(&anybody_at(address), &NodeRequest::Describe, DESCRIBE_TIMEOUT).await
+pub(super) async fn describe(tls: Option<&Tls>, address: &str) -> Option<Description> {
+    ask_to_describe(tls, &anybody_at(address), &NodeRequest::Describe, DESCRIBE_TIMEOUT).await
 }
 
-pub(super) async fn describe_all(addresses: BTreeSet<String>) -> Survey {
-    let ask = |address: String| async { describe(&address).await.map(|node| (address, node)) };
+pub(super) async fn describe_all(tls: Option<&Tls>, addresses: BTreeSet<String>) -> Survey {
+    let ask = |address: String| {
+        let tls = tls.cloned();
+        async move { describe(tls.as_ref(), &address).await.map(|node| (address, node)) }
+    };
     let asked: JoinSet<_> = addresses.into_iter().map(ask).collect();
     asked.join_all().await.into_iter().flatten().collect()
 }
 
 pub(super) async fn ask_to_describe(
+    tls: Option<&Tls>,
     target: &RpcTarget,
     request: &NodeRequest,
     limit: Duration,
 ) -> Option<Description> {
-    match timeout(limit, ask(target, request)).await {
+    match timeout(limit, ask(tls, target, request)).await {
         Ok(Ok(NodeResponse::Description(description))) => Some(description),
         _ => None,
     }
@@ -203,20 +213,9 @@ pub(super) async fn ask_to_describe(
 
 /// Sends one request to a node, over a connection of its own.
 pub(super) async fn ask(
+    tls: Option<&Tls>,
     target: &RpcTarget,
     request: &NodeRequest,
 ) -> Result<NodeResponse, RpcError> {
-    let connection = RpcConnection::connect(target).await?;
-    let body = connection.request(encode(request))?.wait().await?;
-    decode(&body).ok_or_else(|| RpcError("it does not answer as a node of a group".to_owned()))
-}
-
-pub(super) fn encode(message: &impl Serialize) -> Bytes {
-    postcard::to_extend(message, vec![MAGIC]).map(Bytes::from).unwrap_or_default()
-}
-
-/// Returns `None` if the body is no message of this kind.
-pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
-    let (&MAGIC, message) = body.split_first()? else { return None };
-    postcard::from_bytes(message).ok()
+    RpcConnection::connect(target, tls).await?.call(request).await
 }

@@ -35,7 +35,7 @@ async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
         let settled = status.wait_for(|it| it.failed.is_some() || it.in_sync == 2).await;
         let reason = settled.unwrap().failed.clone().unwrap_or_default();
         assert!(reason.contains("holds commits that the primary"), "{reason}");
-        let state = GroupState::read(&group.peers).await.unwrap();
+        let state = GroupState::read(&group.peers, None).await.unwrap();
         assert_eq!(state.nodes[&group.peers[0]].as_ref().unwrap().trouble, Some(reason));
         first.shutdown().await.unwrap();
         let store = MachineStore::<Counters>::open(&group.dir.path().join("0/store")).unwrap();
@@ -141,7 +141,7 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     // The new primary needs the third vote, to go on without the old one.
     first.shutdown().await.unwrap();
     assert_eq!(third.write_once(7, 1, Command::Add(1, 1)).await, Ok(6));
-    let state = GroupState::read(&group.peers[2..]).await.unwrap();
+    let state = GroupState::read(&group.peers[2..], None).await.unwrap();
     assert_eq!(state.primary(), Some(&*group.peers[1]));
     let waiting = state.nodes[&group.peers[2]].as_ref().unwrap().waiting.clone();
     assert!(waiting.is_some_and(|reason| reason.contains("fetches the state")));

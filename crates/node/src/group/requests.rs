@@ -5,19 +5,18 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_net::peer_identity::PeerIdentity;
+use outrigger_net::rpc::{ClientHandle, Reply, Services};
 use outrigger_net::transport::ConnectionId;
 use outrigger_replica::config::voters::VoterRequest;
-use outrigger_replica::runtime::{ClientHandle, Replica, RequestHandler};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::admin::NodeReport;
 use super::founding::InitError;
 use super::local_node::LocalNode;
-use super::protocol::{NodeRequest, NodeResponse, decode, describe, encode};
+use super::protocol::{NodeRequest, NodeResponse, describe};
 use super::switchover::take_over;
-use crate::application::ApplicationRequests;
 use crate::state_machine::WriteName;
 
 /// The part of a node that knows its state machine.
@@ -26,7 +25,7 @@ pub(super) trait NodeService: Send + Sync {
     fn write_encoded(
         self: Arc<Self>,
         name: Option<WriteName>,
-        command: Vec<u8>,
+        command: Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>>;
 }
 
@@ -53,29 +52,32 @@ impl NodeRequests {
         self.service.set(service).ok();
     }
 
+    pub(super) fn services(self: &Arc<Self>) -> Services {
+        let (votes, others) = (Arc::clone(self), Arc::clone(self));
+        Services::default()
+            .serve(move |request, reply| votes.vote(request, reply))
+            .serve(move |request, reply| others.answer(request, reply))
+    }
+
     fn respond_later(
         &self,
-        caller: &ClientHandle,
-        op: u64,
+        reply: Reply<NodeRequest>,
         response: impl Future<Output = NodeResponse> + Send + 'static,
     ) {
-        let caller = caller.clone();
-        self.tasks.spawn(async move { caller.respond(op, encode(&response.await)) });
+        self.tasks.spawn(async move { reply.send(&response.await) });
     }
 
     /// Answers a candidate on another thread, because a vote waits for the disk.
-    fn vote(&self, caller: &ClientHandle, op: u64, body: &Bytes) {
-        let Ok(request) = VoterRequest::decode(body) else { return };
-        let (local, caller) = (Arc::clone(&self.local), caller.clone());
+    fn vote(&self, request: VoterRequest, reply: Reply<VoterRequest>) {
+        let (local, caller) = (Arc::clone(&self.local), reply.caller().clone());
         let connection = Arc::clone(&self.primary_connection);
         self.tasks.spawn(async move {
             let voting = Arc::clone(&local);
             let voted = tokio::task::spawn_blocking(move || voting.answer_vote(&request)).await;
-            let Ok(Some((body, is_primary))) = voted else {
-                let denied = AgentResponse::Denied("this node has no vote yet".into());
-                return caller.respond(op, denied.encode().unwrap_or_default());
+            let Ok(Some((vote, is_primary))) = voted else {
+                return reply.send(&Err("this node has no vote yet".into()));
             };
-            caller.respond(op, AgentResponse::Voted { body }.encode().unwrap_or_default());
+            reply.send(&Ok(vote));
             if is_primary && connection.lock().replace(caller.id()) != Some(caller.id()) {
                 // The connection may outlive the node, and must not keep its directory locked.
                 let vote = Arc::clone(&local.vote);
@@ -90,37 +92,18 @@ impl NodeRequests {
             }
         });
     }
-}
 
-impl ApplicationRequests for NodeRequests {
-    fn set_replica(&self, _: &Replica) {}
-
-    /// Only nodes and administrators ask nodes. So a client's certificate permits nothing here.
-    fn moves_rows(&self, _: &[u8]) -> bool {
-        true
-    }
-}
-
-impl RequestHandler for NodeRequests {
-    fn request(&self, caller: &ClientHandle, op: u64, body: Bytes) {
-        if let Ok(AgentRequest::Vote { body }) = AgentRequest::decode(&body) {
-            return self.vote(caller, op, &body);
-        }
-        let Some(request) = decode::<NodeRequest>(&body) else { return caller.hang_up() };
-        if request.needs_names() && !caller.is_named() {
-            return caller.refuse_unnamed();
-        }
-        let respond = |response| caller.respond(op, encode(&response));
-        let not_primary = || respond(NodeResponse::NotWritten("it has no open replica".to_owned()));
+    fn answer(&self, request: NodeRequest, reply: Reply<NodeRequest>) {
+        let not_primary = || NodeResponse::NotWritten("it has no open replica".to_owned());
         let local = Arc::clone(&self.local);
         match request {
-            NodeRequest::Describe => respond(NodeResponse::Description(local.describe())),
-            NodeRequest::DescribeAt { address } => self.respond_later(caller, op, async move {
+            NodeRequest::Describe => reply.send(&NodeResponse::Description(local.describe())),
+            NodeRequest::DescribeAt { address } => self.respond_later(reply, async move {
                 let silent = || NodeResponse::Refused(format!("{address} does not answer"));
-                describe(&address).await.map_or_else(silent, NodeResponse::Description)
+                describe(local.tls(), &address).await.map_or_else(silent, NodeResponse::Description)
             }),
-            NodeRequest::Report => respond(NodeResponse::Report(NodeReport::of(&local))),
-            NodeRequest::Init => self.respond_later(caller, op, async move {
+            NodeRequest::Report => reply.send(&NodeResponse::Report(NodeReport::of(&local))),
+            NodeRequest::Init => self.respond_later(reply, async move {
                 match local.init().await {
                     Ok(()) => NodeResponse::Changed,
                     Err(InitError::Refused { reason }) => NodeResponse::Refused(reason),
@@ -129,18 +112,32 @@ impl RequestHandler for NodeRequests {
             }),
             NodeRequest::Write { name, command } => {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {
-                    return not_primary();
+                    return reply.send(&not_primary());
                 };
-                self.respond_later(caller, op, service.write_encoded(name, command));
+                self.respond_later(reply, service.write_encoded(name, command));
             }
             NodeRequest::Change(change) => {
-                let Some(member) = local.member() else { return not_primary() };
-                self.respond_later(caller, op, async move { member.change_members(&change).await });
+                let Some(member) = local.member() else { return reply.send(&not_primary()) };
+                self.respond_later(reply, async move { member.change_members(&change).await });
             }
-            NodeRequest::TakeOver => {
-                let Some(member) = local.member() else { return not_primary() };
-                self.respond_later(caller, op, async move { take_over(&member).await });
+            NodeRequest::Succeed if !is_from_primary(&local, reply.caller()) => {
+                reply.send(&NodeResponse::Refused(
+                    "only the primary chooses its successor".to_owned(),
+                ));
+            }
+            NodeRequest::TakeOver | NodeRequest::Succeed => {
+                let Some(member) = local.member() else { return reply.send(&not_primary()) };
+                self.respond_later(reply, async move { take_over(&member).await });
             }
         }
+    }
+}
+
+fn is_from_primary(local: &LocalNode, caller: &ClientHandle) -> bool {
+    match caller.peer_identity() {
+        Some(PeerIdentity::Instance { id, .. }) => {
+            local.shard_config().is_some_and(|config| config.primary == *id)
+        }
+        _ => true,
     }
 }

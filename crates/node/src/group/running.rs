@@ -33,7 +33,7 @@ impl<S: ReplicatedState> Running<S> {
         let _within = tasks.enter();
         let lock = crate::process::lock_replica(&local.config.data_dir)?;
         let dir = local.config.data_dir.join("store");
-        let store = Arc::new(S::open_store(&dir).map_err(|error| Error::Store { dir, error })?);
+        let store = Arc::new(S::open_store(&dir).map_err(|error| Error::at(dir, error))?);
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
         before_listening();
         let member = Member::open(local, lock, Arc::clone(&store) as _, Arc::clone(&requests))?;
@@ -59,13 +59,15 @@ impl<S: ReplicatedState> NodeService for Running<S> {
     fn write_encoded(
         self: Arc<Self>,
         name: Option<WriteName>,
-        command: Vec<u8>,
+        command: bytes::Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
         Box::pin(async move {
             let deadline = Instant::now() + self.member.local.config.write_timeout();
             match self.write(name, &command, deadline).await {
                 Attempt::Replied(reply) => match encode_message(&reply) {
-                    Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => NodeResponse::Written(reply),
+                    Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
+                        NodeResponse::Written(reply.into())
+                    }
                     Ok(reply) => NodeResponse::ReplyLost(format!(
                         "its reply has {} bytes, so only the primary can return it",
                         reply.len()

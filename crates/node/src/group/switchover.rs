@@ -68,7 +68,7 @@ pub(super) async fn leave(member: &Member) {
     for mirror in mirrors {
         let group = member.replica.identity().cluster;
         let successor = target(mirror.addresses.clone(), group, mirror.instance);
-        match timeout(TIMEOUT, ask(&successor, &NodeRequest::TakeOver)).await {
+        match timeout(TIMEOUT, ask(member.local.tls(), &successor, &NodeRequest::Succeed)).await {
             Ok(Ok(NodeResponse::Changed)) => {
                 timeout(MAX_PAUSE, wait_until_all_know(member)).await.ok();
                 return;
@@ -84,7 +84,7 @@ async fn wait_until_all_know(member: &Member) {
     let (own, group) = (&member.local.config.address, member.local.group());
     for address in member.local.members() {
         let forwards_here = |it: Description| it.group() == group && it.primary.contains(own);
-        while describe(&address).await.is_some_and(forwards_here) {
+        while describe(member.local.tls(), &address).await.is_some_and(forwards_here) {
             sleep(RETRY_INTERVAL).await;
         }
     }

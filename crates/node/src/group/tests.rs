@@ -62,7 +62,7 @@ pub(super) fn founding_config(dir: PathBuf, address: &str, peers: &[String]) -> 
 }
 
 async fn switch_over(address: &str, limit: Duration) -> Result<(), crate::Error> {
-    GroupState::read(&[address.to_owned()]).await?.switch_over(address, limit).await
+    GroupState::read(&[address.to_owned()], None).await?.switch_over(address, limit).await
 }
 
 pub(super) fn add(name: &str) -> (String, u64) {
@@ -154,7 +154,7 @@ async fn a_second_start_is_refused_before_it_touches_the_store() {
     // A store that is opened would fail on this, before anything fails on the lock.
     std::fs::write(dir.join("store/snapshot"), "as if it were being written").unwrap();
     let second = Node::<Counters>::open(founding_config(dir, &group.peers[1], &group.peers[1..]));
-    assert!(matches!(second.await, Err(crate::Error::Lock(_))));
+    assert_eq!(second.await.unwrap_err().kind(), crate::ErrorKind::InUse);
     assert_eq!(node.write(add("a")).await, Ok(2));
 }
 

@@ -16,7 +16,6 @@ mod reachability;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::thread;
 
 use outrigger_cluster::coordinator::Input;
 use outrigger_net::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
@@ -81,18 +80,11 @@ impl HeartbeatProber {
             instances: BTreeMap::new(),
             keys: keys.clone(),
         };
-        thread::Builder::new()
-            .name("probe".to_owned())
-            .spawn(move || {
-                runtime.block_on(task.run(queue));
-                // A pending name resolution must not keep the thread alive.
-                runtime.shutdown_background();
-            })
-            .map_err(|cause| Error::System {
-                what: "the heartbeat thread cannot be started",
-                cause,
-                advice: "check the process limit (ulimit -u)",
-            })?;
+        crate::process::spawn_thread("probe", move || {
+            runtime.block_on(task.run(queue));
+            // A pending name resolution must not keep the thread alive.
+            runtime.shutdown_background();
+        })?;
         Ok(Self { requests, keys })
     }
 

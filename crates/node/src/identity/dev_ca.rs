@@ -83,11 +83,11 @@ impl CertificateAuthority {
     /// The name is invalid, or a file cannot be written.
     pub fn sign(&self, subject: &Subject, days: u32) -> Result<PathBuf, Error> {
         if !is_valid_name(&subject.name) {
-            return Err(Error::Path {
-                path: subject.name.clone().into(),
-                cause: "is not a valid certificate name".to_owned(),
-                advice: "use up to 64 letters, digits, dots, dashes and underscores",
-            });
+            return Err(Error::path(
+                subject.name.clone(),
+                "is not a valid certificate name",
+                "use up to 64 letters, digits, dots, dashes and underscores",
+            ));
         }
         let folder = self.dir.join(subject.folder());
         let what =
@@ -194,12 +194,12 @@ fn write_private_file(dir: &Path, name: &str, text: &str) -> Result<(), Error> {
 }
 
 fn ca_error(path: &Path, cause: String) -> Error {
-    Error::Path {
-        path: path.to_owned(),
+    Error::path(
+        path,
         cause,
-        advice: "check the files of the certificate \
+        "check the files of the certificate \
                                                          authority",
-    }
+    )
 }
 
 #[cfg(test)]
@@ -256,7 +256,7 @@ mod tests {
         assert!(authority.revoke("host-h1")?);
         assert!(!authority.revoke("host-h2")?);
         let error = identity_in(&host, ProcessKind::Agent).unwrap_err();
-        assert!(error.message().unwrap().contains("was revoked"), "{error:?}");
+        assert!(error.to_string().contains("was revoked"), "{error:?}");
         assert_eq!(identity_in(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
         authority.sign(&subject("host", "h1"), 365)?;
         assert_eq!(identity_in(&host, ProcessKind::Agent)?, PeerIdentity::Host("h1".into()));

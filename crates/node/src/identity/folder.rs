@@ -110,7 +110,7 @@ impl IdentityFiles {
             && let Some(expiry) = self.expiry()
         {
             let cause = format!("{expiry}; {}", expiry.advice());
-            return Err(Error::Config { path: self.path, line: 0, cause });
+            return Err(Error::config(self.path, 0, cause));
         }
         let Self { path, authority, revoked, certificate, key } = self;
         let name = certificate_uri(&certificate).map_err(|cause| unusable(&path, cause))?;
@@ -127,20 +127,20 @@ impl IdentityFiles {
             (ProcessKind::Agent, Some(_)) => name.clone(),
             (ProcessKind::Instance(id), Some(_)) => format!("outrigger:instance:{id}"),
             (ProcessKind::Command, Some(_)) => {
-                return Err(Error::Path {
+                return Err(Error::path(
                     path,
-                    cause: format!("is the identity of a host ({name})"),
-                    advice: "a command needs the identity of an operator or client: `outrigger \
+                    format!("is the identity of a host ({name})"),
+                    "a command needs the identity of an operator or client: `outrigger \
                              cert DIR --operator NAME`",
-                });
+                ));
             }
             (_, None) => {
-                return Err(Error::Path {
+                return Err(Error::path(
                     path,
-                    cause: format!("is the identity of {name}"),
-                    advice: "agents and instances need the identity of their host: `outrigger \
+                    format!("is the identity of {name}"),
+                    "agents and instances need the identity of their host: `outrigger \
                              cert DIR --host NAME`",
-                });
+                ));
             }
         };
         let failed = |error: rcgen::Error| unusable(&path, error.to_string());
@@ -158,14 +158,10 @@ impl IdentityFiles {
 
 /// Reads a file with a private key.
 pub(super) fn read_key(path: &Path) -> Result<Vec<u8>, Error> {
-    private::check_key(path).map_err(|cause| Error::Config {
-        path: path.to_owned(),
-        line: 0,
-        cause: cause.to_string(),
-    })?;
+    private::check_key(path).map_err(|cause| Error::config(path, 0, cause))?;
     private::read_key(path).map_err(|cause| Error::file("cannot be read", path, cause))
 }
 
 fn unusable(path: &Path, cause: String) -> Error {
-    Error::Path { path: path.to_owned(), cause, advice: "create a new one with `outrigger cert`" }
+    Error::path(path, cause, "create a new one with `outrigger cert`")
 }

@@ -1,4 +1,4 @@
-//! The identity of this process: one certificate for all of its connections.
+//! The certificate of a node or a process, which it uses for all of its connections.
 //!
 //! A directory has the certificate of the authority, a certificate with its key, and the list of
 //! revoked certificates. The directory of a host serves its agent and all its instances. Each
@@ -13,8 +13,8 @@
 //! - Without a certificate a process listens on loopback addresses only, unless an administrator
 //!   has allowed plaintext.
 //!
-//! `outrigger_net` verifies certificates, and `outrigger_cluster::authorization` says what each
-//! principal may do.
+//! `outrigger_net` verifies certificates, and its table of services says what each principal may
+//! do.
 //!
 //! # Layout
 //! - `folder`: the files
@@ -28,27 +28,27 @@ mod folder;
 mod issue;
 
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, Weak};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use outrigger_net::rpc::RpcClient;
 use outrigger_net::transport::Resolver;
 use outrigger_net::transport::tls::{Credentials, Tls};
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
 
-pub use self::expiry::{EXPIRY_WARNING, Expiry};
 use self::folder::{FileStamps, IdentityFolder};
+use crate::ErrorKind;
 use crate::error::Error;
+
+pub use self::expiry::{EXPIRY_WARNING, Expiry};
 
 /// The interval between checks of the files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The validity of a certificate that a process signs for itself. It is renewed after half of this
 /// time.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-
-static PROCESS_TLS: OnceLock<Tls> = OnceLock::new();
-static PROCESS_EXPIRY: Mutex<Option<Expiry>> = Mutex::new(None);
 
 /// The kind of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,36 +61,50 @@ pub enum ProcessKind {
     Command,
 }
 
-/// Loads the identity of this process from a directory. Without a directory, connections are
-/// plaintext. A second call has no effect.
-///
-/// # Errors
-/// The directory has no usable identity.
-pub fn init(folder: Option<&Path>, kind: ProcessKind) -> Result<(), Error> {
-    let Some(path) = folder.filter(|_| PROCESS_TLS.get().is_none()) else { return Ok(()) };
-    let folder = IdentityFolder::new(path);
-    // ORDER: the stamps are taken before the files are read, so the next check notices a concurrent
-    // change.
-    let stamp = folder.stamp();
-    let files = folder.read()?;
-    *PROCESS_EXPIRY.lock() = files.expiry();
-    let credentials = files.credentials(kind, CERTIFICATE_LIFETIME)?;
-    let tls = Tls::new(credentials).map_err(|error| folder.unusable(&error))?;
-    if kind != ProcessKind::Command {
-        tracing::info!(identity = %tls.identity(), folder = %path.display(), "connections use TLS 1.3");
-        warn_before_expiry();
-        let renewer = CertificateRenewer::new(tls.clone(), folder, kind, stamp);
-        thread::Builder::new().name("identity".to_owned()).spawn(|| renewer.run()).map_err(
-            |cause| Error::System {
-                what: "cannot start a thread",
-                cause,
-                advice: "check the process limits (ulimit -u)",
-            },
-        )?;
+/// The certificate of one party, renewed for as long as a clone of this exists. The default has
+/// none, and stands for plaintext.
+#[derive(Clone, Default, Debug)]
+pub struct Certificates(Option<Arc<Loaded>>);
+
+#[derive(Debug)]
+struct Loaded {
+    tls: Tls,
+    expiry: Mutex<Option<Expiry>>,
+}
+
+impl Certificates {
+    /// Loads the certificate from a directory, if one is given.
+    ///
+    /// # Errors
+    /// The directory has no usable certificate for this kind of process.
+    pub fn load(dir: Option<&Path>, kind: ProcessKind) -> Result<Self, Error> {
+        let Some(dir) = dir else { return Ok(Self::default()) };
+        let (loaded, renewer) = CertificateRenewer::load(dir, kind)?;
+        if kind != ProcessKind::Command {
+            tracing::info!(identity = %loaded.tls.identity(), dir = %dir.display(), "connections use TLS 1.3");
+            loaded.warn_before_expiry();
+            crate::process::spawn_thread("identity", || renewer.run())?;
+        }
+        Ok(Self(Some(loaded)))
     }
-    // The first identity stays if there is one already.
-    PROCESS_TLS.set(tls).ok();
-    Ok(())
+
+    /// Returns the TLS context; `None` for plaintext.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.0.as_ref().map(|loaded| &loaded.tls)
+    }
+
+    /// Returns a client that presents this certificate.
+    #[must_use]
+    pub fn client(&self) -> RpcClient {
+        RpcClient::new(self.tls().cloned())
+    }
+
+    /// Returns when the certificate expires, as of its last renewal.
+    #[must_use]
+    pub fn expiry(&self) -> Option<Expiry> {
+        self.0.as_ref()?.expiry.lock().clone()
+    }
 }
 
 /// Returns the credentials of a `kind` of process, for benchmarks that act as several processes.
@@ -101,21 +115,11 @@ pub fn credentials(folder: &Path, kind: ProcessKind) -> Result<Credentials, Erro
     IdentityFolder::new(folder).read()?.credentials(kind, CERTIFICATE_LIFETIME)
 }
 
-/// Returns the TLS context of this process; `None` for plaintext.
-pub fn process_tls() -> Option<Tls> {
-    PROCESS_TLS.get().cloned()
-}
-
-/// Returns when the identity of this process ends; `None` for plaintext. It follows a renewal.
-pub fn process_expiry() -> Option<Expiry> {
-    PROCESS_EXPIRY.lock().clone()
-}
-
 /// Checks whether a process may listen without a certificate: on loopback addresses, or if an
 /// administrator has allowed plaintext.
 ///
 /// # Errors
-/// [`Error::PlaintextExposed`].
+/// It would accept plaintext connections from other hosts.
 pub fn check_exposure(
     listen: &[String],
     folder: Option<&PathBuf>,
@@ -126,7 +130,13 @@ pub fn check_exposure(
     }
     let exposed = listen.iter().find(|address| !is_loopback(address));
     match exposed {
-        Some(address) if !plaintext => Err(Error::PlaintextExposed { address: address.clone() }),
+        Some(address) if !plaintext => Err(Error::new(
+            ErrorKind::Config,
+            format_args!(
+                "{address} is not a loopback address, and there is no certificate; set `tls` to \
+                 a directory with one, or set `plaintext = true`"
+            ),
+        )),
         None => Ok(()),
         Some(_) => {
             tracing::warn!(
@@ -144,16 +154,25 @@ fn is_loopback(address: &str) -> bool {
     !found.is_empty() && found.iter().all(|at| at.ip().is_loopback())
 }
 
-/// Logs a warning if the certificates expire soon.
-fn warn_before_expiry() {
-    if let Some(expiry) = process_expiry().filter(|expiry| expiry.is_near(SystemTime::now())) {
-        tracing::warn!("{expiry}; {}", expiry.advice());
+impl Loaded {
+    fn warn_before_expiry(&self) {
+        if let Some(expiry) = self.expiry.lock().as_ref().filter(|it| it.is_near(SystemTime::now()))
+        {
+            tracing::warn!("{expiry}; {}", expiry.advice());
+        }
+    }
+
+    fn report_expiry(&self) {
+        if let Some(Ok(at)) = self.expiry.lock().as_ref().map(|it| it.at.duration_since(UNIX_EPOCH))
+        {
+            metrics::gauge!("outrigger_certificate_expiry_timestamp_seconds").set(at);
+        }
     }
 }
 
 /// Renews the certificate of a process while it runs.
 struct CertificateRenewer {
-    tls: Tls,
+    loaded: Weak<Loaded>,
     folder: IdentityFolder,
     kind: ProcessKind,
     /// The stamps of the files from which the certificate was made.
@@ -164,17 +183,27 @@ struct CertificateRenewer {
 }
 
 impl CertificateRenewer {
-    fn new(tls: Tls, folder: IdentityFolder, kind: ProcessKind, stamp: FileStamps) -> Self {
-        Self { tls, folder, kind, stamp, created: SystemTime::now(), last_error: None }
+    fn load(dir: &Path, kind: ProcessKind) -> Result<(Arc<Loaded>, Self), Error> {
+        let folder = IdentityFolder::new(dir);
+        // ORDER: the stamps are taken before the files are read, so that the next check notices a
+        // concurrent change.
+        let stamp = folder.stamp();
+        let files = folder.read()?;
+        let expiry = Mutex::new(files.expiry());
+        let tls = Tls::new(files.credentials(kind, CERTIFICATE_LIFETIME)?);
+        let owner = Arc::new(Loaded { tls: tls.map_err(|error| folder.unusable(&error))?, expiry });
+        let (loaded, created) = (Arc::downgrade(&owner), SystemTime::now());
+        Ok((owner, Self { loaded, folder, kind, stamp, created, last_error: None }))
     }
 
     fn run(mut self) {
-        loop {
+        while let Some(loaded) = self.loaded.upgrade() {
+            loaded.report_expiry();
             thread::park_timeout(CHECK_INTERVAL);
-            match self.renew_if_due() {
+            match self.renew_if_due(&loaded) {
                 Some(Ok(())) => {
                     tracing::info!("new connections use a new certificate");
-                    warn_before_expiry();
+                    loaded.warn_before_expiry();
                 }
                 Some(Err(error)) => {
                     tracing::error!(%error, "cannot renew the certificate; the old one remains \
@@ -187,7 +216,7 @@ impl CertificateRenewer {
 
     /// Renews the certificate if it is old or the files have changed. Returns `None` if there is
     /// nothing to log.
-    fn renew_if_due(&mut self) -> Option<Result<(), Error>> {
+    fn renew_if_due(&mut self, loaded: &Loaded) -> Option<Result<(), Error>> {
         let stamp = self.folder.stamp();
         // If the clock was set back, the age is unknown, and the certificate is renewed.
         let is_young = self.created.elapsed().is_ok_and(|age| age < CERTIFICATE_LIFETIME / 2);
@@ -197,8 +226,8 @@ impl CertificateRenewer {
         let renewed = self.folder.read().and_then(|found| {
             let expiry = found.expiry();
             let credentials = found.credentials(self.kind, CERTIFICATE_LIFETIME)?;
-            self.tls.renew(credentials).map_err(|error| self.folder.unusable(&error))?;
-            *PROCESS_EXPIRY.lock() = expiry;
+            loaded.tls.renew(credentials).map_err(|error| self.folder.unusable(&error))?;
+            *loaded.expiry.lock() = expiry;
             Ok(())
         });
         match renewed {
@@ -231,14 +260,11 @@ mod tests {
     fn a_certificate_is_renewed_after_half_of_its_life() -> Result<(), Error> {
         let dir = tempfile::tempdir().unwrap();
         let host = Subject { kind: "host", name: "h1".to_owned() };
-        let folder =
-            IdentityFolder::new(&CertificateAuthority::open(dir.path())?.sign(&host, 365)?);
-        let (kind, stamp) = (ProcessKind::Agent, folder.stamp());
-        let tls = Tls::new(folder.read()?.credentials(kind, CERTIFICATE_LIFETIME)?).unwrap();
-        let mut renewer = CertificateRenewer::new(tls, folder, kind, stamp);
+        let path = CertificateAuthority::open(dir.path())?.sign(&host, 365)?;
+        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
         renewer.created -= CERTIFICATE_LIFETIME / 2;
-        assert!(matches!(renewer.renew_if_due(), Some(Ok(()))));
-        assert!(renewer.renew_if_due().is_none());
+        assert!(matches!(renewer.renew_if_due(&loaded), Some(Ok(()))));
+        assert!(renewer.renew_if_due(&loaded).is_none());
         Ok(())
     }
 
@@ -248,20 +274,17 @@ mod tests {
         let authority = CertificateAuthority::open(dir.path())?;
         let host = Subject { kind: "host", name: "h1".to_owned() };
         let path = authority.sign(&host, 365)?;
-        let (folder, kind) = (IdentityFolder::new(&path), ProcessKind::Agent);
-        let tls = Tls::new(folder.read()?.credentials(kind, CERTIFICATE_LIFETIME)?).unwrap();
-        let stamp = folder.stamp();
-        let mut renewer = CertificateRenewer::new(tls, folder, kind, stamp);
-        assert!(renewer.renew_if_due().is_none(), "nothing has changed");
+        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+        assert!(renewer.renew_if_due(&loaded).is_none(), "nothing has changed");
 
         authority.sign(&host, 365)?;
         let key = path.join(IDENTITY_FILE);
         set_permissions(&key, Permissions::from_mode(0o644)).unwrap();
-        assert!(matches!(renewer.renew_if_due(), Some(Err(_))));
-        assert!(renewer.renew_if_due().is_none(), "the error was logged already");
+        assert!(matches!(renewer.renew_if_due(&loaded), Some(Err(_))));
+        assert!(renewer.renew_if_due(&loaded).is_none(), "the error was logged already");
         set_permissions(&key, Permissions::from_mode(0o600)).unwrap();
-        assert!(matches!(renewer.renew_if_due(), Some(Ok(()))));
-        assert!(renewer.renew_if_due().is_none(), "the new certificate is in use");
+        assert!(matches!(renewer.renew_if_due(&loaded), Some(Ok(()))));
+        assert!(renewer.renew_if_due(&loaded).is_none(), "the new certificate is in use");
         Ok(())
     }
 }

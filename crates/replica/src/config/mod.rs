@@ -12,7 +12,7 @@ mod local;
 pub mod register;
 pub mod voters;
 
-pub use denial::{Denial, DenialReason, put_denial, take_denial};
+pub use denial::{Denial, DenialReason};
 pub use error::Error;
 #[cfg(feature = "testing")]
 pub use local::LocalCluster;

@@ -20,11 +20,12 @@ use outrigger_net::shard_config::{
 };
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
+use serde::{Deserialize, Serialize};
 
 use crate::rules::{Rule, Rules};
 
 /// The party that requests a change.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Initiator {
     /// An instance with a replica. Only the primary may change anything.
     Instance(InstanceId),
@@ -36,7 +37,7 @@ pub enum Initiator {
 }
 
 /// A replica's report of its durable LSN.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct DurableReport {
     /// The instance that reports.
     pub instance: InstanceId,
@@ -210,7 +211,7 @@ pub enum ReportError {
 }
 
 /// The configuration of one shard, and the durable floor of each replica.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct Register {
     /// Whether a replica that leaves the in-sync set stays excluded until an operator readmits it.
     /// Default false.

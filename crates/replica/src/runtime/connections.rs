@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_net::frame::{Frame, Limits, encode};
 use outrigger_net::message::{Capabilities, Envelope, Message, RefusalReason, Role};
+use outrigger_net::rpc::{ClientHandle, ConnectionHandle, ConnectionHandler, Services};
 use outrigger_net::transport::{
     ConnectionId, Listener, OnEvent, Outbox, PeerEvent, ReceivePermit, Side, TransportConfig,
     connect_to_any_with, run_tcp,
@@ -26,7 +27,6 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Timeout;
 
 use super::ReplicaError;
-use super::client_service::{ClientHandle, ClientService, ConnectionHandle, refuse};
 use super::driver::Shared;
 use crate::control::Identity;
 use crate::core::{Input, LinkId};
@@ -387,7 +387,7 @@ impl Connections {
             Kind::Connection(connection) => {
                 // The message may wait in a queue. It occupies its share of the receive window
                 // until the handler drops this handle.
-                let connection = ConnectionHandle { outbox: connection.outbox.with_permit(permit) };
+                let connection = connection.with_permit(permit);
                 drop(table);
                 if let ClientService::Connections(handler) = self.service() {
                     handler.message(&connection, envelope, message);
@@ -405,7 +405,7 @@ impl Connections {
             Kind::Unidentified => {
                 let primary = matches!(&message, Message::Hello { role: Role::Primary, .. });
                 if let (ClientService::Connections(handler), false) = (self.service(), primary) {
-                    let connection = ConnectionHandle { outbox: link.outbox.clone() };
+                    let connection = ConnectionHandle::new(link.outbox.clone());
                     link.kind = Kind::Connection(connection.clone());
                     drop(table);
                     handler.message(&connection, envelope, message);
@@ -415,10 +415,15 @@ impl Connections {
                     let outbox = link.outbox.clone();
                     let is_served = matches!(*self.service.read(), ClientService::Requests(_));
                     let client = if is_served {
-                        ClientHandle::welcome(self.identity, &outbox, &envelope, &message)
+                        ClientHandle::welcome(&self.identity.into(), &outbox, &envelope, &message)
                     } else {
                         let text = "this replica serves no clients".to_owned();
-                        refuse(self.identity, &outbox, &envelope, RefusalReason::NotReady, text);
+                        ConnectionHandle::new(outbox).refuse(
+                            &self.identity.into(),
+                            &envelope,
+                            RefusalReason::NotReady,
+                            text,
+                        );
                         None
                     };
                     if let Some(client) = client {
@@ -438,13 +443,13 @@ impl Connections {
 
     fn on_request(&self, client: &ClientHandle, message: Message) {
         match message {
-            Message::Request { op, body } => {
-                if let ClientService::Requests(requests) = self.service() {
-                    requests.request(client, op, body);
+            Message::Request { op, service, body } => {
+                if let ClientService::Requests(services) = self.service() {
+                    services.dispatch(client, op, service, body);
                 }
             }
             Message::Keepalive => {}
-            _ => client.outbox.close(),
+            _ => client.hang_up(),
         }
     }
 }
@@ -467,5 +472,23 @@ async fn run_timer(started: oneshot::Receiver<Weak<Shared>>) {
             }
             () = timer.notified() => {}
         }
+    }
+}
+
+/// Handler for all connections that do not come from a primary.
+#[derive(Clone, Default)]
+pub enum ClientService {
+    /// There is none: such connections are refused.
+    #[default]
+    Disabled,
+    /// The replica performs the handshake and passes on requests of clients and operators.
+    Requests(Arc<Services>),
+    /// The handler receives whole connections.
+    Connections(Arc<dyn ConnectionHandler>),
+}
+
+impl From<Option<Services>> for ClientService {
+    fn from(services: Option<Services>) -> Self {
+        services.map_or(Self::Disabled, |services| Self::Requests(Arc::new(services)))
     }
 }

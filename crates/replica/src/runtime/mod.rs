@@ -16,7 +16,6 @@ mod alarm;
 mod apply_thread;
 mod callbacks;
 mod checkpoint_thread;
-mod client_service;
 mod commit;
 mod config_store;
 mod connections;
@@ -46,11 +45,9 @@ use outrigger_wal::disk::{DiskError, MethodConstraints};
 use outrigger_wal::recover::SavedRange;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
-pub use self::client_service::{
-    ClientHandle, ClientService, ConnectionHandle, ConnectionHandler, RequestHandler,
-};
 pub use self::commit::{CommitOutcome, PendingCommit};
 pub use self::config_store::{ConfigSink, ConfigStore};
+pub use self::connections::ClientService;
 pub use self::error::ReplicaError;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
 pub use self::request_port::RequestPort;
@@ -639,7 +636,7 @@ impl Replica {
         self.shared.log_start()
     }
 
-    /// Runs a future on the network thread. A [`RequestHandler`] uses this for slow requests.
+    /// Runs a future on the network thread. The handler of a service uses this for slow requests.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.shared.spawn(future);
     }

@@ -14,11 +14,10 @@ use outrigger_wal::disk::{Dir, DiskExt, FileId, MethodConstraints, select_method
 use outrigger_wal::{ClusterId, Compress, CreateOptions, Error, Lsn, Micros, create};
 
 use super::apply_thread::Applier;
-use super::client_service::ClientService;
 use super::config_store::{ConfigSink, ConfigStore};
 use super::connections::Connections;
 use super::driver::{DriverState, Shared};
-use super::{AcceptedVersion, ReplicaError, ReplicaOptions, disk_space};
+use super::{AcceptedVersion, ClientService, ReplicaError, ReplicaOptions, disk_space};
 use crate::control::{ControlError, ControlFile, Identity};
 use crate::core::{ReplicaCore, RetainReason};
 use crate::log_recovery::recover_log;

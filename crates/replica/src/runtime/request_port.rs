@@ -11,12 +11,12 @@ use std::thread::JoinHandle;
 
 use outrigger_net::frame::Frame;
 use outrigger_net::message::{Message, RefusalReason, Role};
+use outrigger_net::rpc::{ClientHandle, ConnectionHandle, Services};
 use outrigger_net::transport::{ConnectionId, Listener, Outbox, PeerEvent, TransportConfig};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::ReplicaError;
-use super::client_service::{ClientHandle, RequestHandler, refuse};
 use crate::control::Identity;
 
 /// Listens in the place of a replica. The address is free again once this has been dropped.
@@ -35,11 +35,11 @@ impl RequestPort {
         address: &str,
         settings: TransportConfig,
         identity: Identity,
-        handler: Arc<dyn RequestHandler>,
+        services: Services,
     ) -> Result<Self, ReplicaError> {
         let doing = format!("listening on {address}");
         let failed = |cause: String| ReplicaError::System { doing: doing.clone(), cause };
-        let clients = Clients { identity, handler, connections: Mutex::default() };
+        let clients = Clients { identity, services, connections: Mutex::default() };
         let (address, (stop, stopped), (bound, outcome)) =
             (address.to_owned(), oneshot::channel(), channel());
         let serve = async move {
@@ -75,7 +75,7 @@ impl Drop for RequestPort {
 
 struct Clients {
     identity: Identity,
-    handler: Arc<dyn RequestHandler>,
+    services: Services,
     connections: Mutex<BTreeMap<ConnectionId, Peer>>,
 }
 
@@ -100,8 +100,8 @@ impl Clients {
     fn on_frame(&self, id: ConnectionId, Frame { envelope, message, .. }: Frame) {
         let Some(peer) = self.connections.lock().get(&id).cloned() else { return };
         match (peer, message) {
-            (Peer::Client(client), Message::Request { op, body }) => {
-                self.handler.request(&client, op, body);
+            (Peer::Client(client), Message::Request { op, service, body }) => {
+                self.services.dispatch(&client, op, service, body);
             }
             (Peer::Client(_), Message::Keepalive) => {}
             (Peer::Client(client), _) => client.hang_up(),
@@ -110,14 +110,19 @@ impl Clients {
                 hello @ Message::Hello { role: Role::Client | Role::Operator, .. },
             ) => {
                 if let Some(client) =
-                    ClientHandle::welcome(self.identity, &outbox, &envelope, &hello)
+                    ClientHandle::welcome(&self.identity.into(), &outbox, &envelope, &hello)
                 {
                     self.connections.lock().insert(id, Peer::Client(client));
                 }
             }
             (Peer::Unidentified(outbox), _) => {
                 let text = "no replica is open at this address".to_owned();
-                refuse(self.identity, &outbox, &envelope, RefusalReason::NotReady, text);
+                ConnectionHandle::new(outbox).refuse(
+                    &self.identity.into(),
+                    &envelope,
+                    RefusalReason::NotReady,
+                    text,
+                );
             }
         }
     }

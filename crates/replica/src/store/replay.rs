@@ -20,7 +20,7 @@ const RUN_RECORDS: usize = 4096;
 /// let store = MemoryStore::default();
 /// Replay::new(1).apply(&store, &[])?;
 /// assert_eq!(store.applied().0, 0);
-/// # Ok::<(), crate::store::StoreError>(())
+/// # Ok::<(), outrigger_replica::store::StoreError>(())
 /// ```
 #[derive(Debug)]
 pub struct Replay {

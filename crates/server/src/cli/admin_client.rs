@@ -3,19 +3,21 @@
 //!
 //! A refusal becomes an error with its original text.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request};
 use outrigger_cluster::catalog::tables::HistoryEntry;
+use outrigger_net::rpc::RpcClient;
 use outrigger_node::admin_rpc::ask;
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
+use outrigger_node::identity::{Certificates, ProcessKind};
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::ShardId;
 use serde_json::json;
 
 use super::page::Page;
+use crate::Error;
 use crate::output::{confirm, print_json, print_line};
 
 const UNEXPECTED_ANSWER: &str = "the coordinator sent an unexpected answer; is it of another \
@@ -82,9 +84,48 @@ pub(super) struct AdminClient {
     /// Print one JSON object
     #[arg(long)]
     pub(super) json: bool,
-    /// The cluster that answered first. The command never changes to another one.
-    #[arg(skip)]
-    pub(super) cluster: KnownCluster,
+    // It keeps to the cluster that answered first.
+    #[command(flatten)]
+    pub(super) cluster: Caller,
+}
+
+/// The user's certificate from the global option `--tls`, and the client that presents it. Only the
+/// commands that contain this load the certificate.
+#[derive(Clone, Debug)]
+pub(super) struct Caller {
+    pub(super) certificates: Certificates,
+    pub(super) client: RpcClient,
+}
+
+impl std::ops::Deref for Caller {
+    type Target = RpcClient;
+
+    fn deref(&self) -> &RpcClient {
+        &self.client
+    }
+}
+
+impl FromArgMatches for Caller {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let dir = matches.get_one::<PathBuf>("tls").map(PathBuf::as_path);
+        let certificates = Certificates::load(dir, ProcessKind::Command)
+            .map_err(|error| clap::Error::raw(clap::error::ErrorKind::InvalidValue, error))?;
+        Ok(Self { client: certificates.client(), certificates })
+    }
+
+    fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
+        Ok(())
+    }
+}
+
+impl Args for Caller {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
 }
 
 impl AdminClient {
@@ -93,7 +134,7 @@ impl AdminClient {
     /// # Errors
     /// The coordinator cannot be reached.
     pub(super) async fn ask(&self, request: &Request) -> Result<Answer, Error> {
-        ask(&self.cluster, &self.address.coordinator, request, self.timeouts.response()).await
+        Ok(ask(&self.cluster, &self.address.coordinator, request, self.timeouts.response()).await?)
     }
 
     /// Repeats a request while the coordinator is not ready for it, within the time of an answer.
@@ -167,7 +208,7 @@ impl AdminClient {
 
 /// Turns an answer other than the expected one into an error.
 pub(super) fn answer_error(answer: Answer) -> Error {
-    Error::Denied { text: answer_text(answer) }
+    Error::refused(answer_text(answer))
 }
 
 /// Like [`answer_error`], for a single shard.
@@ -200,11 +241,10 @@ impl Confirm {
             return if json { Ok(()) } else { plan.print(false) };
         }
         if json {
-            return Err(Error::Denied {
-                text: "nothing was done: cannot ask for confirmation with --json; use -a to \
-                        skip the question"
-                    .to_owned(),
-            });
+            return Err(Error::refused(
+                "nothing was done: cannot ask for confirmation with --json; use -a to \
+                        skip the question",
+            ));
         }
         plan.print(false)?;
         if confirm(question)? {

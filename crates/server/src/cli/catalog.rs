@@ -6,7 +6,6 @@
 use clap::{Args, ValueEnum};
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::catalog::tables::HistoryEntry;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use serde_json::Value;
 
@@ -15,6 +14,7 @@ use super::page::{Cell, Label, Page, Row};
 use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
 use super::time::utc;
 use crate::output::print_json;
+use crate::{Error, Verdict};
 
 const CONFIGURATION: &[Label] = &[
     ("dbid", "dbid"),

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, value_parser};
 use outrigger_node::config::{self, ClusterConfig};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
 
 use crate::output::print_line;
+use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Cert {
@@ -27,6 +27,10 @@ pub(super) struct Cert {
     /// Create a certificate for a client that reads and writes rows
     #[arg(long, value_name = "NAME")]
     client: Vec<String>,
+    /// Confine the new certificates to one group or cluster. They get no rights in any other that
+    /// trusts this authority; an administrator's certificate without a group works in all
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
     /// Days until the new certificates expire
     #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = value_parser!(u32).range(1..=3650))]
     days: u32,
@@ -45,19 +49,21 @@ impl Cert {
         let authority = CertificateAuthority::open(&self.dir)?;
         for party in &self.revoke {
             if !authority.revoke(party)? {
-                return Err(Error::Path {
-                    path: party.into(),
-                    cause: "has no certificate from this authority".to_owned(),
-                    advice: "give the name of its folder: host-NAME, operator-NAME or client-NAME",
-                });
+                return Err(Error::path(
+                    party,
+                    "has no certificate from this authority",
+                    "give the name of its folder: host-NAME, operator-NAME or client-NAME",
+                ));
             }
             print_line(format_args!(
                 "revoked: {party}. Copy revoked.pem into the certificate folder of every host; \
                  it takes effect within a second"
             ))?;
         }
-        let named =
-            |kind, names: Vec<String>| names.into_iter().map(move |name| Subject { kind, name });
+        let suffix = &self.group.map_or_else(String::new, |group| format!("@{group}"));
+        let named = |kind, names: Vec<String>| {
+            names.into_iter().map(move |name| Subject { kind, name: name + suffix })
+        };
         let all = named("host", hosts)
             .chain(named("operator", self.operator))
             .chain(named("client", self.client));

@@ -6,16 +6,16 @@
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_net::message::Role;
+use outrigger_net::rpc::RpcTarget;
 use outrigger_node::comparison::compare;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
-use outrigger_node::rpc::RpcTarget;
 use outrigger_replica::compare::{Comparison, ComparisonReport};
 use outrigger_wal::ShardId;
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row};
 use super::state::replicas::{Pair, ReplicaEntry, data_pairs};
+use crate::{Error, Verdict};
 
 const COMPARED: &[Label] = &[
     ("Content", "content"),
@@ -61,13 +61,15 @@ impl Compare {
                 let names = [primary.name(), mirror.name()];
                 let (one, other) = (target(&state, primary), target(&state, mirror));
                 let patience = self.client.timeouts.response();
-                let found = compare(Comparison::new(), [&one, &other], patience).await;
+                let found =
+                    compare(&self.client.cluster, Comparison::new(), [&one, &other], patience)
+                        .await;
                 let summary = match &found {
                     Ok(ComparisonReport { difference: None, .. }) => None,
                     Ok(ComparisonReport { difference: Some(difference), .. }) => {
                         Some(difference.describe([&names[0], &names[1]]))
                     }
-                    Err(error) => error.message(),
+                    Err(error) => Some(error.to_string()),
                 };
                 wrong |= summary.is_some();
                 let result = match (&found, &summary) {

@@ -8,8 +8,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use outrigger_node::error::Error;
 use outrigger_node::exit_report::is_child_of_agent;
+
+use crate::Error;
 
 /// Runs this command again as the owner of a data directory, if root has started it.
 ///
@@ -27,9 +28,9 @@ pub(super) fn become_owner(dir: &Path) -> Result<(), Error> {
         .gid(owner.gid())
         .uid(owner.uid())
         .exec();
-    Err(Error::Path {
-        path: dir.to_owned(),
-        cause: format!("belongs to user {}, who cannot run this program: {cause}", owner.uid()),
-        advice: "run the command as that user, or put the program where that user can read it",
-    })
+    Err(Error::path(
+        dir,
+        format!("belongs to user {}, who cannot run this program: {cause}", owner.uid()),
+        "run the command as that user, or put the program where that user can read it",
+    ))
 }

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, value_parser};
-use outrigger_node::error::{Error, Verdict};
 
 use crate::demo::{DemoOptions, Kill, Mirrors, run};
+use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Demo {

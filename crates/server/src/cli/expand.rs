@@ -10,7 +10,6 @@ use clap::Args;
 use outrigger_cluster::admin::{ClusterSpec, ClusterState, Request};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance, PreferredRole};
 use outrigger_cluster::placement::{HostSpec, Layout, Mirroring, Role, expand};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use tokio::time::{Instant, sleep};
 
@@ -24,6 +23,7 @@ use super::state::findings;
 use super::state::replicas::{CATALOG, data_pairs};
 use super::votes::wait_for_vote_moves;
 use crate::wait_progress::WaitProgress;
+use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PLAN: &[Label] = &[
@@ -82,8 +82,8 @@ impl Expand {
             (_, true) => Mirroring::Spread,
             (false, false) => Mirroring::Group,
         };
-        let after = expand(&before, &fresh, mirroring)
-            .map_err(|refusal| Error::Denied { text: refusal.to_string() })?;
+        let after =
+            expand(&before, &fresh, mirroring).map_err(|refusal| Error::refused(refusal))?;
         let rows = rows(&state, &before, &after)?;
         check_data_dirs(client, &state, &hosts, &rows).await?;
         let mut plan = Page::default();
@@ -143,6 +143,7 @@ async fn follow(client: &AdminClient) -> Result<Verdict, Error> {
         &mut page,
         &client.state().await?,
         &client.diagnostics().await.unwrap_or_default(),
+        None,
     );
     page.print(client.json)?;
     Ok(Verdict::Wrong)

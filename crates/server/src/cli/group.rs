@@ -1,14 +1,14 @@
 //! `outrigger group`: commands for a group of nodes, which has no coordinator.
 
 use clap::{Args, Subcommand};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::group::NodeRole;
 use outrigger_node::group::admin::{GroupState, NodeReport};
 use outrigger_node::process;
 use outrigger_wal::Lsn;
 
-use super::admin_client::Timeouts;
+use super::admin_client::{Caller, Timeouts};
 use super::page::{Cell, Label, Page, Row};
+use crate::{Error, Verdict};
 
 const COLUMNS: &[Label] = &[
     ("Node", "address"),
@@ -25,6 +25,8 @@ pub(super) struct Group {
     #[arg(long, value_name = "HOST:PORT,...", env = "OUTRIGGER_PEERS", value_delimiter = ',')]
     #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")]
     peers: Vec<String>,
+    #[command(flatten)]
+    caller: Caller,
     #[command(flatten)]
     timeouts: Timeouts,
     /// Print one JSON object
@@ -65,12 +67,13 @@ impl Group {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let limit = self.timeouts.stall();
         let runtime = process::runtime()?;
-        let state = runtime.block_on(GroupState::read(&self.peers))?;
+        let state = runtime.block_on(GroupState::read(&self.peers, self.caller.tls()))?;
         let done = match self.verb {
             Verb::State => return print_state(&state, self.json),
             Verb::Init => {
                 runtime.block_on(state.init(limit))?;
-                let group = runtime.block_on(GroupState::read(&self.peers))?.newest;
+                let group =
+                    runtime.block_on(GroupState::read(&self.peers, self.caller.tls()))?.newest;
                 let (id, members) = (group.group().unwrap_or_default(), group.members.join(", "));
                 match state.newest.group() {
                     None => format!("founded group {id} of {members}"),
@@ -99,9 +102,10 @@ impl Group {
 fn mirror_in_sync(state: &GroupState) -> Result<String, Error> {
     let mirrors = state.reports().filter(|node| node.role == NodeRole::Mirror);
     let mut addresses = mirrors.map(|node| &node.address);
-    addresses.find(|at| state.newest.replicas.get(*at) == Some(&true)).cloned().ok_or_else(|| {
-        Error::Denied { text: "no mirror is in sync; see `outrigger group state`".to_owned() }
-    })
+    addresses
+        .find(|at| state.newest.replicas.get(*at) == Some(&true))
+        .cloned()
+        .ok_or_else(|| Error::refused("no mirror is in sync; see `outrigger group state`"))
 }
 
 fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {

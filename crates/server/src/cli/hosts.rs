@@ -6,16 +6,16 @@ use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::tables::{self, Dbid};
 use outrigger_cluster::placement::HostSpec;
+use outrigger_net::rpc::RpcClient;
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::config::{self, ClusterConfig};
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_node::machine_rpc::{MachineRequest, PROBE_TIMEOUT, ask_machine};
 use outrigger_replica::config::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 
 use super::admin_client::AdminClient;
+use crate::Error;
 
 /// Returns the hosts of a cluster file, as the planner and as the catalog represent them.
 ///
@@ -83,9 +83,9 @@ pub(super) async fn is_same_cluster(
             has_member = true;
             continue;
         }
+        let cluster = client.cluster.for_cluster(ClusterId::default());
         asked.spawn(async move {
-            let (cluster, request) =
-                (KnownCluster::default(), MachineRequest::Describe { resolve: None });
+            let request = MachineRequest::Describe { resolve: None };
             let agent = AgentTarget::at(&cluster, &addresses);
             let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await;
             (addresses.join(", "), cluster.id(), report.ok().and_then(|report| report.stays_out))
@@ -108,13 +108,11 @@ pub(super) async fn is_same_cluster(
 }
 
 fn other_cluster(client: &AdminClient, state: &ClusterState, reason: &str) -> Error {
-    Error::Denied {
-        text: format!(
-            "the coordinator at {} is that of cluster {}, but {reason}. Nothing was changed; if \
+    Error::refused(format!(
+        "the coordinator at {} is that of cluster {}, but {reason}. Nothing was changed; if \
              you mean another cluster, name its coordinator with --coordinator",
-            client.address.coordinator, state.cluster
-        ),
-    }
+        client.address.coordinator, state.cluster
+    ))
 }
 
 /// Like [`check_same_cluster`], for a file that may add hosts. It need not list the present ones.
@@ -130,7 +128,7 @@ pub(super) async fn check_file_is_of_cluster(
 }
 
 /// Returns the agent of a host. A host that was given by an address alone has that as its name.
-pub(super) fn agent_of(cluster: &KnownCluster, host: &tables::Host) -> AgentTarget {
+pub(super) fn agent_of(cluster: &RpcClient, host: &tables::Host) -> AgentTarget {
     if host.agent_addresses.contains(&host.name) {
         AgentTarget::at(cluster, &host.agent_addresses)
     } else {
@@ -148,11 +146,11 @@ pub(super) async fn ask_host(
     ask: &AgentRequest,
 ) -> Result<AgentResponse, Error> {
     if host.agent_addresses.is_empty() {
-        return Err(Error::Denied { text: format!("host {} has no agent", host.name) });
+        return Err(Error::refused(format!("host {} has no agent", host.name)));
     }
     match ask_agent(&agent_of(&client.cluster, host), ask, client.timeouts.response()).await? {
         AgentResponse::Denied(Denial { text, .. }) => {
-            Err(Error::Denied { text: format!("the agent of host {}: {text}", host.name) })
+            Err(Error::refused(format!("the agent of host {}: {text}", host.name)))
         }
         reply => Ok(reply),
     }
@@ -191,6 +189,7 @@ pub(super) async fn claim_agents(
     if !hosts.is_empty() {
         let known = state.hosts.iter().filter(|at| at.agent_connected).map(|at| &at.host);
         super::network_check::check(
+            &client.cluster,
             &known.chain(hosts).cloned().collect::<Vec<_>>(),
             &[],
             client.timeouts.stall(),

@@ -9,14 +9,14 @@ use outrigger_cluster::placement::{
     CATALOG, FailureImpact, HostLoss, Layout, PlacedInstance, Role, failure_impact,
 };
 use outrigger_node::archive::restore::RestoreRequest;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_wal::{Lsn, ShardId};
 use serde::Serialize;
 
-use super::admin_client::Timeouts;
+use super::admin_client::{Caller, Timeouts};
 use super::hosts::hosts_from_file;
 use crate::launcher::{ClusterRestore, EarlierRestore, create_cluster_within, plan_cluster};
 use crate::output::{Lines, confirm, print_error, print_json, print_line};
+use crate::{Error, Verdict};
 
 /// With fewer voters, the loss of a single one leaves no majority.
 const MIN_VOTERS: usize = 3;
@@ -34,6 +34,8 @@ pub(super) struct Init {
     yes: bool,
     #[command(flatten)]
     timeouts: Timeouts,
+    #[command(flatten)]
+    caller: Caller,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -129,14 +131,14 @@ impl Init {
             follows: true,
         });
         if request.is_some() && follow.is_some() {
-            return Err(Error::Denied {
-                text: "the cluster file has `follow`; create a second site with `outrigger init`"
-                    .to_owned(),
-            });
+            return Err(Error::refused(
+                "the cluster file has `follow`; create a second site with `outrigger init`",
+            ));
         }
         let (runtime, request) = (outrigger_node::process::runtime()?, request.or(follow));
         let prepare = |request: RestoreRequest| {
-            let found = EarlierRestore::find(&config, &request, self.timeouts.response());
+            let found =
+                EarlierRestore::find(&self.caller, &config, &request, self.timeouts.response());
             let earlier = match runtime.block_on(found) {
                 // A dry run needs no agents.
                 Err(_) if self.dry_run => EarlierRestore::default(),
@@ -172,13 +174,22 @@ impl Init {
             hosts_from_file(&self.file)?.1.into_iter().map(|(_, row)| row).collect();
         let places = layout.instances.iter().map(|placed| &placed.location);
         let ports: Vec<_> = places.map(|place| (place.host.as_str(), place.port)).collect();
-        runtime.block_on(super::network_check::check(&hosts, &ports, self.timeouts.stall()))?;
+        runtime.block_on(super::network_check::check(
+            &self.caller,
+            &hosts,
+            &ports,
+            self.timeouts.stall(),
+        ))?;
         let (show_progress, timeout) = (!self.json, self.timeouts.stall());
         let address = match &restore {
-            Some(restore) => runtime.block_on(restore.run(show_progress, timeout))?,
-            None => {
-                runtime.block_on(create_cluster_within(&config, &layout, show_progress, timeout))?
-            }
+            Some(restore) => runtime.block_on(restore.run(&self.caller, show_progress, timeout))?,
+            None => runtime.block_on(create_cluster_within(
+                &self.caller,
+                &config,
+                &layout,
+                show_progress,
+                timeout,
+            ))?,
         };
         if !self.json {
             print_line(format_args!("connect to {address}"))?;

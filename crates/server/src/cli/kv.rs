@@ -7,15 +7,16 @@ use clap::{Args, Subcommand, ValueEnum};
 use outrigger_kv::client::{Client, ClientError, ClientOptions};
 use outrigger_kv::connector::Route;
 use outrigger_kv::protocol::{Answer, Change, MAX_ROWS, ReadConsistency, Request};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_node::signals::Signals;
 use outrigger_replica::runtime::SyncLevel;
 use outrigger_wal::ShardId;
 
+use super::admin_client::Caller;
 use super::{CoordinatorAddress, Timeouts};
 use crate::load::{self, LoadOptions};
 use crate::output::{Lines, print_bytes, print_line};
+use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Kv {
@@ -42,6 +43,8 @@ pub(super) struct Kv {
     address: CoordinatorAddress,
     #[command(flatten)]
     timeouts: Timeouts,
+    #[command(flatten)]
+    caller: Caller,
 }
 
 #[derive(Debug, Subcommand)]
@@ -168,8 +171,12 @@ impl Kv {
             _ => Route::ByKey,
         };
         let coordinators = self.address.coordinator.split(',').map(str::to_owned).collect();
-        let client =
-            Client::new(ClientOptions { coordinators, route, request_timeout: time_limit })?;
+        let client = Client::new(ClientOptions {
+            coordinators,
+            route,
+            request_timeout: time_limit,
+            tls: self.caller.tls().cloned(),
+        })?;
         let runtime = process::runtime()?;
         let read = |request| runtime.block_on(client.read(&request)).map_err(client_error);
         let write = |change, sync: SyncArg| {
@@ -263,7 +270,7 @@ fn scan(
 
 fn client_error(error: ClientError) -> Error {
     match error {
-        ClientError::Refused(text) => Error::Denied { text },
+        ClientError::Refused(text) => Error::refused(text),
         ClientError::InDoubt(text) => Error::Partial(format!(
             "the write is in doubt: {text}; read the row, or write it again"
         )),

@@ -20,11 +20,11 @@ use outrigger_cluster::placement::{
     Ports, Role,
 };
 use outrigger_net::transport::join_address;
-use outrigger_node::error::Error;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
 use super::state::tables::{mirroring, setting};
+use crate::Error;
 
 /// Returns the layout of the cluster.
 pub(super) fn existing_layout(state: &ClusterState) -> Layout {

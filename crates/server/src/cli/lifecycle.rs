@@ -11,7 +11,6 @@ use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
 use outrigger_cluster::catalog::tables::{self, ClusterRunState, Dbid};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
@@ -27,6 +26,7 @@ use crate::launcher::archive;
 use crate::launcher::host_survey::{ENDED_PROCESS_TIMEOUT, HostSurvey};
 use crate::output::print_error;
 use crate::wait_progress::WaitProgress;
+use crate::{Error, Verdict};
 
 /// Time between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -121,13 +121,11 @@ async fn catalog_instances(
             };
             Ok(catalogs.map(|seen| (seen.dbid, runs(&seen.process))).collect())
         }
-        _ => Err(Error::Denied {
-            text: format!(
-                "the agent of host {} sent an unexpected answer; \
+        _ => Err(Error::refused(format!(
+            "the agent of host {} sent an unexpected answer; \
                                                is it of another release?",
-                host.name
-            ),
-        }),
+            host.name
+        ))),
     }
 }
 
@@ -166,11 +164,10 @@ async fn start_coordinators(client: &AdminClient, hosts: &[tables::Host]) -> Res
     }
     match (begun, failed) {
         (0, Some(error)) => Err(error),
-        (0, None) => Err(Error::Denied {
-            text: "none of these agents has a coordinator on its host; name the agent of the \
-                   coordinator's host"
-                .to_owned(),
-        }),
+        (0, None) => Err(Error::refused(
+            "none of these agents has a coordinator on its host; name the agent of the \
+                   coordinator's host",
+        )),
         _ => wait_for_coordinator(client, hosts).await,
     }
 }
@@ -185,7 +182,7 @@ async fn wait_for_coordinator(client: &AdminClient, hosts: &[tables::Host]) -> R
             Err(error) => error,
         };
         if begun.elapsed() >= limit.min(ENDED_PROCESS_TIMEOUT) {
-            let survey = HostSurvey::ask(hosts.to_vec()).await;
+            let survey = HostSurvey::ask(&client.cluster, hosts.to_vec()).await;
             if survey.has_coordinator_ended() || begun.elapsed() >= limit {
                 return Err(survey.diagnosis().map_or(error, Error::NoCoordinator));
             }
@@ -241,7 +238,7 @@ async fn bring_up(client: &AdminClient) -> Result<Verdict, Error> {
 
 fn no_coordinator_error(error: &Error) -> Error {
     let cause = match error {
-        Error::Peer { address, cause, .. } => format!("{address}: {cause}"),
+        Error::Library(error) => error.cause().to_owned(),
         error => error.to_string(),
     };
     Error::NoCoordinator(format!(
@@ -258,7 +255,7 @@ async fn ask_to_start(client: &AdminClient) -> Result<String, Error> {
             Ok(Answer::Done { text }) => return Ok(text),
             // A coordinator that was just started needs a moment to reach its agents.
             Ok(Answer::Denied(Denial { reason: DenialReason::NotReady, text })) => {
-                Error::Denied { text }
+                Error::refused(text)
             }
             Ok(answer) => return Err(answer_error(answer)),
             Err(error) => error,
@@ -342,6 +339,7 @@ async fn wait_until_up(client: &AdminClient) -> Result<(Page, bool), Error> {
                         &mut page,
                         state,
                         &client.diagnostics().await.unwrap_or_default(),
+                        None,
                     );
                 }
                 return Ok((page, false));
@@ -354,7 +352,7 @@ async fn wait_until_up(client: &AdminClient) -> Result<(Page, bool), Error> {
         if changed.elapsed() >= limit {
             let state = state?;
             let mut page = problems::page(&state, Vec::new()).0;
-            findings::add(&mut page, &state, &client.diagnostics().await.unwrap_or_default());
+            findings::add(&mut page, &state, &client.diagnostics().await.unwrap_or_default(), None);
             let failed = if before.is_empty() {
                 "not every content is served".to_owned()
             } else {

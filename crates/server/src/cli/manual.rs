@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
-use outrigger_node::error::{Error, Verdict};
 
 use super::Arguments;
 use crate::output::print_bytes;
+use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Completions {

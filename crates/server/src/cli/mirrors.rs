@@ -16,7 +16,6 @@ use outrigger_cluster::placement::{
     move_mirrors,
 };
 use outrigger_cluster::settings::encode_mirroring;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -32,7 +31,7 @@ use super::recover::result_page;
 use super::state::replicas::{Pair, data_pairs};
 use super::time::stamp;
 use crate::output::print_error;
-use crate::output_file;
+use crate::{Error, Verdict, output_file};
 
 const PLAN: &[Label] = &[
     ("Content", "content"),
@@ -79,7 +78,7 @@ pub(super) struct MoveMirrors {
 }
 
 fn refusal_error(refusal: PlacementError) -> Error {
-    Error::Denied { text: refusal.to_string() }
+    Error::refused(refusal)
 }
 
 const fn progress_mode(client: &AdminClient) -> ProgressMode {
@@ -110,12 +109,10 @@ impl AddMirrors {
             hosts = new_hosts(&state, listed.into_iter().map(|(_, row)| row).collect());
         }
         let after = add_mirrors(&before, mirroring).map_err(|refusal| match refusal {
-            PlacementError::HasMirrors { .. } => Error::Denied {
-                text: format!(
-                    "{refusal}; to wait for mirrors that are being created, run \
+            PlacementError::HasMirrors { .. } => Error::refused(format!(
+                "{refusal}; to wait for mirrors that are being created, run \
                                `outrigger recover`"
-                ),
-            },
+            )),
             other => refusal_error(other),
         })?;
         let rows = mirror_rows(&state, &after)?;
@@ -219,7 +216,7 @@ impl MoveMirrors {
     async fn execute(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let path = &self.input;
-        let wrong = |line, cause| Error::Config { path: path.clone(), line, cause };
+        let wrong = |line, cause| Error::config(&path, line, cause);
         let text = std::fs::read_to_string(path)
             .map_err(|cause| Error::file("cannot be read", path, cause))?;
         let lines = parse(&text).map_err(|(line, cause)| wrong(line, cause))?;

@@ -46,11 +46,11 @@ use clap::{Parser, Subcommand};
 use outrigger_node::config::{
     AgentConfig, ClusterConfig, ConfigFile, CoordinatorConfig, InstanceConfig, key_help,
 };
-use outrigger_node::error::{Error, Verdict};
-use outrigger_node::identity::{self, ProcessKind};
+
+use self::admin_client::{CoordinatorAddress, Timeouts};
+use crate::{Error, Verdict};
 
 pub use self::admin_client::parse_seconds;
-use self::admin_client::{CoordinatorAddress, Timeouts};
 
 /// A key-value server on a replicated write-ahead log, with automatic failover
 #[derive(Debug, Parser)]
@@ -159,27 +159,6 @@ enum Verb {
     ManPages(manual::ManPages),
 }
 
-impl Verb {
-    /// Returns whether the command connects to a cluster with the user's certificate. Server
-    /// processes take theirs from their configuration files, and the other commands need none.
-    const fn connects_to_cluster(&self) -> bool {
-        !matches!(
-            self,
-            Self::Agent(_)
-                | Self::Coordinator(_)
-                | Self::Instance(_)
-                | Self::Rebuild(_)
-                | Self::RestoreContent(_)
-                | Self::Cert(_)
-                | Self::Demo(_)
-                | Self::Wal(_)
-                | Self::Store(_)
-                | Self::Completions(_)
-                | Self::ManPages(_)
-        )
-    }
-}
-
 /// Runs a command.
 ///
 /// # Errors
@@ -188,9 +167,6 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
     // The store's tables are created by another crate, with the mode that the umask leaves.
     if !matches!(arguments.verb, Verb::ManPages(_)) {
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    }
-    if arguments.verb.connects_to_cluster() {
-        identity::init(arguments.tls.as_deref(), ProcessKind::Command)?;
     }
     match arguments.verb {
         Verb::Agent(agent) => agent.run(),

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, NetworkView};
 use outrigger_cluster::catalog::tables::Host;
+use outrigger_net::rpc::RpcClient;
 use outrigger_net::transport::split_address;
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
+use outrigger_wal::ClusterId;
 
+use crate::Error;
 use crate::output::print_error;
 
 /// Checks the addresses of these hosts. Warns if a port of a host may be handed out by its kernel.
@@ -20,6 +21,7 @@ use crate::output::print_error;
 /// # Errors
 /// An agent does not answer, or a host cannot be reached at its addresses.
 pub(super) async fn check(
+    client: &RpcClient,
     hosts: &[Host],
     ports: &[(&str, u16)],
     timeout: Duration,
@@ -28,9 +30,9 @@ pub(super) async fn check(
     let request = AgentRequest::SurveyNetwork { names };
     let mut views = Vec::new();
     for host in hosts {
-        let agent = AgentTarget::at(&KnownCluster::default(), &host.agent_addresses);
+        let agent =
+            AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent_addresses);
         let answer = ask_agent(&agent, &request, timeout).await;
-        // An agent of an earlier release does not know the request.
         if let AgentResponse::Network(view) = answer.map_err(|error| with_advice(host, error))? {
             views.push((host, view));
         }
@@ -39,7 +41,7 @@ pub(super) async fn check(
         if let Some(fault) =
             views.iter().find_map(|(other, seen)| fault((host, view), (other, seen)))
         {
-            return Err(Error::Denied { text: format!("{fault}; nothing was changed") });
+            return Err(Error::refused(format!("{fault}; nothing was changed")));
         }
         let (first, last) = view.ephemeral_ports;
         let mut own = ports.iter().filter(|(name, _)| *name == host.name);
@@ -55,15 +57,15 @@ pub(super) async fn check(
 }
 
 /// Adds the usual reason why an agent that runs is not reached under its name.
-fn with_advice(host: &Host, mut error: Error) -> Error {
+fn with_advice(host: &Host, error: outrigger_node::Error) -> outrigger_node::Error {
     let mut names = host.agent_addresses.iter().filter_map(|address| split_address(address));
-    if let Error::Peer { advice, .. } = &mut error
-        && names.any(|(name, _)| name.parse::<IpAddr>().is_err())
-    {
-        *advice = "start it with `outrigger agent`; if it says `listening 127.0.1.1`, remove that \
-                   line from /etc/hosts on its host, and start it again";
+    if names.all(|(name, _)| name.parse::<IpAddr>().is_ok()) {
+        return error;
     }
-    error
+    error.with_advice(
+        "start it with `outrigger agent`; if it says `listening 127.0.1.1`, remove that line from \
+         /etc/hosts on its host, and start it again",
+    )
 }
 
 /// Returns why `other` would not reach the instances of `host`.

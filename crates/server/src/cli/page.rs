@@ -4,11 +4,11 @@
 
 use anstyle::Style;
 use comfy_table::{Table as Grid, presets};
-use outrigger_node::error::Error;
 use outrigger_wal::Lsn;
 use serde_json::{Map, Value, json};
 
 use super::time::rough_duration;
+use crate::Error;
 use crate::colour::{self, Colours};
 use crate::output::{Lines, print_json};
 

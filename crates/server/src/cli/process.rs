@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use outrigger_node::config::{self, AgentConfig, CoordinatorConfig, InstanceConfig};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process::StartMode;
+use outrigger_node::signals::Stop;
 
 use super::monitoring::pages::{self, PageOptions};
-use crate::output;
-use crate::output::announce;
+use crate::output::{self, announce};
+use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Process {
@@ -52,7 +52,10 @@ impl Agent {
             is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
             has_status_page: false,
         });
-        outrigger_node::agent::run(&config, self.die_with.is_some(), announce)
+        verdict(
+            outrigger_node::agent::run(&config, self.die_with.is_some(), announce)?,
+            "the process was shut down cleanly",
+        )
     }
 }
 
@@ -70,10 +73,13 @@ impl Process {
             is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
             has_status_page: true,
         });
-        outrigger_node::coordinator::run(
-            &config,
-            self.start_mode(),
-            (outrigger_kv::start_router, announce),
+        verdict(
+            outrigger_node::coordinator::run(
+                &config,
+                self.start_mode(),
+                (outrigger_kv::start_router, announce),
+            )?,
+            "the process was shut down cleanly",
         )
     }
 
@@ -90,17 +96,21 @@ impl Process {
             is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
             has_status_page: false,
         });
-        outrigger_node::instance::run(
-            (&config, &self.config),
-            self.start_mode(),
-            self.incarnation,
-            (&outrigger_kv::open_application, announce),
+        verdict(
+            outrigger_node::instance::run(
+                (&config, &self.config),
+                self.start_mode(),
+                self.incarnation,
+                (&outrigger_kv::open_application, announce),
+            )?,
+            "the process was shut down cleanly",
         )
     }
 
     pub(super) fn restore(self) -> Result<Verdict, Error> {
         self.prepare("warn")?;
-        outrigger_node::archive::restore::run(&self.config, &outrigger_kv::open_store)
+        outrigger_node::archive::restore::run(&self.config, &outrigger_kv::open_store)?;
+        Ok(Verdict::Good)
     }
 
     const fn start_mode(&self) -> StartMode {
@@ -110,5 +120,13 @@ impl Process {
     fn prepare(&self, log: &str) -> Result<(), Error> {
         self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
         output::log_to_stderr(log)
+    }
+}
+
+/// Ctrl-C counts as an interruption, SIGTERM as success.
+pub(super) fn verdict(stop: Stop, left: &str) -> Result<Verdict, Error> {
+    match stop {
+        Stop::Terminated => Ok(Verdict::Good),
+        Stop::Interrupted => Err(Error::Interrupted { left: left.to_owned() }),
     }
 }

@@ -4,7 +4,6 @@
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, InstanceState, LossPolicy, Request};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::ShardId;
 use serde_json::json;
@@ -13,6 +12,7 @@ use super::admin_client::{AdminClient, Confirm, shard_answer_error};
 use super::page::Page;
 use super::state::replicas::data_pairs;
 use crate::output::{print_json, print_line};
+use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Promote {

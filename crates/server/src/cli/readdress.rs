@@ -18,14 +18,12 @@ use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Host, Instance};
 use outrigger_cluster::catalog::{CatalogBackup, CatalogState};
 use outrigger_cluster::coordinator::CATALOG;
 use outrigger_net::message::Role;
+use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::archive::ArchiveSettings;
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_node::machine_rpc::{
     MachineReport, MachineRequest, PROBE_TIMEOUT, ask_machine, find_neighbours,
 };
-use outrigger_node::rpc::{RpcConnection, RpcTarget};
 use outrigger_replica::config::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
@@ -34,6 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::admin_client::{AdminClient, Confirm};
 use super::network_check;
 use super::page::Page;
+use crate::Error;
 use crate::output::print_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -88,14 +87,14 @@ pub(super) async fn readdress(
         plan.line("this cannot be undone; if the cluster has merely moved, use --readdress");
         confirm.plan(&plan, client.json, "Are these machines copies?")?;
     }
-    client.cluster = cluster.into();
+    client.cluster.client = client.cluster.for_cluster(cluster);
     client.address.coordinator = coordinators(&new).join(",");
     let takes_part = agents.iter().all(|agent| agent.machine.stays_out.is_none());
     if new.hosts == old.hosts && takes_part && is_recorded(client, &new).await {
         return Ok(());
     }
     let reached: Vec<_> = agents.iter().map(|agent| agent.host.clone()).collect();
-    network_check::check(&reached, &[], client.timeouts.stall()).await?;
+    network_check::check(&client.cluster, &reached, &[], client.timeouts.stall()).await?;
     // ORDER: the coordinators stop first, so that nothing fails over.
     for agent in &agents {
         agent.stop(client, |spec| spec.shard == CATALOG).await?;
@@ -108,7 +107,7 @@ pub(super) async fn readdress(
         agent.cluster = cluster;
     }
     if machines == Machines::Moved {
-        check_instances_gone(cluster, &old, &new).await?;
+        check_instances_gone(&client.cluster, cluster, &old, &new).await?;
     }
     let mut left = addresses_in_use(&old);
     left.extend(voters.into_iter().flatten());
@@ -164,12 +163,12 @@ async fn check_moved(
     }
     let max_wait = client.timeouts.response() + PROBE_TIMEOUT;
     let probe = |agent: &HostAgent| {
-        let agent = agent.target();
+        let agent = agent.target(client);
         async move { ask_machine(&agent, &MachineRequest::Probe, max_wait).await }
     };
     let probes: JoinSet<_> = agents.iter().map(probe).collect();
     let addresses = old.hosts.values().flat_map(|host| host.agent_addresses.clone());
-    let mut neighbours = find_neighbours(&cluster.into(), addresses).await;
+    let mut neighbours = find_neighbours(&client.cluster.for_cluster(cluster), addresses).await;
     for report in probes.join_all().await {
         neighbours.extend(report?.neighbours);
     }
@@ -183,6 +182,7 @@ async fn check_moved(
 /// Checks that no instance has outlived its agent at an old address. Those of the agents that
 /// answer are stopped.
 async fn check_instances_gone(
+    client: &RpcClient,
     cluster: ClusterId,
     old: &CatalogState,
     new: &CatalogState,
@@ -192,8 +192,9 @@ async fn check_instances_gone(
         let addresses = row.addresses.iter().filter(|at| !in_use.contains(*at)).cloned().collect();
         let (shard, instance) = (row.shard, row.instance);
         let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
+        let client = client.for_cluster(cluster);
         async move {
-            timeout(PROBE_TIMEOUT, RpcConnection::connect(&target)).await.ok()?.ok()?;
+            timeout(PROBE_TIMEOUT, client.connect(&target)).await.ok()?.ok()?;
             Some(target.addresses.join(", "))
         }
     };
@@ -235,7 +236,7 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
             )));
         }
     }
-    renamed.map_or_else(|| outrigger_node::data_dir::random().map(ClusterId), Ok)
+    renamed.map_or_else(|| Ok(ClusterId(outrigger_node::data_dir::random()?)), Ok)
 }
 
 /// Returns the specification of a stopped coordinator or standby with its new addresses.
@@ -259,7 +260,7 @@ fn coordinators(state: &CatalogState) -> Vec<String> {
 }
 
 fn denied(text: impl Into<String>) -> Error {
-    Error::Denied { text: text.into() }
+    Error::refused(text.into())
 }
 
 /// An agent that answers at its new address.
@@ -278,7 +279,10 @@ struct HostAgent {
 async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAgent>, Error> {
     let mut agents = Vec::new();
     for host in hosts {
-        let target = AgentTarget::at(&KnownCluster::default(), &host.agent_addresses);
+        let target = AgentTarget::at(
+            &client.cluster.for_cluster(ClusterId::default()),
+            &host.agent_addresses,
+        );
         match ask_agent(&target, &AgentRequest::Inspect, client.timeouts.response()).await {
             Ok(AgentResponse::Inventory {
                 cluster,
@@ -326,8 +330,12 @@ impl HostAgent {
         ))
     }
 
-    fn target(&self) -> AgentTarget {
-        AgentTarget::of_host(&self.cluster.into(), &self.name, &self.host.agent_addresses)
+    fn target(&self, client: &AdminClient) -> AgentTarget {
+        AgentTarget::of_host(
+            &client.cluster.for_cluster(self.cluster),
+            &self.name,
+            &self.host.agent_addresses,
+        )
     }
 
     async fn ask(
@@ -335,7 +343,7 @@ impl HostAgent {
         client: &AdminClient,
         request: &AgentRequest,
     ) -> Result<AgentResponse, Error> {
-        match ask_agent(&self.target(), request, client.timeouts.response()).await? {
+        match ask_agent(&self.target(client), request, client.timeouts.response()).await? {
             AgentResponse::Denied(Denial { text, .. }) => {
                 Err(denied(format!("the agent of host {}: {text}", self.name)))
             }
@@ -348,7 +356,7 @@ impl HostAgent {
         client: &AdminClient,
         request: &MachineRequest,
     ) -> Result<MachineReport, Error> {
-        ask_machine(&self.target(), request, client.timeouts.response()).await
+        Ok(ask_machine(&self.target(client), request, client.timeouts.response()).await?)
     }
 
     async fn send(

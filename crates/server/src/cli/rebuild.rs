@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
 use outrigger_node::config::{self, InstanceConfig};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::exit_report::is_child_of_agent;
 use outrigger_node::rebuild::{Options, RebuildProgress, run};
 use outrigger_replica::rebuild::Mode;
@@ -14,7 +13,7 @@ use serde::Serialize;
 use super::Timeouts;
 use super::admin_client::Confirm;
 use super::page::Page;
-use crate::output;
+use crate::{Error, Verdict, output};
 
 #[derive(Debug, Args)]
 pub(super) struct Rebuild {
@@ -104,18 +103,21 @@ impl Rebuild {
             keep_old: self.keep_old,
             source_timeout: self.patience.response(),
             on_progress: Arc::new(match self.progress {
-                ProgressArg::None => |_: &RebuildProgress<'_>| Ok(()),
+                ProgressArg::None => |_: &RebuildProgress<'_>| (),
                 ProgressArg::Text => print_text,
                 ProgressArg::Json => print_progress_json,
             }),
             open_store: outrigger_kv::store_opener(&config),
         };
-        run(&config, &options)
+        super::process::verdict(
+            run(&config, &options)?,
+            "the fetched data is kept; run the same command again to resume",
+        )
     }
 }
 
 #[derive(Serialize)]
-struct CoreEvent<'a> {
+struct ProgressLine<'a> {
     step: &'static str,
     mode: &'static str,
     done_bytes: u64,
@@ -127,8 +129,8 @@ struct CoreEvent<'a> {
 }
 
 /// Prints one JSON object per line. An agent reads these lines.
-fn print_progress_json(progress: &RebuildProgress<'_>) -> Result<(), Error> {
-    output::print_json(&CoreEvent {
+fn print_progress_json(progress: &RebuildProgress<'_>) {
+    drop(output::print_json(&ProgressLine {
         step: progress.step.as_str(),
         mode: progress.mode,
         done_bytes: progress.done_bytes,
@@ -136,14 +138,14 @@ fn print_progress_json(progress: &RebuildProgress<'_>) -> Result<(), Error> {
         moved_bytes: progress.moved_bytes,
         at_lsn: progress.at.0,
         waits_for: progress.waits_for,
-    })
+    }));
 }
 
-fn print_text(progress: &RebuildProgress<'_>) -> Result<(), Error> {
+fn print_text(progress: &RebuildProgress<'_>) {
     let RebuildProgress { step, mode, done_bytes, total_bytes, moved_bytes, .. } = progress;
     let waits = progress.waits_for.map_or_else(String::new, |text| format!("; waiting: {text}"));
-    output::print_line(format_args!(
+    drop(output::print_line(format_args!(
         "{} ({mode}): {done_bytes} of {total_bytes} bytes, {moved_bytes} moved{waits}",
         step.as_str(),
-    ))
+    )));
 }

@@ -2,12 +2,12 @@
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterState, Request};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm};
 use super::page::Page;
 use super::votes::wait_for_voters;
+use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct RemoveHost {

@@ -7,7 +7,6 @@
 use outrigger_cluster::admin::{Answer, ClusterState, InstanceState, RecoverMode, Request};
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
 use outrigger_cluster::catalog::tables::DesiredState;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::Instant;
 
@@ -16,6 +15,7 @@ use super::hosts::ask_host;
 use super::page::Page;
 use super::state::replicas::{CATALOG, ReplicaEntry};
 use super::switchover::{pair_of, switch_over, wait_for};
+use crate::{Error, Verdict};
 
 /// Restarts the selected instances. `name` describes the selection.
 pub(super) async fn restart(
@@ -30,9 +30,7 @@ pub(super) async fn restart(
     let mut selected: Vec<_> = remaining.filter(|it| is_selected(it)).collect();
     selected.sort_by_key(|it| (it.row.shard == CATALOG, is(&state, it, |it| it.is_primary())));
     if selected.is_empty() {
-        return Err(Error::Denied {
-            text: format!("{name} has no instance; see `outrigger state -c`"),
-        });
+        return Err(Error::refused(format!("{name} has no instance; see `outrigger state -c`")));
     }
     let mut plan = Page::default();
     for it in &selected {
@@ -42,7 +40,7 @@ pub(super) async fn restart(
                 "content {shard} has no mirror in sync, so nothing was restarted; run `outrigger \
                  recover` first, or restart the whole cluster"
             );
-            return Err(Error::Denied { text });
+            return Err(Error::refused(text));
         }
         plan.line(format!("plan: restart dbid {dbid} of content {shard} on {}", it.row.host));
     }

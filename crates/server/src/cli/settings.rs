@@ -6,12 +6,12 @@ use clap::Args;
 use outrigger_cluster::admin::{ClusterState, Request};
 use outrigger_cluster::settings::{MANUAL_REJOIN, SETTINGS, Setting, check, find};
 use outrigger_node::config::closest;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row};
 use super::state::tables::setting;
+use crate::{Error, Verdict};
 
 const COLUMNS: &[Label] =
     &[("Name", "name"), ("Value", "value"), ("Default", "default"), ("Meaning", "meaning")];

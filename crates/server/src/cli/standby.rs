@@ -10,7 +10,6 @@ use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::catalog::tables::{DesiredState, Instance, PreferredRole};
 use outrigger_cluster::placement::InstanceLocation;
 use outrigger_node::admin_rpc::ask;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use tokio::time::{Instant, sleep};
 
@@ -22,6 +21,7 @@ use super::recover::follow::{INCREMENTAL, ProgressMode, follow};
 use super::recover::removal::wait_until_removed;
 use super::recover::result_page;
 use super::state::replicas::{CATALOG, Pair, pairs};
+use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -66,7 +66,7 @@ fn catalog_pair(state: &ClusterState) -> Option<Pair<'_>> {
 }
 
 fn refusal(text: impl Into<String>) -> Error {
-    Error::Denied { text: text.into() }
+    Error::refused(text.into())
 }
 
 impl InitStandby {

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use outrigger_node::error::{Error, Verdict};
 
-use crate::inspect;
+use crate::{Error, Verdict, inspect};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Store {

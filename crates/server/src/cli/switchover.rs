@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterState, Request};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep};
@@ -12,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::admin_client::{AdminClient, Confirm};
 use super::page::Page;
 use super::state::replicas::{Pair, ReplicaEntry, pairs};
+use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

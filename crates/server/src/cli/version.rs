@@ -5,14 +5,14 @@
 use clap::Args;
 use outrigger_net::message::Role;
 use outrigger_net::peer_identity::agent_id;
-use outrigger_node::error::{Error, Verdict};
+use outrigger_net::rpc::{RpcError, RpcTarget};
 use outrigger_node::process;
-use outrigger_node::release::{QUESTION, Release};
-use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_node::release::{Release, ReleaseRequest};
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row};
 use super::state::replicas::CATALOG;
+use crate::{Error, Verdict};
 
 const COLUMNS: &[Label] =
     &[("Host", "host"), ("Process", "process"), ("Release", "release"), ("Speaks", "speaks")];
@@ -39,7 +39,8 @@ impl Version {
         let ask = |addresses: &[String], shard, instance| {
             let (addresses, cluster) = (addresses.to_vec(), state.cluster);
             let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
-            tokio::spawn(tokio::time::timeout(limit, ask_release(target)))
+            let client = self.client.cluster.for_cluster(cluster);
+            tokio::spawn(async move { client.call(&target, &ReleaseRequest, limit).await })
         };
         let mut asked = Vec::new();
         for host in state.hosts.iter().map(|at| &at.host) {
@@ -55,17 +56,11 @@ impl Version {
             }
         }
         for (host, name, answer) in asked {
-            let answer = answer.await.ok().and_then(Result::ok);
+            let answer = answer.await.ok();
             rows.push(row(host, &name, answer.unwrap_or(Err(RpcError("no answer".to_owned())))));
         }
         Ok(())
     }
-}
-
-async fn ask_release(target: RpcTarget) -> Result<Release, RpcError> {
-    let connection = RpcConnection::connect(&target).await?;
-    let answer = connection.request(QUESTION.into())?.wait().await?;
-    serde_json::from_slice(&answer).map_err(|_| RpcError("it names no release".to_owned()))
 }
 
 fn row(host: &str, process: &str, release: Result<Release, RpcError>) -> Row {

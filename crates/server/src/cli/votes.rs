@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request, VoteState, VoteStatus};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
@@ -12,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::admin_client::AdminClient;
 use super::page::{Label, Page, Row};
 use crate::output::print_error;
+use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const COLUMNS: &[Label] = &[("Host", "host"), ("Vote", "vote")];

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_wal::Lsn;
 
 use crate::inspect::{self, DumpOptions};
+use crate::{Error, Verdict};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Wal {

@@ -13,13 +13,11 @@ use outrigger_cluster::catalog::tables::{Dbid, HistoryEntry};
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role};
 use outrigger_kv::protocol::{Answer as KvAnswer, Request, Status};
 use outrigger_net::message::Role as PeerRole;
+use outrigger_net::rpc::{RpcError, RpcTarget};
 use outrigger_node::admin_rpc;
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_node::config::ClusterConfig;
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
-use outrigger_node::rpc::{RpcError, RpcTarget};
 use outrigger_replica::config::Denial;
 use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
@@ -27,6 +25,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
 use super::Mirrors;
+use crate::Error;
 use crate::launcher::{
     AGENT_PORT, COORDINATOR_PORT, ChildProcess, ClusterRestore, EarlierRestore, LoopbackNetwork,
     MIRROR_PORTS, MemorySampler, PRIMARY_PORTS, create_cluster, plan_cluster, write_cluster_file,
@@ -87,7 +86,7 @@ impl Cluster {
     /// Starts the agents, and creates the cluster.
     pub(super) async fn create(&mut self) -> Result<(), Error> {
         self.start_agents().await?;
-        create_cluster(&self.config, &self.layout, false).await?;
+        create_cluster(&super::client(), &self.config, &self.layout, false).await?;
         self.wait_healthy(REQUEST_TIMEOUT * 6).await?;
         Ok(())
     }
@@ -98,7 +97,7 @@ impl Cluster {
         let restore =
             ClusterRestore::prepare(&self.config, &self.layout, request, EarlierRestore::default())
                 .await?;
-        restore.run(false, REQUEST_TIMEOUT * 12).await.map(drop)
+        restore.run(&super::client(), false, REQUEST_TIMEOUT * 12).await.map(drop)
     }
 
     async fn start_agents(&mut self) -> Result<(), Error> {
@@ -149,7 +148,7 @@ impl Cluster {
     pub(super) async fn start_catalog(&self, placed: &PlacedInstance) -> Result<(), Error> {
         let ask = AgentRequest::SetRunning { dbid: placed.dbid, up: true };
         match ask_agent(
-            &AgentTarget::at(&KnownCluster::default(), self.agent_of(&placed.location.host)),
+            &AgentTarget::at(&super::client(), self.agent_of(&placed.location.host)),
             &ask,
             REQUEST_TIMEOUT,
         )
@@ -166,7 +165,7 @@ impl Cluster {
         let began = Instant::now();
         loop {
             match admin_rpc::ask(
-                &KnownCluster::default(),
+                &super::client(),
                 &standby,
                 &AdminRequest::Activate { force: false },
                 max_wait,
@@ -191,13 +190,9 @@ impl Cluster {
 
     /// Sends a request to the coordinator, on any of its hosts.
     pub(super) async fn ask(&self, request: &AdminRequest) -> Result<Answer, Error> {
-        admin_rpc::ask(
-            &KnownCluster::default(),
-            &self.coordinators().join(","),
-            request,
-            REQUEST_TIMEOUT,
-        )
-        .await
+        admin_rpc::ask(&super::client(), &self.coordinators().join(","), request, REQUEST_TIMEOUT)
+            .await
+            .map_err(Error::from)
     }
 
     /// Sends a request that must succeed, and returns the coordinator's message.
@@ -240,7 +235,13 @@ impl Cluster {
             let body = Request::Status { shard: None }
                 .encode()
                 .map_err(|error| RpcError(error.to_string()))?;
-            KnownCluster::from(cluster).connect(&target).await?.request(body)?.wait().await
+            super::client()
+                .for_cluster(cluster)
+                .connect(&target)
+                .await?
+                .request(outrigger_net::rpc::Service::Rows, body)?
+                .wait()
+                .await
         };
         let body = timeout(REQUEST_TIMEOUT, exchange)
             .await
@@ -400,7 +401,7 @@ impl Cluster {
         let mut all = Vec::new();
         for host in self.agents.keys() {
             match ask_agent(
-                &AgentTarget::at(&KnownCluster::default(), self.agent_of(host)),
+                &AgentTarget::at(&super::client(), self.agent_of(host)),
                 &AgentRequest::Watch { known_generation: 0 },
                 REQUEST_TIMEOUT,
             )
@@ -528,9 +529,9 @@ fn check_deadline(began: Instant, max_wait: Duration, failure: &str) -> Result<(
 
 /// Reports that an expected change did not happen.
 pub(super) fn cluster_error(cause: &str) -> Error {
-    Error::System {
-        what: "the demo's cluster is not as expected",
-        cause: std::io::Error::other(cause.to_owned()),
-        advice: "run the demo again with --keep, and see the logs",
-    }
+    Error::system(
+        "the demo's cluster is not as expected",
+        std::io::Error::other(cause.to_owned()),
+        "run the demo again with --keep, and see the logs",
+    )
 }

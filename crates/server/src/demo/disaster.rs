@@ -16,13 +16,12 @@ use outrigger_kv::protocol::{Answer, Change, MAX_ROWS, Request};
 use outrigger_node::admin_rpc;
 use outrigger_node::archive::ArchiveSettings;
 use outrigger_node::archive::restore::RestoreRequest;
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::cluster::{Cluster, cluster_error};
 use super::{DemoRun, MAX_WAIT};
+use crate::Error;
 use crate::launcher::archive;
 use crate::load::rate_limiter::RateLimiter;
 use crate::load::rows::Row;
@@ -132,12 +131,10 @@ impl DemoRun<'_> {
             ArchiveSettings { location: Some(location.clone()), ..ArchiveSettings::default() };
         settings.options.interval = Duration::from_secs(1);
         cluster.command(&AdminRequest::SetArchiveSettings(settings.encode())).await?;
-        self.print(
-            archive::wait_restorable(&KnownCluster::default(), &address, MAX_WAIT, false).await?,
-        )?;
+        self.print(archive::wait_restorable(&super::client(), &address, MAX_WAIT, false).await?)?;
         load(&client, second).await?;
         match admin_rpc::ask(
-            &KnownCluster::default(),
+            &super::client(),
             &address,
             &AdminRequest::CreateRestorePoint("demo".to_owned()),
             MAX_WAIT,
@@ -176,7 +173,7 @@ impl DemoRun<'_> {
         ))?;
         let address = cluster.coordinators().join(",");
         let is_archived = async || {
-            Ok(archive::report(&KnownCluster::default(), &address, MAX_WAIT)
+            Ok(archive::report(&super::client(), &address, MAX_WAIT)
                 .await?
                 .and_then(|it| it.restorable_until())
                 >= Some(time))
@@ -188,10 +185,12 @@ impl DemoRun<'_> {
 
 fn client(cluster: &Cluster) -> Result<Client, Error> {
     Client::new(ClientOptions {
+        tls: super::client().tls().cloned(),
         coordinators: cluster.coordinators(),
         route: Route::ByKey,
         request_timeout: MAX_WAIT,
     })
+    .map_err(Error::from)
 }
 
 fn client_error(error: ClientError) -> Error {

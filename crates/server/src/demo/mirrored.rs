@@ -8,7 +8,6 @@ use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{DesiredState, PreferredRole, Rebuild};
 use outrigger_cluster::placement::{CATALOG, Role};
 use outrigger_kv::protocol::ReplicaJoin;
-use outrigger_node::error::Error;
 use outrigger_wal::ShardId;
 
 use super::cluster::{Cluster, address, cluster_error, find_shard};
@@ -17,6 +16,7 @@ use super::stalls::{TimeSpan, longest_gap, p99};
 use super::victim::Kill;
 use super::writers::{WriteReport, WriterOptions, Writers};
 use super::{ACK_LOG, DemoRun, LOAD_TIME, MAX_WAIT};
+use crate::Error;
 use crate::load::ack_log::AckLog;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);

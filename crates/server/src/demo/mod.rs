@@ -32,22 +32,22 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use outrigger_cluster::placement::CATALOG;
+use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+use outrigger_node::identity::{self, ProcessKind};
+use outrigger_node::process;
+use outrigger_node::signals::Signals;
 
 use self::cluster::{Cluster, ClusterSize};
 use self::report::Summary;
 use self::verification::{ShardReplicas, Verification, verify};
-
-pub(crate) use self::victim::Kill;
 use self::victim::Victim;
 use self::work_dir::WorkDir;
 use crate::load::ack_log;
 use crate::load::rows::{Input, airports};
 use crate::output::{print_bytes, print_line};
-use outrigger_node::error::{Error, Verdict};
-use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
-use outrigger_node::identity::{self, ProcessKind};
-use outrigger_node::process;
-use outrigger_node::signals::Signals;
+use crate::{Error, Verdict};
+
+pub(crate) use self::victim::Kill;
 
 const ACK_LOG: &str = "acks.jsonl";
 /// Minimum time under load before the kill, and after it.
@@ -168,7 +168,8 @@ fn issue_certificates(dir: &Path, cluster: &Cluster) -> Result<PathBuf, Error> {
     }
     let certificate_dir =
         authority.sign(&Subject { kind: "operator", name: "demo".to_owned() }, CERTIFICATE_DAYS)?;
-    identity::init(Some(&certificate_dir), ProcessKind::Command)?;
+    let certificates = identity::Certificates::load(Some(&certificate_dir), ProcessKind::Command)?;
+    CERTIFICATES.get_or_init(|| certificates);
     Ok(certificate_dir)
 }
 
@@ -319,4 +320,10 @@ impl DemoRun<'_> {
             tokio::task::spawn_blocking(move || verify(ack_log::read(&acks)?, &shards, &catalog));
         verifying.await.map_err(|_| Error::Partial("the verification panicked".to_owned()))?
     }
+}
+
+static CERTIFICATES: std::sync::OnceLock<identity::Certificates> = std::sync::OnceLock::new();
+
+fn client() -> outrigger_net::rpc::RpcClient {
+    CERTIFICATES.get().cloned().unwrap_or_default().client()
 }

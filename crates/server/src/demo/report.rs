@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use outrigger_node::error::Error;
 use serde::Serialize;
 
 use super::verification::Verification;
 use super::victim::Kill;
 use super::writers::WriteReport;
+use crate::Error;
 use crate::output::{print_json, print_line};
 
 /// Replicas that missed less than this would not show that recovery sends only what they missed.

@@ -8,7 +8,6 @@ use outrigger_cluster::admin::{Answer, Request};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid};
 use outrigger_cluster::placement::CATALOG;
-use outrigger_node::error::Error;
 use outrigger_replica::config::Denial;
 use outrigger_wal::disk::plain::move_to;
 
@@ -17,6 +16,7 @@ use super::mirrored::utc_micros;
 use super::report::{Observations, Summary};
 use super::writers::{WriteReport, WriterOptions, Writers};
 use super::{ACK_LOG, DemoRun, LOAD_TIME, MAX_WAIT};
+use crate::Error;
 use crate::load::ack_log::AckLog;
 
 /// Short, because nobody answers requests to the lost shard.
@@ -136,9 +136,6 @@ impl DemoRun<'_> {
 }
 
 fn move_folder(from: &Path, to: &Path) -> Result<(), Error> {
-    move_to(from, to).map_err(|fault| Error::Path {
-        path: from.to_owned(),
-        cause: fault.to_string(),
-        advice: "check its permissions and its owner",
-    })
+    move_to(from, to)
+        .map_err(|fault| Error::path(from, fault, "check its permissions and its owner"))
 }

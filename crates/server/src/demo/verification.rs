@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_node::error::Error;
 use outrigger_replica::store::Rows;
 use outrigger_replica::store::kv::{Op, Write};
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
@@ -20,6 +19,7 @@ use outrigger_wal::format::{Block, RecordFlag};
 use outrigger_wal::verify::blocks;
 use outrigger_wal::{Lsn, ShardId};
 
+use crate::Error;
 use crate::load::ack_log::Ack;
 
 /// Replicas of one shard.
@@ -98,11 +98,7 @@ fn open_log(dir: &Path) -> Result<PlainDisk, Error> {
 }
 
 fn verify_error(dir: &Path, cause: &str) -> Error {
-    Error::Path {
-        path: dir.to_owned(),
-        cause: cause.to_owned(),
-        advice: "keep the folder and check it with `outrigger wal verify`",
-    }
+    Error::path(dir, cause.to_owned(), "keep the folder and check it with `outrigger wal verify`")
 }
 
 /// Compares the logs of all replicas byte by byte, over the range that they share.

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 
 use clap::ValueEnum;
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role};
-use outrigger_node::error::Error;
 use outrigger_wal::ShardId;
+
+use crate::Error;
 
 /// Part of the cluster that is killed under load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]

@@ -4,9 +4,9 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_node::error::Error;
 use outrigger_wal::disk::plain;
 
+use crate::Error;
 use crate::output::print_error;
 
 #[derive(Debug)]
@@ -33,11 +33,7 @@ impl WorkDir {
         std::fs::create_dir_all(&path).map_err(failed)?;
         // Checked even if the path did not exist: `new/..` is a directory with other files.
         if std::fs::read_dir(&path).map_err(failed)?.next().is_some() {
-            return Err(Error::Path {
-                path,
-                cause: "is not empty".to_owned(),
-                advice: "name an empty or new directory",
-            });
+            return Err(Error::path(path, "is not empty", "name an empty or new directory"));
         }
         Ok(Self { path, keep, created })
     }

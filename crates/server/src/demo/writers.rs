@@ -12,12 +12,12 @@ use hdrhistogram::Histogram;
 use outrigger_kv::buckets::Buckets;
 use outrigger_kv::client::{Client, ClientOptions};
 use outrigger_kv::connector::Route;
-use outrigger_node::error::Error;
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::stalls::AckSample;
+use crate::Error;
 use crate::load::ack_log::{Ack, AckLog};
 use crate::load::rate_limiter::RateLimiter;
 use crate::load::rows::{Input, Row};
@@ -89,12 +89,13 @@ pub(super) struct WriteReport {
 
 impl Writers {
     pub(super) fn start(load: WriterOptions<'_>) -> Result<Self, Error> {
-        let latency =
-            Histogram::new_with_bounds(1, MAX_MICROS, 3).map_err(|error| Error::System {
-                what: "cannot create a histogram",
-                cause: std::io::Error::other(error.to_string()),
-                advice: "this is a bug; please report it",
-            })?;
+        let latency = Histogram::new_with_bounds(1, MAX_MICROS, 3).map_err(|error| {
+            Error::system(
+                "cannot create a histogram",
+                std::io::Error::other(error.to_string()),
+                "this is a bug; please report it",
+            )
+        })?;
         let WriterOptions {
             coordinators,
             shards,
@@ -114,8 +115,12 @@ impl Writers {
         let started_at = Instant::now();
         let (tally, missing) = (Arc::new(Mutex::new(tally)), ShardsMissingReplicas::default());
         let (acked, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let options =
-            ClientOptions { coordinators, route: Route::ByKey, request_timeout: max_wait };
+        let options = ClientOptions {
+            coordinators,
+            route: Route::ByKey,
+            request_timeout: max_wait,
+            tls: super::client().tls().cloned(),
+        };
         let rows_acked = Arc::new(AtomicU64::new(0));
         let start = |rows: Rows, in_flight, rate: f64, counter: Arc<AtomicU64>| {
             let client = Client::new(options.clone())?;
@@ -315,10 +320,10 @@ fn with_new_key(row: &Row, key_prefix: &str, round: u64) -> Row {
 }
 
 fn timeout_error(cause: &str) -> Error {
-    Error::System {
-        what: "the load of the demo is not as expected",
-        cause: std::io::Error::other(cause.to_owned()),
-        advice: "run the demo again with --keep, and see the logs; a very busy machine can cause \
+    Error::system(
+        "the load of the demo is not as expected",
+        std::io::Error::other(cause.to_owned()),
+        "run the demo again with --keep, and see the logs; a very busy machine can cause \
                  this",
-    }
+    )
 }

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_wal::format::{Block, Record, RecordFlag};
 use outrigger_wal::verify::blocks;
 use outrigger_wal::{Lsn, Wal};
@@ -14,6 +13,7 @@ use serde::Serialize;
 
 use super::{log_folder, open};
 use crate::output::{Lines, print_error};
+use crate::{Error, Verdict};
 
 /// Options of `wal dump`.
 #[derive(Clone, Copy, Debug)]

@@ -9,8 +9,9 @@ mod verify;
 
 use std::path::{Path, PathBuf};
 
-use outrigger_node::error::Error;
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
+
+use crate::Error;
 
 pub(crate) use dump::{DumpOptions, dump};
 pub(crate) use salvage::salvage;
@@ -22,11 +23,11 @@ pub(crate) fn log_folder(dir: &Path) -> Result<PathBuf, Error> {
     let found =
         std::fs::metadata(dir).map_err(|cause| Error::file("cannot be read", dir, cause))?;
     if !found.is_dir() {
-        return Err(Error::Path {
-            path: dir.to_owned(),
-            cause: "is not a directory".to_owned(),
-            advice: "give a data directory, or the folder wal/ of one",
-        });
+        return Err(Error::path(
+            dir,
+            "is not a directory",
+            "give a data directory, or the folder wal/ of one",
+        ));
     }
     let below = dir.join("wal");
     Ok(if below.is_dir() { below } else { dir.to_owned() })

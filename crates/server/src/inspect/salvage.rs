@@ -9,7 +9,6 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_node::error::{Error, Verdict};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, RecordFlag};
 use outrigger_wal::salvage::{Continuity, Gap, Part, Run, SalvageReport, salvage as read};
@@ -18,6 +17,7 @@ use serde::Serialize;
 use super::dump::record_line;
 use super::{log_folder, open};
 use crate::output::{Lines, print_json};
+use crate::{Error, Verdict};
 
 #[derive(Serialize)]
 struct ReportJson {
@@ -117,12 +117,11 @@ impl RecordFile {
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new(".")).canonicalize().map_err(failed)?;
         if parent.starts_with(dir.canonicalize().map_err(failed)?) {
-            return Err(Error::Path {
-                path: path.to_owned(),
-                cause: "lies in the folder that is being salvaged, where nothing is written"
-                    .to_owned(),
-                advice: "choose a file elsewhere, preferably on another disk",
-            });
+            return Err(Error::path(
+                path,
+                "lies in the folder that is being salvaged, where nothing is written",
+                "choose a file elsewhere, preferably on another disk",
+            ));
         }
         let file = OpenOptions::new()
             .write(true)

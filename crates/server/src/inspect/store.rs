@@ -8,12 +8,12 @@ use std::path::Path;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_replica::store::{StateStore, kv};
 use outrigger_wal::disk::lock::DirLock;
 use serde::Serialize;
 
 use crate::output::Lines;
+use crate::{Error, Verdict};
 
 #[derive(Serialize)]
 struct Head {
@@ -37,14 +37,14 @@ struct Row {
 pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
     let folder = dir.join("store");
     if !folder.is_dir() {
-        return Err(Error::Path {
-            path: dir.to_owned(),
-            cause: "is not a data directory: it has no store/".to_owned(),
-            advice: "give the data directory of an instance",
-        });
+        return Err(Error::path(
+            dir,
+            "is not a data directory: it has no store/",
+            "give the data directory of an instance",
+        ));
     }
     let _lock = DirLock::acquire(dir)?;
-    let failed = |error| Error::Store { dir: folder.clone(), error };
+    let failed = |error| Error::at(&folder, error);
     let store = LsmStore::open(&folder, LsmOptions::default()).map_err(failed)?;
     let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
     let mut lines = Lines::new();

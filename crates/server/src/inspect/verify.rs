@@ -4,13 +4,13 @@
 
 use std::path::Path;
 
-use outrigger_node::error::{Error, Verdict};
 use outrigger_wal::Lsn;
 use outrigger_wal::verify::{Finding, TornTail, VerifyOptions, VerifyReport};
 use serde::Serialize;
 
 use super::{log_folder, open};
 use crate::output::{Lines, print_json};
+use crate::{Error, Verdict};
 
 #[derive(Serialize)]
 struct ReportJson {

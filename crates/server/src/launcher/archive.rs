@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use outrigger_archive::{Archive, ArchiveError, Location};
 use outrigger_cluster::admin::{Answer, Request};
+use outrigger_net::rpc::RpcClient;
 use outrigger_node::admin_rpc;
 use outrigger_node::archive::{ArchiveReport, detached};
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::Error;
 use crate::wait_progress::WaitProgress;
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ pub(crate) async fn check_free(
         .await
     {
         Ok(Err(error @ (ArchiveError::Foreign | ArchiveError::WrongKey(_)))) => {
-            Err(Error::Denied { text: format!("cannot archive to {url}: {error}") })
+            Err(Error::refused(format!("cannot archive to {url}: {error}")))
         }
         _ => Ok(()),
     }
@@ -36,21 +36,19 @@ pub(crate) async fn check_free(
 
 /// Asks the coordinator for the status of the archive.
 pub(crate) async fn report(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     address: &str,
     max_wait: Duration,
 ) -> Result<Option<ArchiveReport>, Error> {
     match admin_rpc::ask(cluster, address, &Request::Diagnostics, max_wait).await? {
         Answer::Diagnostics(diagnostics) => Ok(ArchiveReport::of(&diagnostics)),
-        _ => Err(Error::Denied {
-            text: "the coordinator does not tell the status of its archive".to_owned(),
-        }),
+        _ => Err(Error::refused("the coordinator does not tell the status of its archive")),
     }
 }
 
 /// Waits until the archive is restorable, and describes it. A large state may need longer.
 pub(crate) async fn wait_restorable(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     address: &str,
     max_wait: Duration,
     show_progress: bool,

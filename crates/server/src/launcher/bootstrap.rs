@@ -16,14 +16,13 @@ use outrigger_cluster::catalog::tables::{
     ClusterRunState, DesiredState, Host, Instance, PreferredRole,
 };
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
+use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_net::transport::join_address;
 use outrigger_node::admin_rpc;
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent, read_voters};
 use outrigger_node::archive::{ArchiveSettings, FollowSettings};
 use outrigger_node::config::{self, ClusterConfig};
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
@@ -34,6 +33,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::archive;
 use super::host_survey::ENDED_PROCESS_TIMEOUT;
+use crate::Error;
 use crate::output::print_line;
 use crate::wait_progress::WaitProgress;
 
@@ -61,21 +61,23 @@ pub fn plan_cluster(file: &Path) -> Result<(ClusterConfig, Layout), Error> {
 /// # Errors
 /// The step that failed. Repeating the call continues there.
 pub async fn create_cluster(
+    client: &RpcClient,
     config: &ClusterConfig,
     layout: &Layout,
     show_progress: bool,
 ) -> Result<String, Error> {
-    create_cluster_within(config, layout, show_progress, STARTUP_TIMEOUT).await
+    create_cluster_within(client, config, layout, show_progress, STARTUP_TIMEOUT).await
 }
 
 /// Like [`create_cluster`], with a time limit for each step.
 pub(crate) async fn create_cluster_within(
+    client: &RpcClient,
     config: &ClusterConfig,
     layout: &Layout,
     show_progress: bool,
     timeout: Duration,
 ) -> Result<String, Error> {
-    let creation = ClusterCreation::begin(config, layout, show_progress, timeout).await?;
+    let creation = ClusterCreation::begin(client, config, layout, show_progress, timeout).await?;
     let address = creation.start(Vec::new(), None).await?;
     creation.wait_for_archive(&address).await?;
     Ok(address)
@@ -86,7 +88,7 @@ pub(crate) async fn create_cluster_within(
 /// # Errors
 /// The replicas that are missing after the time limit.
 async fn wait_in_sync(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     address: &str,
     timeout: Duration,
     show_progress: bool,
@@ -145,12 +147,13 @@ fn exit_reason(instance: &InstanceState) -> Option<String> {
 /// # Errors
 /// The agents belong to several clusters, or only some of them belong to one that has run.
 async fn existing_or_new_cluster(
+    client: &RpcClient,
     config: &ClusterConfig,
     timeout: Duration,
 ) -> Result<ClusterId, Error> {
     let (mut found, mut unclaimed, mut in_use) = (BTreeSet::new(), None, None);
     for host in &config.hosts {
-        let agent = AgentTarget::at(&KnownCluster::default(), &host.agent);
+        let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
         match ask_agent(&agent, &AgentRequest::Inspect, timeout).await? {
             AgentResponse::Inventory { cluster, catalog_backup, .. }
                 if cluster != ClusterId::default() =>
@@ -167,15 +170,13 @@ async fn existing_or_new_cluster(
     // That cluster exists already. Going on would start a second coordinator with the identity of
     // its own.
     if let (Some((used, cluster)), Some(new)) = (in_use, unclaimed) {
-        return Err(Error::Denied {
-            text: format!(
-                "the agent at {} belongs to cluster {cluster}, but the one at {} does not; nothing \
+        return Err(Error::refused(format!(
+            "the agent at {} belongs to cluster {cluster}, but the one at {} does not; nothing \
                  was changed. Give a new cluster its own agents, or use `outrigger recover` for a \
                  host that was replaced",
-                used.agent.join(", "),
-                new.agent.join(", ")
-            ),
-        });
+            used.agent.join(", "),
+            new.agent.join(", ")
+        )));
     }
     let mut found = found.into_iter();
     match (found.next(), found.next()) {
@@ -192,6 +193,7 @@ pub(super) struct ClusterCreation<'a> {
     config: &'a ClusterConfig,
     layout: &'a Layout,
     pub(super) cluster: ClusterId,
+    pub(super) client: RpcClient,
     show_progress: bool,
     timeout: Duration,
 }
@@ -199,14 +201,22 @@ pub(super) struct ClusterCreation<'a> {
 impl<'a> ClusterCreation<'a> {
     /// Claims the agents. No process starts yet.
     pub(super) async fn begin(
+        client: &RpcClient,
         config: &'a ClusterConfig,
         layout: &'a Layout,
         show_progress: bool,
         timeout: Duration,
     ) -> Result<Self, Error> {
-        let cluster = existing_or_new_cluster(config, timeout.min(REQUEST_TIMEOUT)).await?;
+        let cluster = existing_or_new_cluster(client, config, timeout.min(REQUEST_TIMEOUT)).await?;
         archive::check_free(config.archive(), cluster).await?;
-        let creation = Self { config, layout, cluster, show_progress, timeout };
+        let creation = Self {
+            config,
+            layout,
+            cluster,
+            client: client.for_cluster(cluster),
+            show_progress,
+            timeout,
+        };
         creation.check_data_dirs().await?;
         creation.claim_agents().await?;
         creation.report(&format!(
@@ -232,8 +242,7 @@ impl<'a> ClusterCreation<'a> {
         drop(progress);
         self.report(&format!("the coordinator runs at {address}"))?;
         self.submit_plan(&address, settings).await?;
-        let state =
-            wait_in_sync(&self.cluster.into(), &address, self.timeout, self.show_progress).await?;
+        let state = wait_in_sync(&self.client, &address, self.timeout, self.show_progress).await?;
         let wanted = ArchiveSettings {
             location: self.config.archive(),
             options: self.config.archive_options(),
@@ -242,12 +251,11 @@ impl<'a> ClusterCreation<'a> {
         };
         // A repeated command must not undo what an administrator has changed since.
         if wanted != ArchiveSettings::default()
-            && archive::report(&self.cluster.into(), &address, self.timeout).await?.is_none()
+            && archive::report(&self.client, &address, self.timeout).await?.is_none()
         {
             self.execute(&address, &Request::SetArchiveSettings(wanted.encode())).await?;
         }
-        super::heartbeat_check::wait_for_heartbeats(&self.cluster.into(), &address, self.timeout)
-            .await?;
+        super::heartbeat_check::wait_for_heartbeats(&self.client, &address, self.timeout).await?;
         self.report(&format!(
             "{} instances of {} contents are up and in sync",
             state.instances.len(),
@@ -259,13 +267,8 @@ impl<'a> ClusterCreation<'a> {
     pub(super) async fn wait_for_archive(&self, address: &str) -> Result<(), Error> {
         match self.config.archive() {
             Some(_) => self.report(
-                &archive::wait_restorable(
-                    &self.cluster.into(),
-                    address,
-                    self.timeout,
-                    self.show_progress,
-                )
-                .await?,
+                &archive::wait_restorable(&self.client, address, self.timeout, self.show_progress)
+                    .await?,
             ),
             None => Ok(()),
         }
@@ -334,10 +337,10 @@ impl<'a> ClusterCreation<'a> {
             let here = self.layout.instances.iter().filter(|it| it.location.host == host.name());
             let dirs = here.map(|it| (self.instance(it), it.location.data_dir.clone())).collect();
             let ask = AgentRequest::CheckNewDirs { dirs };
-            let agent = AgentTarget::of_host(&self.cluster.into(), host.name(), &host.agent);
+            let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
             if let AgentResponse::Denied(denial) = ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
                 let text = format!("the agent of host {}: {denial}", host.name());
-                return Err(Error::Denied { text });
+                return Err(Error::refused(text));
             }
         }
         Ok(())
@@ -348,10 +351,10 @@ impl<'a> ClusterCreation<'a> {
         let first = RegisterValue { config: self.initial_catalog_config()?, voters };
         // S8: once anybody has voted, an agent without a vote may have lost it. It must not come
         // back under its first id; the coordinator gives it a new one.
-        let found = read_voters(self.cluster, self.voters(), REQUEST_TIMEOUT).await;
+        let found = read_voters(&self.client, self.voters(), REQUEST_TIMEOUT).await;
         let has_voted = found.iter().any(|(voter, _)| voter.promised() != first.config.epoch);
         for (host, voter_id) in self.config.hosts.iter().zip(first.voters.voter_ids()) {
-            let agent = AgentTarget::of_host(&self.cluster.into(), host.name(), &host.agent);
+            let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
             let ask = AgentRequest::Claim { cluster: self.cluster, host: host.name().to_owned() };
             expect_accepted(&host.agent, ask_agent(&agent, &ask, REQUEST_TIMEOUT).await?)?;
             if has_voted {
@@ -398,7 +401,7 @@ impl<'a> ClusterCreation<'a> {
         };
         let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
         let agent = host.map(|host| host.agent.clone()).unwrap_or_default();
-        let target = AgentTarget::of_host(&self.cluster.into(), &placed.location.host, &agent);
+        let target = AgentTarget::of_host(&self.client, &placed.location.host, &agent);
         let failed_before =
             coordinator_status(&target, placed).await.map(|(generation, _)| generation);
         let orders = vec![(placed.dbid, order)];
@@ -420,9 +423,7 @@ impl<'a> ClusterCreation<'a> {
 
         // The coordinator may be reachable on one network only.
         for address in addresses.iter().cycle() {
-            match admin_rpc::ask(&self.cluster.into(), address, &Request::State, REQUEST_TIMEOUT)
-                .await
-            {
+            match admin_rpc::ask(&self.client, address, &Request::State, REQUEST_TIMEOUT).await {
                 Ok(Answer::State(_)) => return Ok(address.clone()),
                 answer => {
                     let is_late = Instant::now() >= until;
@@ -439,7 +440,7 @@ impl<'a> ClusterCreation<'a> {
                         Some((_, ProcessState::Stopped)) if has_served => {
                             let text = "the cluster exists already, and is stopped; start it with \
                                         `outrigger start --cluster FILE.toml`";
-                            return Err(Error::Denied { text: text.to_owned() });
+                            return Err(Error::refused(text.to_owned()));
                         }
                         _ if is_late => drop(answer?),
                         _ => {}
@@ -492,7 +493,7 @@ impl<'a> ClusterCreation<'a> {
     }
 
     pub(super) async fn execute(&self, address: &str, request: &Request) -> Result<(), Error> {
-        match admin_rpc::ask(&self.cluster.into(), address, request, self.timeout).await? {
+        match admin_rpc::ask(&self.client, address, request, self.timeout).await? {
             Answer::Done { .. } => Ok(()),
             Answer::Denied(Denial { text, .. }) => Err(Error::Refused { shard: CATALOG, text }),
             _ => Err(Error::Partial("the coordinator sent an unexpected answer".to_owned())),
@@ -514,12 +515,12 @@ async fn coordinator_status(
 fn expect_accepted(agent: &[String], reply: AgentResponse) -> Result<(), Error> {
     match reply {
         AgentResponse::Accepted { .. } => Ok(()),
-        AgentResponse::Denied(Denial { text, .. }) => Err(Error::Peer {
-            address: agent.join(", "),
-            what: "the agent refused the request",
-            cause: text,
-            advice: "give the cluster its own agents",
-        }),
+        AgentResponse::Denied(Denial { text, .. }) => Err(Error::peer(
+            agent.join(", "),
+            "the agent refused the request",
+            text,
+            "give the cluster its own agents",
+        )),
         _ => Err(Error::Partial(format!(
             "the agent at {} sent an unexpected answer",
             agent.join(", ")

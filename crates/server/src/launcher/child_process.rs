@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outrigger_node::error::Error;
 use outrigger_wal::disk::private;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
+
+use crate::Error;
 
 /// Time limit for a child to become ready, and to end.
 const MAX_WAIT: Duration = Duration::from_secs(20);
@@ -138,11 +139,11 @@ impl ChildProcess {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let last_line =
             log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("nothing was logged");
-        Error::Path {
-            path: self.log.clone(),
-            cause: format!("the {} {what}; last line of its log: {last_line}", self.name),
-            advice: "see its log (run the demo with --keep)",
-        }
+        Error::path(
+            &self.log,
+            format!("the {} {what}; last line of its log: {last_line}", self.name),
+            "see its log (run the demo with --keep)",
+        )
     }
 }
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, InstanceCondition, Request};
+use outrigger_net::rpc::RpcClient;
 use outrigger_node::admin_rpc;
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use tokio::time::{Instant, sleep};
 
+use crate::Error;
 use crate::output::print_error;
 
 /// Long enough for the coordinator to name the addresses that do not answer.
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// # Errors
 /// An instance is still not heard after the time limit.
 pub(super) async fn wait_for_heartbeats(
-    cluster: &KnownCluster,
+    cluster: &RpcClient,
     address: &str,
     timeout: Duration,
 ) -> Result<(), Error> {

@@ -8,8 +8,8 @@ use outrigger_cluster::agent::{
 use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_cluster::catalog::tables::{DesiredState, Host};
 use outrigger_cluster::placement::CATALOG;
+use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::known_cluster::KnownCluster;
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
 pub(crate) const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,20 +17,24 @@ pub(crate) const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The answers of the agents.
-#[derive(Default)]
 pub(crate) struct HostSurvey {
     /// Each host with its instances; `None` if its agent does not answer.
     pub(crate) hosts: Vec<(Host, Option<Vec<InstanceInventory>>)>,
     /// The newest backup of the catalog that an agent has.
     backup: CatalogBackup,
     backup_age: (u64, u64),
-    cluster: KnownCluster,
+    cluster: RpcClient,
 }
 
 impl HostSurvey {
     /// Asks these agents, and then the others that they know.
-    pub(crate) async fn ask(hosts: Vec<Host>) -> Self {
-        let mut survey = Self::default();
+    pub(crate) async fn ask(client: &RpcClient, hosts: Vec<Host>) -> Self {
+        let mut survey = Self {
+            hosts: Vec::new(),
+            backup: CatalogBackup::default(),
+            backup_age: (0, 0),
+            cluster: client.for_cluster(outrigger_wal::ClusterId::default()),
+        };
         survey.add(hosts).await;
         let known: Vec<_> = survey.backup.rows.hosts.values().cloned().collect();
         if !known.is_empty() {

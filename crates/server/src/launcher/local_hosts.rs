@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_node::error::Error;
 use outrigger_wal::disk::private;
+
+use crate::Error;
 
 /// Port of a host's agent.
 pub const AGENT_PORT: u16 = 6900;

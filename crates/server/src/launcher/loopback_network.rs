@@ -5,7 +5,7 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 
-use outrigger_node::error::Error;
+use crate::Error;
 
 /// Host number and port of the lock socket.
 const LOCK_ADDRESS: (u8, u16) = (254, 6899);
@@ -38,11 +38,11 @@ impl LoopbackNetwork {
                 Err(error) => cause = error,
             }
         }
-        Err(Error::System {
-            what: "no network between 127.0.32.0 and 127.0.231.0 is free",
+        Err(Error::system(
+            "no network between 127.0.32.0 and 127.0.231.0 is free",
             cause,
-            advice: "stop other demos and tests, and programs that use these addresses",
-        })
+            "stop other demos and tests, and programs that use these addresses",
+        ))
     }
 
     /// Returns the address of a host, counted from 0.

@@ -14,17 +14,17 @@ use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
 use outrigger_cluster::placement::{Layout, Role};
 use outrigger_cluster::settings::{RESTORED_EPOCH, RESTORED_SHARDS};
+use outrigger_net::rpc::RpcClient;
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_node::archive::restore::{self, HostJob, RestoreRequest};
 use outrigger_node::archive::{FollowSettings, detached};
 use outrigger_node::config::ClusterConfig;
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_wal::{ClusterId, ShardId};
 use tokio::time::{Instant, sleep};
 
 use super::archive::POLL_INTERVAL;
 use super::bootstrap::ClusterCreation;
+use crate::Error;
 use crate::output::is_interactive;
 use crate::wait_progress::WaitProgress;
 
@@ -93,13 +93,14 @@ impl EarlierRestore {
     /// # Errors
     /// An agent does not answer within `max_wait`, or its host runs another cluster.
     pub async fn find(
+        client: &RpcClient,
         config: &ClusterConfig,
         request: &RestoreRequest,
         max_wait: Duration,
     ) -> Result<Self, Error> {
         let mut earlier = Self::default();
         for host in &config.hosts {
-            let agent = AgentTarget::at(&KnownCluster::default(), &host.agent);
+            let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
             let status =
                 ask_agent(&agent, &AgentRequest::Watch { known_generation: 0 }, max_wait).await?;
             let has_instances =
@@ -113,7 +114,7 @@ impl EarlierRestore {
                     "host {} belongs to a cluster, and a restore creates a new one; use agents with empty directories",
                     host.name()
                 );
-                return Err(Error::Denied { text });
+                return Err(Error::refused(text));
             }
             earlier.plan = earlier.plan.or(job.map(|job| job.plan));
             earlier.is_staged |= has_instances;
@@ -150,7 +151,7 @@ impl<'a> ClusterRestore<'a> {
         });
         let (plan, forgone) = planned.await?;
         let map =
-            check_fit(config, layout, &request, &plan).map_err(|text| Error::Denied { text })?;
+            check_fit(config, layout, &request, &plan).map_err(|text| Error::refused(text))?;
         let mut config = config.clone();
         for shard in plan.shards.iter().filter(|_| request.follows) {
             config.segment_bytes = config
@@ -164,9 +165,15 @@ impl<'a> ClusterRestore<'a> {
     ///
     /// # Errors
     /// The step that failed. Repeating the restore continues there.
-    pub async fn run(&self, show_progress: bool, timeout: Duration) -> Result<String, Error> {
+    pub async fn run(
+        &self,
+        client: &RpcClient,
+        show_progress: bool,
+        timeout: Duration,
+    ) -> Result<String, Error> {
         let creation =
-            ClusterCreation::begin(&self.config, self.layout, show_progress, timeout).await?;
+            ClusterCreation::begin(client, &self.config, self.layout, show_progress, timeout)
+                .await?;
         if !self.is_staged {
             self.stage(&creation, show_progress, timeout).await?;
         }
@@ -214,7 +221,7 @@ impl<'a> ClusterRestore<'a> {
             .iter()
             .map(|host| (host, self.job(creation.cluster, host.name())))
             .collect();
-        let cluster = KnownCluster::from(creation.cluster);
+        let cluster = creation.client.clone();
         for (host, job) in &jobs {
             restore::ask_agent(
                 &AgentTarget::of_host(&cluster, host.name(), &host.agent),
@@ -246,12 +253,12 @@ impl<'a> ClusterRestore<'a> {
                         .iter()
                         .find(|it| it.shard == *shard)
                         .map_or(0, |it| it.bytes());
-                    let outcome = progress.outcome.transpose().map_err(|cause| Error::Denied {
-                        text: format!(
+                    let outcome = progress.outcome.transpose().map_err(|cause| {
+                        Error::refused(format!(
                             "content {shard} on {} is not restored: {cause}. Repeat the command to \
                              continue; with a corrupt archive, add --nearest",
                             host.name()
-                        ),
+                        ))
                     })?;
                     is_complete &= outcome.is_some();
                     done = done.saturating_add(outcome.map_or(progress.done_bytes, |()| bytes));

@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use outrigger_node::error::Error;
 use serde::{Deserialize, Serialize};
+
+use crate::Error;
 
 /// Acknowledgement of a committed row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -22,13 +22,12 @@ use std::time::{Duration, Instant};
 
 use ack_log::AckLog;
 use outrigger_kv::client::Client;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::signals::Signals;
 use progress::Progress;
 use rate_limiter::RateLimiter;
 use rows::{Input, Row};
 
-use crate::output;
+use crate::{Error, Verdict, output};
 
 #[derive(Clone, Debug)]
 pub(crate) struct LoadOptions {

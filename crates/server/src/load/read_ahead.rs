@@ -2,9 +2,8 @@
 
 use std::sync::mpsc::sync_channel;
 
-use outrigger_node::error::Error;
-
 use super::rows::{Input, Row};
+use crate::Error;
 
 /// Rows are passed on in chunks of this size, or of one larger row.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -35,10 +34,10 @@ pub(super) fn start(input: Input) -> Result<impl Iterator<Item = Result<Row, Err
     };
     match std::thread::Builder::new().name("rows".to_owned()).spawn(read) {
         Ok(_) => Ok(chunks.into_iter().flatten()),
-        Err(cause) => Err(Error::System {
-            what: "a thread cannot be started",
+        Err(cause) => Err(Error::system(
+            "a thread cannot be started",
             cause,
-            advice: "check the limits of processes and memory",
-        }),
+            "check the limits of processes and memory",
+        )),
     }
 }

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use outrigger_kv::protocol::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use outrigger_node::error::Error;
 
 use super::read_ahead;
+use crate::Error;
 
 #[derive(Clone, Debug)]
 enum Source {
@@ -177,11 +177,11 @@ impl Input {
                 let unreadable = |cause| Error::file("cannot be read", path, cause);
                 let mut file = File::open(path).map_err(unreadable)?;
                 if !file.metadata().map_err(unreadable)?.is_file() {
-                    return Err(Error::Path {
-                        path: path.clone(),
-                        cause: "is not a regular file".to_owned(),
-                        advice: "it has to be read twice, so put the rows into a file",
-                    });
+                    return Err(Error::path(
+                        &path,
+                        "is not a regular file",
+                        "it has to be read twice, so put the rows into a file",
+                    ));
                 }
                 file.seek(SeekFrom::Start(offset)).map_err(unreadable)?;
                 Box::new(file)

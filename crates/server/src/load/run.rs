@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use outrigger_kv::client::{Client, ClientError};
 use outrigger_kv::protocol::{BucketOwners, Change, CommitPosition};
-use outrigger_node::error::Error;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::ack_log::Ack;
 use super::rate_limiter::RateLimiter;
 use super::rows::Row;
+use crate::Error;
 
 /// Limits of one write.
 const MAX_ROWS_PER_WRITE: usize = 4096;

@@ -11,10 +11,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use outrigger_cluster::agent::{
-    Action, Agent, AgentRequest, AgentResponse, ExitCause, Input, InstanceSpec,
+    Action, Agent, AgentRequest, AgentResponse, AgentState, ExitCause, Input, InstanceSpec,
 };
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
 use outrigger_cluster::coordinator;
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::config::voters::{Voter, VoterFile};
 use outrigger_replica::config::{Denial, DenialReason};
@@ -97,7 +98,7 @@ impl ClusterSim {
         if self.hosts[host].agent.is_some() || !self.hosts[host].is_up {
             return;
         }
-        let mut memory = match Agent::decode_state(&self.hosts[host].agent_state) {
+        let mut memory = match AgentState::decode(&self.hosts[host].agent_state) {
             Ok(memory) => memory,
             Err(error) => {
                 return self.record_violation(format!(
@@ -199,7 +200,7 @@ impl ClusterSim {
             }
             let event = match out {
                 Action::Save { number, state: memory } => {
-                    match Agent::encode_state(&memory) {
+                    match memory.encode() {
                         Ok(bytes) => self.hosts[host].agent_state = bytes,
                         Err(error) => return self.record_violation(error.to_string()),
                     }

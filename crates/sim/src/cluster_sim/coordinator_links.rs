@@ -10,6 +10,7 @@ use outrigger_cluster::detect::DiskVerdict;
 use outrigger_net::handshake::{LocalIdentity, check_welcome};
 use outrigger_net::heartbeat::HeartbeatRequest;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
+use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::{Input, LinkId, SwitchoverRequest};
 use outrigger_wal::{Epoch, InstanceId};
@@ -228,8 +229,10 @@ impl ClusterSim {
         let is_switchover = matches!(message, Message::Switchover { .. });
         match message {
             Message::Welcome { .. } => self.on_welcome(at, link, &envelope, &message),
-            Message::Request { op, body } => {
-                if let Some(DiskVerdict(mirror)) = DiskVerdict::decode(&body) {
+            Message::Request { op, service, body } => {
+                if service == Service::DiskVerdict
+                    && let Ok(DiskVerdict(mirror)) = DiskVerdict::decode(&body)
+                {
                     self.counts.count("verdicts on disks of mirrors");
                     return self.deliver(at, NodeInput::Core(Input::MirrorDiskFailed(mirror)));
                 }

@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outrigger_cluster::agent::{Agent, AgentRequest};
+use outrigger_cluster::agent::{AgentRequest, AgentState};
 use outrigger_cluster::coordinator::{
     self, AlarmKind, Coordinator, CoordinatorIdentity, CoordinatorOptions,
 };
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::voters::{
@@ -49,7 +50,7 @@ impl ClusterSim {
         let catalog = store.catalog.clone();
         let rules = self.plan.rules();
         // Like its process, it knows the addresses in its order, but not the ids.
-        let agent = Agent::decode_state(&self.hosts[node.host].agent_state).unwrap_or_default();
+        let agent = AgentState::decode(&self.hosts[node.host].agent_state).unwrap_or_default();
         let voters = agent.specs.get(&node.dbid).map(|it| it.voters.clone()).unwrap_or_default();
         let list = VoterList::new(voters.clone());
         let options = QuorumOptions {

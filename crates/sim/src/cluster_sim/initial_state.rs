@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outrigger_cluster::agent::{Agent, AgentState, InstanceSpec};
+use outrigger_cluster::agent::{AgentState, InstanceSpec};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
 use outrigger_cluster::coordinator::CATALOG;
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterFile, VoterId, VoterList};
@@ -206,7 +207,7 @@ impl ClusterSim {
                 done: BTreeMap::new(),
                 ..AgentState::default()
             };
-            let memory = Agent::encode_state(&memory).map_err(|error| error.to_string())?;
+            let memory = memory.encode().map_err(|error| error.to_string())?;
             let slots = MemorySlots::default();
             let voter_id = VoterId(u64::try_from(host).map_err(|error| error.to_string())?);
             if host < self.plan.voters {

@@ -13,6 +13,7 @@ use outrigger_cluster::catalog::tables::{
 };
 use outrigger_cluster::coordinator::{self, CATALOG};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
+use outrigger_net::rpc::{Call, Encoding};
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::config::DenialReason;
 use outrigger_replica::config::voters::{self, ElectionOutcome};
@@ -408,7 +409,12 @@ impl ClusterSim {
         self.operator.op += 1;
         let op = self.operator.op;
         self.operator.pending_requests.insert(op, kind);
-        self.send_admin_message(at, link, session, Message::Request { op, body });
+        self.send_admin_message(
+            at,
+            link,
+            session,
+            Message::Request { op, service: request.service(), body },
+        );
     }
 
     fn send_admin_message(

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use outrigger_cluster::catalog::{Catalog, Record};
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::store::StateStore as _;

@@ -1,6 +1,7 @@
 //! The voters of the simulated agents. The production coordinator creates and moves them.
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::voters::{self, Acceptor, PaxosRequest, Voter, VoterFile, VoterId};
 use outrigger_wal::Micros;
 

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use outrigger_cluster::catalog::{Catalog, CatalogState, Change, Record, Ticket};
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::config::register::{DurableReport, Initiator, Register};

@@ -15,6 +15,7 @@ use crate::lsn::{InstanceId, Lsn};
 /// Marks are ordered by epoch first. Bytes that were durable in an earlier epoch are part of the
 /// history of the later one, or were truncated.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DurableMark {
     /// Number of the epoch in which the mark was made.
     pub epoch: u64,

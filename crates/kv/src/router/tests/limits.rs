@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::rpc::{Envelope, Message, Role, RpcTarget, encode, hello};
+use outrigger::rpc::{Envelope, Message, Role, RpcTarget, Service, encode, hello};
 use outrigger::wal::{InstanceId, ShardId};
 
 use super::super::super::protocol::{Answer, Request};
@@ -45,7 +45,7 @@ impl HostileClient {
     /// accepts no more.
     fn flood(&mut self, body: &Bytes, max_requests: u64) {
         for op in 1..=max_requests {
-            let request = Message::Request { op, body: body.clone() };
+            let request = Message::Request { op, service: Service::Rows, body: body.clone() };
             if self.stream.write_all(&encode(&self.envelope, &request).unwrap()).is_err() {
                 return;
             }

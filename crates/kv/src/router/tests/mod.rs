@@ -264,8 +264,12 @@ fn a_shard_can_be_reached_without_a_coordinator() {
     // The mirror's address comes first, and the mirror does not serve.
     let addresses = [1, 0].map(|at: usize| replicas[at].replica.local_addr().to_string()).to_vec();
     let route = Route::Direct { shard: outrigger::wal::ShardId(0), addresses };
-    let options =
-        ClientOptions { coordinators: vec![], route, request_timeout: Duration::from_secs(60) };
+    let options = ClientOptions {
+        tls: None,
+        coordinators: vec![],
+        route,
+        request_timeout: Duration::from_secs(60),
+    };
     let client = Client::new(options).unwrap();
     let key = Bytes::from("straight");
     cluster.runtime.block_on(client.write_request(vec![put(&key, "1")])).unwrap();
@@ -287,8 +291,12 @@ fn a_direct_write_to_a_shard_that_does_not_own_the_row_is_refused() {
             addresses: vec![replica.local_addr().to_string()],
         };
         let coordinators = vec![cluster.router.address.clone()];
-        let options =
-            ClientOptions { coordinators, route, request_timeout: Duration::from_secs(60) };
+        let options = ClientOptions {
+            tls: None,
+            coordinators,
+            route,
+            request_timeout: Duration::from_secs(60),
+        };
         let client = Client::new(options).unwrap();
         for key in &keys {
             let written = cluster.runtime.block_on(client.write_request(vec![put(key, "1")]));

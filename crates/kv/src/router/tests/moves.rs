@@ -3,17 +3,17 @@
 //! Every shard that may have received the write is asked. Once the write is reported refused, no
 //! shard accepts a late duplicate. A router that missed the move can neither settle nor write.
 
-use crate::migration::{MigrationReply, MigrationRequest};
 use bytes::Bytes;
 use outrigger::SyncLevel;
 use outrigger::replica::PauseAt;
-use outrigger::rpc::PendingResponse;
+use outrigger::rpc::{PendingResponse, Service};
 use outrigger::store::kv::{MoveToken, OwnershipChange};
 
 use super::super::super::protocol::{Answer, CommitPosition, Request};
 use super::super::RouterOptions;
 use super::test_cluster::{TestCluster, bucket, put};
 use super::{short_timeout, write};
+use crate::migration::{MigrationReply, MigrationRequest};
 
 fn outcome(sequence: u64, map_version: u64, key: &Bytes) -> Request {
     Request::WriteStatus { client: 1, sequence, map_version, key: Some(key.clone()) }
@@ -150,7 +150,10 @@ fn no_write_is_accepted_after_its_bucket_is_released() {
     let change_ownership = |buckets| {
         let change = OwnershipChange::Release { map_version: 2, token: MoveToken::default() };
         connection
-            .request(MigrationRequest::SetOwnership { buckets, change }.encode().unwrap())
+            .request(
+                Service::MoveRows,
+                MigrationRequest::SetOwnership { buckets, change }.encode().unwrap(),
+            )
             .unwrap()
     };
     let reply = |asked: PendingResponse| {

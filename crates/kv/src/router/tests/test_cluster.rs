@@ -6,14 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::Replica;
-use outrigger::cluster::{ClientPort, PrimaryRoute, RoutingTable, RoutingTablePublisher};
+use outrigger::cluster::{
+    ApplicationRequests, ClientPort, PrimaryRoute, RoutingTable, RoutingTablePublisher,
+};
 use outrigger::replica::{ClientHandle, ClientService, RequestHandler};
-use outrigger::rpc::{PendingResponse, Role, RpcConnection, RpcTarget};
+use outrigger::rpc::{
+    PendingResponse, Role, RpcConnection, RpcTarget, Service as ServiceNumber, Services,
+};
 use outrigger::store::kv::{MoveToken, OwnershipChange};
 use outrigger::store::{MemoryStore, Rows};
 use outrigger::wal::{ClusterId, InstanceId, MIN_SEGMENT_BYTES, ShardId};
-use outrigger::{LocalCluster, StateStore};
+use outrigger::{LocalCluster, Replica, StateStore};
 use tempfile::TempDir;
 
 use super::super::super::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveStep, bucket_of};
@@ -22,8 +25,8 @@ use super::super::super::connector::Route;
 use super::super::super::migration::{MigrationReply, MigrationRequest};
 use super::super::super::protocol::{Answer, Change, Request};
 use super::super::super::routes::RouteReceiver;
-use super::super::super::service::Service;
 use super::super::{Router, RouterOptions, RouterRequests};
+use crate::service::Service;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
 /// Longer than any operation that completes.
@@ -75,8 +78,7 @@ impl TestCluster {
                 let dir = home.path().join(format!("{number}-{at}"));
                 let rows = Arc::new(MemoryStore::default());
                 let service = Service::new(Arc::clone(&rows) as Arc<dyn Rows>);
-                let front =
-                    ClientService::Requests(Arc::clone(&service) as Arc<dyn RequestHandler>);
+                let front = ClientService::Requests(Arc::new(Arc::clone(&service).services()));
                 let store = Arc::clone(&rows) as Arc<dyn StateStore>;
                 let replica = local.open_with(&dir, store, front).unwrap();
                 service.set_replica(&replica);
@@ -105,8 +107,15 @@ impl TestCluster {
     pub(super) fn unresponsive_primary(&self, shard: i32) -> (Replica, PrimaryRoute) {
         let local = LocalCluster::for_shard(CLUSTER, ShardId(shard), MIN_SEGMENT_BYTES).unwrap();
         let (dir, store) = (self.home.path().join("mute"), Arc::new(MemoryStore::default()));
-        let replica =
-            local.open_with(&dir, store, ClientService::Requests(Arc::new(Unresponsive))).unwrap();
+        let replica = local
+            .open_with(
+                &dir,
+                store,
+                ClientService::Requests(Arc::new(
+                    Services::default().serve_encoded(ServiceNumber::Rows, Arc::new(Unresponsive)),
+                )),
+            )
+            .unwrap();
         let route = primary_route(&replica, 1);
         (replica, route)
     }
@@ -184,13 +193,14 @@ impl TestCluster {
     /// Sends a migration request to the first replica of a shard.
     pub(super) fn request_migration(&self, shard: i32, ask: &MigrationRequest) -> MigrationReply {
         let connection = self.connect_to_shard(shard);
-        let response = connection.request(ask.encode().unwrap()).unwrap();
+        let response = connection.request(ServiceNumber::Rows, ask.encode().unwrap()).unwrap();
         MigrationReply::decode(&self.runtime.block_on(response.wait()).unwrap()).unwrap()
     }
 
     pub(super) fn client(&self, ports: &[&str]) -> Client {
         let coordinators = ports.iter().map(|port| (*port).to_owned()).collect();
         Client::new(ClientOptions {
+            tls: None,
             coordinators,
             route: Route::ByKey,
             request_timeout: TEST_TIMEOUT,
@@ -215,7 +225,7 @@ impl TestCluster {
             instance: InstanceId::default(),
             role: Role::Client,
         };
-        self.runtime.block_on(outrigger::rpc::KnownCluster::default().connect(&target)).unwrap()
+        self.runtime.block_on(outrigger::rpc::RpcClient::new(None).connect(&target)).unwrap()
     }
 
     pub(super) fn request(&self, connection: &RpcConnection, request: &Request) -> Answer {
@@ -259,7 +269,7 @@ impl Drop for TestRouter {
 }
 
 pub(super) fn send(connection: &RpcConnection, request: &Request) -> PendingResponse {
-    connection.request(request.encode().unwrap()).unwrap()
+    connection.request(ServiceNumber::Rows, request.encode().unwrap()).unwrap()
 }
 
 pub(super) fn put(key: &Bytes, value: &str) -> Change {
@@ -282,7 +292,7 @@ fn primary_route(replica: &Replica, epoch: u64) -> PrimaryRoute {
 
 fn open_router(home: &TempDir, number: usize, options: RouterOptions) -> TestRouter {
     let publisher = RoutingTablePublisher::new(RoutingTable::not_serving(CLUSTER, InstanceId(1)));
-    let router = Router::new(options, RouteReceiver::new(publisher.subscribe()));
+    let router = Router::new(options, RouteReceiver::new(publisher.subscribe()), None);
     let local = LocalCluster::for_shard(CLUSTER, ShardId(-1), MIN_SEGMENT_BYTES).unwrap();
     let requests = Arc::new(RouterRequests(Arc::clone(&router)));
     let port = ClientPort::new(publisher.subscribe(), requests, None);

@@ -148,7 +148,7 @@ impl Tls {
         let server_name = ServerName::try_from("outrigger")
             .map_err(|error| Error::Credentials { text: error.to_string() })?;
         let stream = connector.connect(server_name, ReadLimited::new(io)).await.map_err(failed)?;
-        finish_handshake(stream.into())
+        finish_handshake(stream.into(), &self.current().identity)
     }
 
     /// Performs the TLS handshake with a peer that connected, and returns the peer's identity.
@@ -164,13 +164,14 @@ impl Tls {
     {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.current().server));
         let stream = acceptor.accept(ReadLimited::new(io)).await.map_err(failed)?;
-        finish_handshake(stream.into())
+        finish_handshake(stream.into(), &self.current().identity)
     }
 }
 
 /// Completes the handshake: removes the read limit, and returns the peer's identity.
 fn finish_handshake<S>(
     mut stream: SecureStream<S>,
+    own: &PeerIdentity,
 ) -> Result<(SecureStream<S>, PeerIdentity), Error> {
     let (io, session) = stream.get_mut();
     io.lift_limit();
@@ -179,6 +180,7 @@ fn finish_handshake<S>(
         Some((leaf, others)) => identity_of(leaf, others.first()),
         None => Err("it shows no certificate".to_owned()),
     };
+    let identity = identity.and_then(|peer| own.check_same_group(&peer).map(|()| peer));
     let identity = identity.map_err(|text| Error::TlsHandshake { text })?;
     Ok((stream, identity))
 }

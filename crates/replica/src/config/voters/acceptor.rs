@@ -10,19 +10,19 @@
 //! majorities.
 
 use bytes::Bytes;
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_net::codec::CodecError;
+use outrigger_net::rpc::{self, Encoding};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch};
+use serde::{Deserialize, Serialize};
 
 use super::list::VoterId;
 use super::message::{PaxosReply, PaxosRequest, RejectReason, VoterReply, VoterRequest};
 use super::value::RegisterValue;
 use crate::rules::{Rule, Rules};
 
-const VERSION: u8 = 3;
-
 /// The durable state of one voter.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Acceptor {
     cluster: ClusterId,
     id: VoterId,
@@ -228,37 +228,6 @@ impl Acceptor {
         self.commit
     }
 
-    /// Encodes the state.
-    ///
-    /// # Errors
-    /// Fails if a list or text in it exceeds its limit.
-    pub fn encode(&self) -> Result<Bytes, CodecError> {
-        let mut put = FieldWriter::versioned(VERSION);
-        put.u128(self.cluster.0);
-        put.u64(self.id.0);
-        put.epoch(self.promised);
-        self.accepted.put(&mut put);
-        put.durable_mark(self.commit);
-        put.finish()
-    }
-
-    /// Decodes a state.
-    ///
-    /// # Errors
-    /// Fails on malformed bytes and on another version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut take = FieldReader::versioned(bytes, VERSION)?;
-        let acceptor = Self {
-            cluster: take.cluster()?,
-            id: VoterId(take.u64()?),
-            promised: take.epoch()?,
-            accepted: RegisterValue::take(&mut take)?,
-            commit: take.durable_mark()?,
-        };
-        take.expect_end()?;
-        acceptor.validated()
-    }
-
     fn validated(self) -> Result<Self, CodecError> {
         let accepted = &self.accepted.config;
         if !accepted.is_in_sync(accepted.primary) {
@@ -270,5 +239,15 @@ impl Acceptor {
             });
         }
         Ok(self)
+    }
+}
+
+impl Encoding for Acceptor {
+    fn encode(&self) -> Result<Bytes, CodecError> {
+        rpc::encode(self)
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+        rpc::decode::<Self>(bytes)?.validated()
     }
 }

@@ -4,6 +4,7 @@
 //! does not vote. After a failed write it answers nothing until it is reopened. The decisions are
 //! in [`Acceptor`](super::Acceptor).
 
+use outrigger_net::rpc::Encoding;
 use outrigger_wal::recover::DurableMark;
 
 use super::acceptor::Acceptor;

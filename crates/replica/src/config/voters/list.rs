@@ -6,18 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use serde::{Deserialize, Serialize};
 
 use crate::rules::{Rule, Rules};
 
 /// Maximum number of voters in a list.
 pub const MAX_VOTERS: usize = 64;
-const VOTERS: &str = "the number of voters";
-/// Encoded size of a voter without addresses.
-const MIN_VOTER_BYTES: usize = 10;
 
 /// Id of a voter, for good. A voter that lost its file comes back with another id.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize,
+)]
 pub struct VoterId(pub u64);
 
 impl std::fmt::Display for VoterId {
@@ -29,7 +28,7 @@ impl std::fmt::Display for VoterId {
 type Voters = BTreeMap<VoterId, Vec<String>>;
 
 /// The voters, with the addresses (`host:port`) of each in order of preference.
-#[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct VoterList {
     voters: Voters,
     /// The voters before a pending change; empty if none is pending.
@@ -149,28 +148,5 @@ impl VoterList {
     /// Returns the list after the pending change.
     pub(super) fn changed(&self) -> Self {
         Self { voters: self.voters.clone(), previous: Voters::new() }
-    }
-
-    pub(super) fn put(&self, put: &mut FieldWriter) {
-        for voters in [&self.voters, &self.previous] {
-            let voters: Vec<_> = voters.iter().collect();
-            put.list(VOTERS, MAX_VOTERS, &voters, |put, (voter, addresses)| {
-                put.u64(voter.0);
-                put.addresses(addresses);
-            });
-        }
-    }
-
-    pub(super) fn take(take: &mut FieldReader<'_>) -> Result<Self, CodecError> {
-        let mut next = || {
-            let voters = take.list(VOTERS, MAX_VOTERS, MIN_VOTER_BYTES, |take| {
-                Ok((VoterId(take.u64()?), take.addresses()?))
-            })?;
-            if !voters.is_sorted_by(|(one, _), (next, _)| one < next) {
-                return Err(CodecError::Malformed { what: "the voters are not in order" });
-            }
-            Ok(voters.into_iter().collect())
-        };
-        Ok(Self { voters: next()?, previous: next()? })
     }
 }

@@ -38,10 +38,7 @@ pub use acceptor::Acceptor;
 pub use event::{Action, Event, Input, QuorumOptions};
 pub use file::VoterFile;
 pub use list::{MAX_VOTERS, VoterChange, VoterChangeError, VoterId, VoterList};
-pub use message::{
-    MAX_TEXT_BYTES, MESSAGE_VERSION, PaxosReply, PaxosRequest, RejectReason, VoterReply,
-    VoterRequest,
-};
+pub use message::{PaxosReply, PaxosRequest, RejectReason, VoterReply, VoterRequest};
 pub use outcome::{
     CatalogReplacement, ElectionOutcome, Ineligibility, ProposalError, ProposerAction,
     ProposerIdentity, QuorumRead, RolledBack,

@@ -3,13 +3,12 @@
 
 use std::sync::OnceLock;
 
+use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
-use super::super::{
-    ClientHandle, ClientService, ConfigSink, Replica, ReplicaOptions, RequestHandler,
-};
+use super::super::{ClientService, ConfigSink, Replica, ReplicaOptions};
 use super::actions::MAX_CALLER_WRITE_BYTES;
 use super::*;
 use crate::core::Event;
@@ -230,7 +229,8 @@ fn a_closed_replica_releases_its_store() {
     // continued to compact a directory that was being removed.
     let (dir, store) = (tempfile::tempdir().unwrap(), Arc::new(MemoryStore::default()));
     let holder = Arc::new(SelfHolder::default());
-    let service = ClientService::Requests(Arc::clone(&holder) as Arc<dyn RequestHandler>);
+    let service =
+        Some(Services::default().serve_encoded(Service::Rows, Arc::clone(&holder) as _)).into();
     let replica =
         open_with_service(dir.path(), "127.0.0.1:0", Arc::clone(&store), service).unwrap();
     assert!(holder.0.set(replica.clone()).is_ok());

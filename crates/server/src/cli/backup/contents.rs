@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar};
 use outrigger_archive::{ArchiveError, Inventory, RestorePoint, ShardSummary, Target};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_wal::Lsn;
 
 use super::Source;
 use crate::cli::page::{Cell, Label, Page, Row};
+use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MOMENTS: &[Label] = &[("From", "from"), ("To", "to")];
@@ -133,7 +133,7 @@ pub(super) fn snapshot(source: &Source) -> Result<(), Error> {
     let (archive, began) = (source.open()?, Instant::now());
     let inventory = Inventory::read(&archive)?;
     if let Some(shard) = inventory.missing_shards().next() {
-        return Err(Error::Denied { text: missing_manifest(shard) });
+        return Err(Error::refused(missing_manifest(shard)));
     }
     inventory.shards().try_for_each(|it| archive.request_snapshot(it.shard))?;
     while Inventory::read(&archive)?.shards().any(|it| it.wants_snapshot) {

@@ -16,11 +16,11 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use outrigger_archive::{Archive, Inventory, Location, Target};
 use outrigger_cluster::admin::{Answer, Request};
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::{admin_rpc, process};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use crate::launcher::archive::report;
+use crate::{Error, Verdict};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Backup {
@@ -130,10 +130,9 @@ fn scratch_dir() -> Result<tempfile::TempDir, Error> {
 }
 
 fn not_key_value() -> Error {
-    Error::Denied {
-        text: "an embedder's program has written this archive, and only that can read its state"
-            .to_owned(),
-    }
+    Error::refused(
+        "an embedder's program has written this archive, and only that can read its state",
+    )
 }
 
 impl Backup {

@@ -8,11 +8,11 @@ use outrigger_archive::{Archive, Plan, Target, restore};
 use outrigger_cluster::catalog::PartitionMap;
 use outrigger_kv::buckets::Buckets;
 use outrigger_node::archive::restore::RestoreRequest;
-use outrigger_node::error::Error;
 use outrigger_replica::store::{KeyRange, kv};
 use serde_json::Value;
 
 use super::Source;
+use crate::Error;
 use crate::launcher::plan_restore;
 use crate::output::{Lines, print_bytes, print_error, print_json};
 
@@ -132,7 +132,7 @@ impl Reader {
             &outrigger_kv::open_store,
             &mut |_| {},
         )?;
-        let failed = |error| Error::Store { dir: dir.path().to_owned(), error };
+        let failed = |error| Error::at(dir.path().to_owned(), error);
         for pair in store.snapshot(range).map_err(failed)? {
             let (key, value) = pair.map_err(failed)?;
             // During an expansion, a second content may hold a copy.

@@ -8,11 +8,11 @@ use outrigger_archive::{FollowMode, Location};
 use outrigger_cluster::admin::Request;
 use outrigger_node::archive::{ArchiveReport, ArchiveSettings};
 use outrigger_node::config::parse_retention;
-use outrigger_node::error::Error;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::history_loss;
+use crate::Error;
 use crate::cli::admin_client::{AdminClient, Confirm};
 use crate::cli::page::Page;
 use crate::launcher::archive::{self, POLL_INTERVAL};
@@ -118,15 +118,13 @@ impl Promote {
         let follow = settings
             .follow
             .as_mut()
-            .ok_or_else(|| Error::Denied { text: "this cluster follows no archive".to_owned() })?;
+            .ok_or_else(|| Error::refused("this cluster follows no archive"))?;
         if let Some(failure) = before.follow_failure().filter(|it| !it.is_over && !self.force) {
-            return Err(Error::Denied {
-                text: format!(
-                    "{}. With --force, the site is promoted with what it has; `outrigger restore` \
+            return Err(Error::refused(format!(
+                "{}. With --force, the site is promoted with what it has; `outrigger restore` \
                      into a new cluster may give later commits",
-                    failure.cause
-                ),
-            });
+                failure.cause
+            )));
         }
         let mut plan = Page::default();
         plan.line(format!(

@@ -54,7 +54,7 @@ impl Overview {
         let pairs = pairs(state);
         let mut report = Page::default();
         let has_problems =
-            findings::add(&mut report, state, diagnostics) || problems::has_problems(state);
+            findings::add(&mut report, state, diagnostics, None) || problems::has_problems(state);
         let (level, headline) = if state.run_state == ClusterRunState::Stopped {
             (Level::Warning, "The cluster is stopped")
         } else if !pairs.iter().all(is_available) {

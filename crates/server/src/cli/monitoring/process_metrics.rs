@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use metrics::{describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
 use metrics_util::MetricKindMask;
-use outrigger_node::{identity, monitoring};
+use outrigger_node::monitoring;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -43,9 +43,7 @@ pub(super) fn describe() {
 pub(super) fn render(recorder: &PrometheusHandle) -> String {
     gauge!("outrigger_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1);
     gauge!("outrigger_healthy").set(u8::from(monitoring::health().is_ok()));
-    let expiry = identity::process_expiry().and_then(|it| it.at.duration_since(UNIX_EPOCH).ok());
     for (name, value) in [
-        ("outrigger_certificate_expiry_timestamp_seconds", expiry.map(|at| at.as_secs())),
         ("process_start_time_seconds", START_TIME.get().map(Duration::as_secs)),
         ("process_resident_memory_bytes", resident_bytes()),
         ("process_open_fds", fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as u64)),

@@ -8,7 +8,6 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::monitoring::HISTORY_ENTRIES;
 use outrigger_node::process;
 use outrigger_node::signals::Signals;
@@ -28,6 +27,7 @@ use super::screen::Screen;
 use crate::cli::admin_client::{AdminClient, CoordinatorAddress, parse_seconds};
 use crate::colour::Colours;
 use crate::output::{print_json, print_line};
+use crate::{Error, Verdict};
 
 /// The screen follows the size of its terminal within this time.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
@@ -122,13 +122,12 @@ impl Top {
             }
         }
         // The standby's answer says what to do, so no address hides another one.
-        let all = errors.into_values().reduce(|mut all, other| {
-            if let (Error::Peer { cause: causes, .. }, Error::Peer { address, cause, .. }) =
-                (&mut all, other)
-            {
-                *causes = format!("{causes}; {address}: {cause}");
+        let all = errors.into_values().reduce(|all, other| match (all, other) {
+            (Error::Library(all), Error::Library(other)) => {
+                let causes = format!("{}; {other}", all.cause());
+                outrigger_node::Error::new(all.kind(), causes).into()
             }
-            all
+            (all, _) => all,
         });
         Err(all.unwrap_or_else(|| Error::Partial("no answer".to_owned())))
     }

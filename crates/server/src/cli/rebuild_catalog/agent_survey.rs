@@ -10,13 +10,12 @@ use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::tables::Host;
 use outrigger_cluster::catalog_recovery::{ClusterInventory, HostInventory, newest_backup};
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::error::Error;
-use outrigger_node::known_cluster::KnownCluster;
 use outrigger_node::machine_rpc::{MachineRequest, ask_machine};
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 
 use super::super::admin_client::AdminClient;
+use crate::Error;
 
 /// A connected agent answers at once, but reading its control files may take a while.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +49,7 @@ impl AgentSurvey {
     /// The host is unknown.
     pub(super) fn host(&self, name: &str) -> Result<&Host, Error> {
         let host = self.hosts.iter().find(|host| host.name == name);
-        host.ok_or_else(|| Error::Denied { text: format!("there is no host {name:?}") })
+        host.ok_or_else(|| Error::refused(format!("there is no host {name:?}")))
     }
 }
 
@@ -65,7 +64,7 @@ pub(super) async fn survey_agents(
     let (mut found, mut silent) = ask_all(client, named.to_vec()).await;
     let no = |refusal: outrigger_cluster::catalog_recovery::CatalogRecoveryError| {
         let why: Vec<_> = silent.iter().map(|(at, why)| format!("; {at}: {why}")).collect();
-        Error::Denied { text: format!("{refusal}{}", why.concat()) }
+        Error::refused(format!("{refusal}{}", why.concat()))
     };
     let (_, kept, _) = newest_backup(&found).map_err(no)?;
     // The backup of a copy lists the agents of its original, which must not get the orders. This
@@ -74,9 +73,7 @@ pub(super) async fn survey_agents(
         let agent = AgentTarget::of_host(&client.cluster, &inventory.host, &addresses(inventory));
         let request = MachineRequest::Describe { resolve: None };
         if let Some(reason) = ask_machine(&agent, &request, RESPONSE_TIMEOUT).await?.stays_out {
-            return Err(Error::Denied {
-                text: format!("the agent at {}: {reason}", inventory.agent),
-            });
+            return Err(Error::refused(format!("the agent at {}: {reason}", inventory.agent)));
         }
     }
     let known: BTreeSet<_> = found.iter().map(|at| at.host.clone()).collect();
@@ -113,7 +110,10 @@ async fn ask_all(
     let mut asked = JoinSet::new();
     for host in hosts {
         // Agents of different clusters must all answer, so that the plan can refuse them.
-        let agent = AgentTarget::at(&KnownCluster::default(), &host.agent_addresses);
+        let agent = AgentTarget::at(
+            &client.cluster.for_cluster(outrigger_wal::ClusterId::default()),
+            &host.agent_addresses,
+        );
         asked.spawn(async move {
             let why = match ask_agent(&agent, &AgentRequest::Inspect, time_limit).await {
                 Ok(AgentResponse::Inventory {

@@ -30,7 +30,6 @@ use outrigger_cluster::catalog_recovery::{
     newest_backup, plan as plan_of,
 };
 use outrigger_node::admin_rpc::ask_once;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{InstanceId, LogId};
@@ -41,6 +40,7 @@ use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::hosts::ask_host;
 use super::lifecycle::Agents;
 use super::state::replicas::CATALOG;
+use crate::{Error, Verdict};
 
 /// Time between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,8 +67,8 @@ pub(super) struct RebuildCatalog {
     client: AdminClient,
 }
 
-fn refusal(text: impl ToString) -> Error {
-    Error::Denied { text: text.to_string() }
+fn refusal(text: impl std::fmt::Display) -> Error {
+    Error::refused(text)
 }
 
 /// A coordinator that an interrupted command created, and that has no catalog yet.

@@ -9,10 +9,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_cluster::agent;
 use outrigger_cluster::catalog_recovery::{CatalogRecoveryPlan, QuorumState};
 use outrigger_node::agent_rpc::{AgentTarget, ask_agent, read_voters};
-use outrigger_node::error::Error;
 use outrigger_replica::config::voters::{
     Acceptor, CatalogReplacement, Ineligibility, PaxosProposer, ProposerAction, ProposerIdentity,
     RegisterValue, VoterId, VoterList, VoterReply, VoterRequest,
@@ -23,6 +21,7 @@ use tokio::task::JoinSet;
 
 use super::super::admin_client::AdminClient;
 use super::refusal;
+use crate::Error;
 
 /// A connected voter answers at once.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,7 +50,7 @@ async fn survey(
     agents: Vec<Vec<String>>,
 ) -> Result<(RegisterValue, Vec<(Acceptor, Vec<String>)>), Error> {
     let time_limit = client.timeouts.response().min(VOTE_TIMEOUT);
-    let found = read_voters(cluster, agents, time_limit).await;
+    let found = read_voters(&client.cluster.for_cluster(cluster), agents, time_limit).await;
     let values = found.iter().map(|(voter, _)| voter.accepted());
     let newest = values.max_by_key(|value| (value.config.epoch.number, value.config.version));
     let newest = newest.cloned().ok_or_else(|| refusal("no voter answered; start the agents"))?;
@@ -160,13 +159,7 @@ async fn ask_all(
             seen.get(&ask.voter).map(Vec::as_slice).or_else(|| voters.addresses(ask.voter));
         let Some(addresses) = addresses else { continue };
         let agent = AgentTarget::at(&client.cluster, addresses);
-        asked.spawn(async move {
-            let body = agent::AgentRequest::Vote { body: ask.encode().ok()? };
-            match ask_agent(&agent, &body, time_limit).await {
-                Ok(agent::AgentResponse::Voted { body }) => VoterReply::decode(&body).ok(),
-                _ => None,
-            }
-        });
+        asked.spawn(async move { ask_agent(&agent, &ask, time_limit).await.ok()?.ok() });
     }
     let mut answers = Vec::new();
     while let Some(answer) = asked.join_next().await {

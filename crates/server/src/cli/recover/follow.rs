@@ -10,11 +10,11 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use outrigger_cluster::admin::{ClusterState, RecoverMode, Request, Subject};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{DesiredState, Rebuild};
-use outrigger_node::error::Error;
 use outrigger_wal::InstanceId;
 use tokio::time::{Instant, sleep};
 
 use super::streamed_bytes::streamed_bytes;
+use crate::Error;
 use crate::cli::admin_client::AdminClient;
 use crate::cli::state::problems::{percent, recovery_type};
 use crate::cli::state::replicas::{ReplicaEntry, pairs};
@@ -312,7 +312,7 @@ pub(in crate::cli) async fn follow(
             let how = methods.get(&id).copied().unwrap_or(INCREMENTAL);
             let mut result = recovery_result(replica, how, failed);
             if result.failed.is_none() {
-                result.moved_bytes = streamed_bytes(&state, replica).await;
+                result.moved_bytes = streamed_bytes(&client.cluster, &state, replica).await;
             }
             results.insert(id, result);
         }

@@ -27,7 +27,6 @@ use outrigger_cluster::admin::{
 };
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::time::{Instant, sleep};
@@ -42,7 +41,7 @@ use super::rolling_restart::restart_coordinator;
 use super::state::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use super::votes::wait_for_vote_moves;
 use crate::output::{print_error, print_line};
-use crate::output_file;
+use crate::{Error, Verdict, output_file};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Longer than an order needs to reach an agent.

@@ -11,12 +11,12 @@ use outrigger_cluster::catalog::tables::{self, Dbid, Instance, PreferredRole};
 use outrigger_cluster::placement::{
     HostSpec, InstanceLocation, MirrorMove, move_mirrors, recovery_target,
 };
-use outrigger_node::error::Error;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::follow::{DIFFERENTIAL, FULL, INCREMENTAL, RecoveryResult};
 use super::removal::warn_of_lost_commits;
 use super::{Recover, file, ids};
+use crate::Error;
 use crate::cli::hosts::{hosts_from_file, new_hosts};
 use crate::cli::layout::{addresses_of, existing_layout, new_row, place_of, with_dbids};
 use crate::cli::page::{Fact, Page};
@@ -98,7 +98,7 @@ impl Plan {
     }
 
     fn from_file(path: &std::path::Path, pairs: &[Pair<'_>]) -> Result<Self, Error> {
-        let wrong = |line, cause| Error::Config { path: path.to_owned(), line, cause };
+        let wrong = |line, cause| Error::config(path, line, cause);
         let text = std::fs::read_to_string(path)
             .map_err(|cause| Error::file("cannot be read", path, cause))?;
         let entries = file::parse(&text).map_err(|(line, cause)| wrong(line, cause))?;
@@ -345,7 +345,7 @@ impl Plan {
 }
 
 fn refusal_error(refusal: outrigger_cluster::placement::PlacementError) -> Error {
-    Error::Denied { text: refusal.to_string() }
+    Error::refused(refusal)
 }
 
 /// Returns whether a replica is out of sync or not running. Its recovery may have begun.

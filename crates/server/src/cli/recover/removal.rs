@@ -5,10 +5,10 @@
 
 use outrigger_cluster::admin::{CaveatKind, ClusterState};
 use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_node::error::Error;
 use tokio::time::{Instant, sleep};
 
 use super::POLL_INTERVAL;
+use crate::Error;
 use crate::cli::admin_client::AdminClient;
 use crate::cli::page::Page;
 use crate::cli::state::replicas::{ReplicaEntry, pairs};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_kv::protocol::{Answer, Request};
 use outrigger_net::message::Role;
-use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
 use tokio::time::timeout;
 
 use crate::cli::state::replicas::{CATALOG, ReplicaEntry};
@@ -17,6 +17,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the bytes that were sent until the replica was last in sync, if its primary knows.
 pub(super) async fn streamed_bytes(
+    client: &RpcClient,
     state: &ClusterState,
     replica: &ReplicaEntry<'_>,
 ) -> Option<u64> {
@@ -32,15 +33,13 @@ pub(super) async fn streamed_bytes(
         instance: primary.instance,
         role: Role::Client,
     };
-    let answer = timeout(STATUS_TIMEOUT, ask(&target)).await.ok()?.ok()?;
+    let answer = timeout(STATUS_TIMEOUT, ask(client, &target)).await.ok()?.ok()?;
     let Answer::Status(status) = answer else { return None };
     let joined = status.last_join.filter(|joined| joined.instance == replica.id().0);
     joined.map(|joined| joined.wire_bytes)
 }
 
-async fn ask(target: &RpcTarget) -> Result<Answer, RpcError> {
-    let body = Request::Status { shard: None }.encode();
-    let body = body.map_err(|error| RpcError(error.to_string()))?;
-    let answer = RpcConnection::connect(target).await?.request(body)?.wait().await?;
-    Answer::decode(answer).map_err(|error| RpcError(error.to_string()))
+async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Answer, RpcError> {
+    let body = Request::Status { shard: None }.encode()?;
+    Ok(Answer::decode(client.connect(target).await?.request(Service::Rows, body)?.wait().await?)?)
 }

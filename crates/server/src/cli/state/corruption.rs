@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_net::message::Role;
-use outrigger_node::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
 use outrigger_replica::compare::protocol::{CompareRequest, CompareResponse};
 use outrigger_replica::repair::UnrepairedRange;
 use tokio::task::JoinSet;
@@ -20,7 +20,7 @@ use crate::cli::page::{Cell, Row};
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a row for each corrupt range of each connected instance.
-pub(super) async fn rows(state: &ClusterState) -> Vec<Row> {
+pub(super) async fn rows(client: &RpcClient, state: &ClusterState) -> Vec<Row> {
     let mut asked = JoinSet::new();
     for replica in data_pairs(state).iter().flat_map(|pair| &pair.replicas) {
         let Some(status) = replica.status.filter(|status| status.is_reachable) else { continue };
@@ -32,7 +32,8 @@ pub(super) async fn rows(state: &ClusterState) -> Vec<Row> {
             role: Role::Operator,
         };
         let place = (replica.shard, replica.host().to_owned(), replica.port());
-        asked.spawn(async move { (place, timeout(STATUS_TIMEOUT, ask(&target)).await) });
+        let client = client.clone();
+        asked.spawn(async move { (place, timeout(STATUS_TIMEOUT, ask(&client, &target)).await) });
     }
     let mut found = Vec::new();
     while let Some(answer) = asked.join_next().await {
@@ -56,9 +57,10 @@ pub(super) async fn rows(state: &ClusterState) -> Vec<Row> {
     found.into_iter().map(row).collect()
 }
 
-async fn ask(target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {
-    let line = RpcConnection::connect(target).await?;
-    let answer = line.request(CompareRequest::CorruptRanges.encode())?.wait().await?;
+async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {
+    let line = client.connect(target).await?;
+    let answer =
+        line.request(Service::ReplicaReads, CompareRequest::CorruptRanges.encode())?.wait().await?;
     match CompareResponse::decode(answer).map_err(|error| RpcError(error.to_string()))? {
         CompareResponse::CorruptRanges { ranges } => Ok(ranges),
         _ => Err(RpcError("it sent an unexpected answer".to_owned())),

@@ -32,11 +32,13 @@ struct Finding {
     next: String,
 }
 
-/// Adds the findings to a page, and returns whether there are any.
+/// Adds the findings to a page, and returns whether there are any. `own_expiry` is that of the
+/// user's certificate.
 pub(in crate::cli) fn add(
     page: &mut Page,
     state: &ClusterState,
     diagnostics: &Diagnostics,
+    own_expiry: Option<Expiry>,
 ) -> bool {
     let now = SystemTime::now();
     let describe = |Finding { subject, what, place, why, next }| {
@@ -61,9 +63,7 @@ pub(in crate::cli) fn add(
     }
     let hosts = diagnostics.certificates.iter();
     let hosts = hosts.map(|(host, end)| (format!("host {host}"), Expiry::from(end.clone())));
-    // On the status page, this process has the certificate of one of the hosts.
-    let own = identity::process_expiry().filter(|own| hosts.clone().all(|(_, it)| it != *own));
-    let own = own.map(|own| ("the folder of --tls".to_owned(), own));
+    let own = own_expiry.map(|own| ("the folder of --tls".to_owned(), own));
     for (place, expiry) in hosts.chain(own).filter(|(_, expiry)| expiry.is_near(now)) {
         let since = moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now);
         let why = "from that date on, new connections are refused".to_owned();

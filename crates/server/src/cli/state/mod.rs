@@ -27,7 +27,6 @@ mod without_coordinator;
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_node::archive::ArchiveReport;
-use outrigger_node::error::{Error, Verdict};
 use outrigger_node::process;
 use serde_json::{Map, Value, json};
 
@@ -36,6 +35,7 @@ use super::hosts::is_same_cluster;
 use super::lifecycle::Agents;
 use super::page::{Page, Row};
 use crate::output::print_json;
+use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct State {
@@ -128,15 +128,24 @@ impl State {
                     state.cluster
                 ));
             }
-            let corrupt_ranges =
-                if self.view.problems { corruption::rows(&state).await } else { Vec::new() };
+            let corrupt_ranges = if self.view.problems {
+                corruption::rows(&self.client.cluster, &state).await
+            } else {
+                Vec::new()
+            };
             Ok::<_, Error>((state, corrupt_ranges))
         })?;
         let (mut page, mut wrong) = self.view.page(&state, corrupt_ranges);
         if self.view.problems || self.view.name() == "brief" {
             let diagnostics = runtime.block_on(self.client.diagnostics()).unwrap_or_default();
             ArchiveReport::of(&diagnostics).inspect(|report| archive::add(&mut page, report));
-            wrong |= self.view.problems && findings::add(&mut page, &state, &diagnostics);
+            wrong |= self.view.problems
+                && findings::add(
+                    &mut page,
+                    &state,
+                    &diagnostics,
+                    self.client.cluster.certificates.expiry(),
+                );
         }
         if self.client.json {
             print_json(&as_json(&state, self.view, &page, wrong))?;

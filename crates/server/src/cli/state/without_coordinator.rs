@@ -2,8 +2,8 @@
 
 use outrigger_cluster::agent::{InstanceInventory, ProcessState};
 use outrigger_cluster::catalog::tables::Host;
-use outrigger_node::error::Error;
 
+use crate::Error;
 use crate::cli::admin_client::AdminClient;
 use crate::cli::page::{Cell, Label, Page, Row};
 use crate::launcher::host_survey::HostSurvey;
@@ -19,9 +19,9 @@ const PROCESSES: &[Label] =
 /// The output cannot be written.
 pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), Error> {
     let survey = if !named.is_empty() {
-        HostSurvey::ask(named).await
+        HostSurvey::ask(&client.cluster, named).await
     } else if !client.json
-        && let Some(survey) = find_agents(&client.address.coordinator).await
+        && let Some(survey) = find_agents(client, &client.address.coordinator).await
     {
         survey
     } else {
@@ -47,7 +47,7 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
     page.print(client.json)
 }
 
-async fn find_agents(coordinators: &str) -> Option<HostSurvey> {
+async fn find_agents(client: &AdminClient, coordinators: &str) -> Option<HostSurvey> {
     let places: Vec<_> =
         coordinators.split(',').filter_map(|at| at.trim().rsplit_once(':')).collect();
     let hosts = places.iter().map(|(host, _)| Host {
@@ -55,7 +55,7 @@ async fn find_agents(coordinators: &str) -> Option<HostSurvey> {
         agent_addresses: vec![format!("{host}:{USUAL_AGENT_PORT}")],
         ..Host::default()
     });
-    let survey = HostSurvey::ask(hosts.collect()).await;
+    let survey = HostSurvey::ask(&client.cluster, hosts.collect()).await;
     // The agents of another cluster on the same hosts have their coordinator at another port.
     let is_ours = survey
         .coordinators()

@@ -52,7 +52,7 @@ fn a_primary_without_a_connection_is_named_before_and_after_its_replacement() {
     let mut before = healthy();
     with_replica(&mut before, 2, |replica| replica.is_reachable = false);
     let mut page = Page::default();
-    findings::add(&mut page, &before, &Diagnostics::default());
+    findings::add(&mut page, &before, &Diagnostics::default(), None);
     assert!(page.text().contains("has no connection to the coordinator"), "{}", page.text());
     let mut after = before.clone();
     let new = instance(&mut after, 4).row.instance;
@@ -97,7 +97,7 @@ fn every_problem_has_a_finding_with_a_time() {
         let incidents = observe(&[&healthy(), &state]).0.incidents();
         let (found, mut page) =
             (Diagnostics { incidents, ..Diagnostics::default() }, Page::default());
-        assert_eq!(findings::add(&mut page, &state, &found), problems::has_problems(&state));
+        assert_eq!(findings::add(&mut page, &state, &found, None), problems::has_problems(&state));
         assert!(!page.text().contains("unknown"), "{}", page.text());
     }
 }

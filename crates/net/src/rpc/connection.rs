@@ -9,14 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::frame::{Limits, encode};
-use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
-use outrigger_net::path_monitor::PathOptions;
-use outrigger_net::peer_identity::PeerIdentity;
-use outrigger_net::shard_config::ConfigVersion;
-use outrigger_net::transport::{
-    Connection, LastReceived, Reader, Writer, connect_to_any, wait_for_path_failover,
-};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
@@ -24,7 +16,17 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use crate::identity;
+use super::{Call, Encoding, Service};
+use crate::codec::CodecError;
+use crate::frame::{Limits, encode};
+use crate::message::{Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId};
+use crate::path_monitor::PathOptions;
+use crate::peer_identity::PeerIdentity;
+use crate::shard_config::ConfigVersion;
+use crate::transport::tls::Tls;
+use crate::transport::{
+    Connection, LastReceived, Reader, Writer, connect_to_any, wait_for_path_failover,
+};
 
 /// Time limit for connecting, handshake included.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,12 +45,18 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 #[error("{0}")]
 pub struct RpcError(pub String);
 
+impl From<CodecError> for RpcError {
+    fn from(error: CodecError) -> Self {
+        Self(error.to_string())
+    }
+}
+
 /// Server to connect to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RpcTarget {
     /// In order of preference; the first that answers is used.
     pub addresses: Vec<String>,
-    /// Nil only for discovery: see [`KnownCluster`](crate::known_cluster::KnownCluster).
+    /// Nil only for discovery: see [`RpcClient`](super::RpcClient).
     pub cluster: ClusterId,
     /// The shard, -1 for the catalog.
     pub shard: ShardId,
@@ -84,6 +92,7 @@ struct PendingRequests {
     responses: BTreeMap<u64, oneshot::Sender<Bytes>>,
     last_op: u64,
     close_reason: Option<String>,
+    refusal: Option<RefusalReason>,
 }
 
 /// Response that has not arrived yet.
@@ -94,12 +103,12 @@ pub struct PendingResponse {
 }
 
 impl RpcConnection {
-    /// Connects and performs the handshake.
+    /// Connects and performs the handshake; without `tls`, in plaintext.
     ///
     /// # Errors
     /// If no address answers, the handshake takes too long, or the server refuses.
-    pub async fn connect(target: &RpcTarget) -> Result<Self, RpcError> {
-        Self::connect_with_idle_timeout(target, IDLE_TIMEOUT).await
+    pub async fn connect(target: &RpcTarget, tls: Option<&Tls>) -> Result<Self, RpcError> {
+        Self::connect_with_idle_timeout(target, tls, IDLE_TIMEOUT).await
     }
 
     /// Like [`RpcConnection::connect`], with another limit for silence.
@@ -108,6 +117,7 @@ impl RpcConnection {
     /// As [`RpcConnection::connect`].
     pub async fn connect_with_idle_timeout(
         target: &RpcTarget,
+        tls: Option<&Tls>,
         idle_timeout: Duration,
     ) -> Result<Self, RpcError> {
         let broken = |error: &dyn std::fmt::Display| RpcError(error.to_string());
@@ -115,7 +125,7 @@ impl RpcConnection {
             let connected = connect_to_any(&target.addresses, HANDSHAKE_TIMEOUT).await;
             let (stream, address) = connected.map_err(|error| broken(&error))?;
             stream.set_nodelay(true).map_err(|error| broken(&error))?;
-            let (stream, identity): (Box<dyn Stream>, _) = match identity::process_tls() {
+            let (stream, identity): (Box<dyn Stream>, _) = match tls {
                 Some(tls) => {
                     let authenticated = tls.connect(stream).await;
                     let (stream, identity) = authenticated.map_err(|error| broken(&error))?;
@@ -195,18 +205,36 @@ impl RpcConnection {
         }
     }
 
-    /// Sends a request behind all earlier ones, and returns without waiting for the response.
+    /// Sends a request and waits for its response.
+    ///
+    /// # Errors
+    /// The connection has closed, or the response cannot be read. The server may have carried out the
+    /// request all the same.
+    ///
+    /// # Cancel safety
+    /// Once the future has been polled, dropping it only discards the response.
+    pub async fn call<C: Call>(&self, request: &C) -> Result<C::Response, RpcError> {
+        let response = self.request(request.service(), request.encode()?)?.wait().await?;
+        Ok(C::Response::decode(&response)?)
+    }
+
+    /// Returns why the server has refused a request and closed the connection, if it has.
+    pub fn refusal(&self) -> Option<RefusalReason> {
+        self.shared.pending.lock().refusal
+    }
+
+    /// Sends an encoded request after all earlier ones, and returns without waiting for the response.
     ///
     /// # Errors
     /// If the connection has ended. Nothing was sent then.
-    pub fn request(&self, body: Bytes) -> Result<PendingResponse, RpcError> {
+    pub fn request(&self, service: Service, body: Bytes) -> Result<PendingResponse, RpcError> {
         let mut pending = self.shared.pending.lock();
         if let Some(reason) = &pending.close_reason {
             return Err(RpcError(reason.clone()));
         }
         pending.last_op += 1;
         let op = pending.last_op;
-        let head = encode(&self.shared.envelope, &Message::Request { op, body })
+        let head = encode(&self.shared.envelope, &Message::Request { op, service, body })
             .map_err(|error| RpcError(error.to_string()))?;
         let (sender, receiver) = oneshot::channel();
         if pending.responses.is_empty() {
@@ -355,7 +383,10 @@ async fn read_responses(shared: Arc<Shared>, mut reader: Reader<ReadHalf<Box<dyn
                     // The caller may have stopped waiting.
                     waiter.map(|sender| sender.send(body).ok());
                 }
-                Message::Refuse { text, .. } => break format!("refused: {text}"),
+                Message::Refuse { reason, text } => {
+                    shared.pending.lock().refusal = Some(reason);
+                    break format!("refused: {text}");
+                }
                 _ => {}
             },
             Ok(None) => break "the server closed the connection".to_owned(),

@@ -1,0 +1,211 @@
+//! The encoding of requests, responses and small files: a version byte, then CBOR.
+//!
+//! Each field is tagged with its name, and a reader skips those that it does not know. A release
+//! can therefore add a field with `#[serde(default)]` while its predecessor still runs, but it must
+//! not rename one. Bulk data and the hottest messages keep encodings that are written by hand.
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::codec::{CodecError, FieldReader, FieldWriter};
+use crate::shard_config::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, ShardConfig};
+
+/// The version of the encoding.
+pub const VERSION: u8 = 4;
+/// Stands in for the version in front of a compressed encoding.
+const COMPRESSED: u8 = 0x80;
+/// Smaller values are not worth compressing.
+const MIN_COMPRESSED_BYTES: usize = 32 << 10;
+const MAX_DECOMPRESSED_BYTES: usize = 32 << 20;
+
+const UNREADABLE: CodecError =
+    CodecError::Malformed { what: "it is not a value that this release knows" };
+
+/// A value that can be sent or stored. [`derive_encoding!`](crate::derive_encoding) implements it.
+pub trait Encoding: Sized {
+    /// Returns the bytes of the value.
+    ///
+    /// # Errors
+    /// A field exceeds its limit.
+    fn encode(&self) -> Result<Bytes, CodecError>;
+
+    /// Reads a value. No input causes a panic.
+    ///
+    /// # Errors
+    /// The bytes are malformed, or have another version.
+    fn decode(bytes: &Bytes) -> Result<Self, CodecError>;
+}
+
+/// Implements [`Encoding`](crate::rpc::Encoding) for types that derive `Serialize` and
+/// `Deserialize`. With `compressed`, it uses [`encode_compressed`](crate::rpc::encode_compressed).
+#[macro_export]
+macro_rules! derive_encoding {
+    (@ $type:ty, $encode:ident, $decode:ident) => {
+        impl $crate::rpc::Encoding for $type {
+            fn encode(&self) -> Result<::bytes::Bytes, $crate::codec::CodecError> {
+                $crate::rpc::$encode(self)
+            }
+
+            fn decode(bytes: &::bytes::Bytes) -> Result<Self, $crate::codec::CodecError> {
+                $crate::rpc::$decode(bytes)
+            }
+        }
+    };
+    (compressed $type:ty) => {
+        $crate::derive_encoding!(@ $type, encode_compressed, decode_compressed);
+    };
+    ($($type:ty),+) => {
+        $($crate::derive_encoding!(@ $type, encode, decode);)+
+    };
+}
+
+impl<T: Serialize + DeserializeOwned, E: Serialize + DeserializeOwned> Encoding for Result<T, E> {
+    fn encode(&self) -> Result<Bytes, CodecError> {
+        encode(self)
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+        decode(bytes)
+    }
+}
+
+/// Encodes a value.
+///
+/// # Errors
+/// As [`Encoding::encode`].
+pub fn encode(value: &impl Serialize) -> Result<Bytes, CodecError> {
+    let mut bytes = Vec::with_capacity(256);
+    bytes.push(VERSION);
+    let too_long =
+        CodecError::Malformed { what: "it has too many replicas or addresses, or too long ones" };
+    ciborium::into_writer(value, &mut bytes).map_err(|_| too_long)?;
+    Ok(bytes.into())
+}
+
+/// Decodes what [`encode`] has returned.
+///
+/// # Errors
+/// As [`Encoding::decode`].
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    let (&found, mut rest) = bytes.split_first().ok_or(CodecError::Short)?;
+    if found != VERSION {
+        return Err(CodecError::UnknownVersion { found, known: VERSION });
+    }
+    let value = ciborium::from_reader(&mut rest).map_err(|_| UNREADABLE)?;
+    if rest.is_empty() { Ok(value) } else { Err(CodecError::Trailing) }
+}
+
+/// Encodes a value that grows with a cluster, and compresses it if it is large. The names of the
+/// fields repeat in every row, and would otherwise halve the rows that fit into a frame.
+///
+/// Never use this for a request, because a few bytes would then cost its receiver much memory.
+///
+/// # Errors
+/// As [`Encoding::encode`].
+pub fn encode_compressed(value: &impl Serialize) -> Result<Bytes, CodecError> {
+    let plain = encode(value)?;
+    let (found, cap) = (plain.len(), MAX_DECOMPRESSED_BYTES);
+    if found < MIN_COMPRESSED_BYTES {
+        return Ok(plain);
+    }
+    let compressed = zstd::bulk::compress(&plain, 1).ok().filter(|_| found <= cap);
+    let compressed = compressed.ok_or(CodecError::TooLong { what: "a value", found, cap })?;
+    Ok([&[COMPRESSED], compressed.as_slice()].concat().into())
+}
+
+/// Decodes what [`encode_compressed`] has returned.
+///
+/// # Errors
+/// As [`Encoding::decode`].
+pub fn decode_compressed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    let Some((&COMPRESSED, compressed)) = bytes.split_first() else { return decode(bytes) };
+    decode(&zstd::bulk::decompress(compressed, MAX_DECOMPRESSED_BYTES).map_err(|_| UNREADABLE)?)
+}
+
+/// A configuration is embedded as frames encode it, so that no request can bring one into a
+/// catalog or a vote that a frame could not carry out again.
+impl Serialize for ShardConfig {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut fields = FieldWriter::with_head(&[]);
+        fields.config(self);
+        to.serialize_bytes(&fields.finish().map_err(serde::ser::Error::custom)?)
+    }
+}
+
+impl<'de> Deserialize<'de> for ShardConfig {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let bytes = Bytes::deserialize(from)?;
+        let mut fields = FieldReader::new(&bytes);
+        let config = fields.config().and_then(|config| fields.expect_end().map(|()| config));
+        config.map_err(serde::de::Error::custom)
+    }
+}
+
+/// For `#[serde(with)]`: a list of addresses that has to fit into a configuration.
+pub mod addresses {
+    use super::{
+        Deserialize, Deserializer, MAX_ADDRESS_BYTES, MAX_ADDRESSES, Serialize, Serializer,
+    };
+
+    fn check(list: &[String]) -> Result<(), &'static str> {
+        let fits =
+            list.len() <= MAX_ADDRESSES && list.iter().all(|it| it.len() <= MAX_ADDRESS_BYTES);
+        if fits { Ok(()) } else { Err("too many addresses, or too long ones") }
+    }
+
+    /// Writes the list, unless it exceeds the limits.
+    pub fn serialize<S: Serializer>(list: &[String], to: S) -> Result<S::Ok, S::Error> {
+        check(list).map_err(serde::ser::Error::custom)?;
+        list.serialize(to)
+    }
+
+    /// Reads the list, unless it exceeds the limits.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+        let list = Vec::deserialize(from)?;
+        check(&list).map_err(serde::de::Error::custom)?;
+        Ok(list)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(PartialEq, Debug, Serialize, Deserialize)]
+    struct Old {
+        shard: u32,
+    }
+
+    #[derive(PartialEq, Debug, Serialize, Deserialize)]
+    struct New {
+        #[serde(default)]
+        limit: u64,
+        shard: u32,
+    }
+
+    #[test]
+    fn a_field_can_be_added_while_the_earlier_release_runs() -> Result<(), CodecError> {
+        assert_eq!(decode(&encode(&New { limit: 9, shard: 1 })?), Ok(Old { shard: 1 }));
+        assert_eq!(decode(&encode(&Old { shard: 1 })?), Ok(New { limit: 0, shard: 1 }));
+        Ok(())
+    }
+
+    #[test]
+    fn a_large_value_is_compressed_and_no_request_can_be() -> Result<(), CodecError> {
+        let rows: Vec<_> = (0..10_000).map(|shard| Old { shard }).collect();
+        let compressed = encode_compressed(&rows)?;
+        assert!(compressed.len() < encode(&rows)?.len() / 2);
+        assert!(decode::<Vec<Old>>(&compressed).is_err());
+        assert_eq!(decode_compressed(&compressed), Ok(rows));
+        Ok(())
+    }
+
+    #[test]
+    fn a_length_that_the_bytes_do_not_back_allocates_nothing() {
+        for kind in [0x5b, 0x7b, 0x9b] {
+            let huge = [[VERSION, kind].as_slice(), &[0x7f; 8]].concat();
+            assert!(decode::<Bytes>(&huge).is_err() && decode::<Vec<String>>(&huge).is_err());
+        }
+    }
+}

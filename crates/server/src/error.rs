@@ -1,0 +1,239 @@
+//! Errors of the command line: one line with what happened, where, the likely cause, and what to
+//! do.
+//!
+//! Exit codes are 0, 1 (wrong or partial result), 2 (error) and 130 (interrupted). Clap words the
+//! errors of the command line itself (exit code 2).
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::{fmt, io};
+
+use outrigger_archive::ArchiveError;
+use outrigger_node::Error as LibraryError;
+use outrigger_wal::disk::lock::LockError;
+use outrigger_wal::{Lsn, ShardId};
+
+/// The result of a completed command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// Everything is as expected.
+    Good,
+    /// Something was not found, or is not sound.
+    Wrong,
+}
+
+impl Verdict {
+    /// Returns the exit code of the process.
+    pub fn exit_code(self) -> ExitCode {
+        match self {
+            Self::Good => ExitCode::SUCCESS,
+            Self::Wrong => ExitCode::from(1),
+        }
+    }
+
+    /// Returns `Good` if the condition holds.
+    pub const fn good_if(holds: bool) -> Self {
+        if holds { Self::Good } else { Self::Wrong }
+    }
+}
+
+/// The reason why a command ended early.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// A call of the library has failed.
+    #[error(transparent)]
+    Library(#[from] LibraryError),
+    /// The reader has closed our output. This has no message.
+    #[error("the output was closed")]
+    OutputClosed,
+    /// Standard output cannot be written.
+    #[error("standard output: cannot be written: {0}; check the free space of its disk")]
+    Output(io::Error),
+    /// Ctrl-C, or another signal that ends the process.
+    #[error("interrupted; {left}")]
+    Interrupted {
+        /// The remaining effects of the command.
+        left: String,
+    },
+    /// A file of rows is invalid.
+    #[error("{input}{}: {cause}", LineSuffix(*line))]
+    Rows {
+        /// The file.
+        input: String,
+        /// The line, counted from 1; 0 if the error has no line.
+        line: usize,
+        /// The problem, with advice.
+        cause: String,
+    },
+    /// The value of an option is invalid.
+    #[error("{option}: {cause}")]
+    Option {
+        /// The option, as it is typed.
+        option: &'static str,
+        /// The problem, with the expected value.
+        cause: String,
+    },
+    /// The requested position is before the start of the log.
+    #[error(
+        "{}: LSN {lsn} ({}) is before the start of the log: older log was recycled, and the log \
+         starts at {start} ({})",
+        dir.display(), lsn.0, start.0
+    )]
+    BelowStart {
+        /// The directory of the log.
+        dir: PathBuf,
+        /// The requested position.
+        lsn: Lsn,
+        /// The start of the log.
+        start: Lsn,
+    },
+    /// A log cannot be read or written.
+    #[error("{}: {error}", dir.display())]
+    Log {
+        /// The directory of the log.
+        dir: PathBuf,
+        /// The cause.
+        error: outrigger_wal::Error,
+    },
+    /// The cluster's file asks for an impossible layout.
+    #[error("{}: refused: {refusal}", path.display())]
+    Plan {
+        /// The cluster's file.
+        path: PathBuf,
+        /// The cause.
+        refusal: Box<outrigger_cluster::placement::PlacementError>,
+    },
+    /// The coordinator or a primary refused a request.
+    #[error("content {shard}: refused: {text}")]
+    Refused {
+        /// The shard that was asked for.
+        shard: ShardId,
+        /// The reason, as the peer gave it.
+        text: String,
+    },
+    /// No primary answered a request for rows in time.
+    #[error("no primary answered: {text}; see `outrigger state`")]
+    Unavailable {
+        /// The reason.
+        text: String,
+    },
+    /// No coordinator serves; the text says why, and what to do.
+    #[error("no coordinator: {0}")]
+    NoCoordinator(String),
+    /// A command achieved only a part of what was requested.
+    #[error("{0}")]
+    Partial(String),
+}
+
+/// Displays as `: line N`, or as nothing for line 0.
+struct LineSuffix(usize);
+
+impl fmt::Display for LineSuffix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0 == 0 { Ok(()) } else { write!(f, ": line {}", self.0) }
+    }
+}
+
+impl Error {
+    #[doc(hidden)]
+    pub fn file(what: &str, path: &Path, cause: io::Error) -> Self {
+        LibraryError::file(what, path, cause).into()
+    }
+
+    #[doc(hidden)]
+    pub fn at(dir: impl AsRef<Path>, error: impl Into<LibraryError>) -> Self {
+        LibraryError::at(dir, error).into()
+    }
+
+    #[doc(hidden)]
+    pub fn path(path: impl AsRef<Path>, cause: impl fmt::Display, advice: &str) -> Self {
+        LibraryError::path(path, cause, advice).into()
+    }
+
+    #[doc(hidden)]
+    pub fn system(what: &str, cause: impl fmt::Display, advice: &str) -> Self {
+        LibraryError::system(what, cause, advice).into()
+    }
+
+    #[doc(hidden)]
+    pub fn peer(
+        address: impl fmt::Display,
+        what: &str,
+        cause: impl fmt::Display,
+        advice: &str,
+    ) -> Self {
+        LibraryError::peer(address, what, cause, advice).into()
+    }
+
+    #[doc(hidden)]
+    pub fn config(path: impl AsRef<Path>, line: usize, cause: impl fmt::Display) -> Self {
+        LibraryError::config(path, line, cause).into()
+    }
+
+    #[doc(hidden)]
+    pub fn refused(reason: impl fmt::Display) -> Self {
+        LibraryError::refused(reason).into()
+    }
+
+    /// Creates the error for the log in `dir`.
+    pub fn log(dir: &Path, error: outrigger_wal::Error) -> Self {
+        use outrigger_wal::Error as Wal;
+        let dir = dir.to_owned();
+        match error {
+            Wal::Recycled { lsn, start } => Self::BelowStart { dir, lsn, start },
+            Wal::NoLog { .. } => {
+                Self::path(dir, "holds no log", "give a data directory, or its subdirectory wal/")
+            }
+            error => Self::Log { dir, error },
+        }
+    }
+
+    /// Returns the message to print, or `None` if nobody reads it.
+    pub fn message(&self) -> Option<String> {
+        // The cause may have several lines.
+        (!matches!(self, Self::OutputClosed)).then(|| {
+            let text = self.to_string();
+            text.lines()
+                .map(str::trim)
+                .filter(|line| !line.is_empty())
+                .collect::<Vec<_>>()
+                .join("; ")
+        })
+    }
+
+    /// Returns the exit code of the process.
+    pub fn exit_code(&self) -> ExitCode {
+        match self {
+            Self::OutputClosed => ExitCode::SUCCESS,
+            Self::Interrupted { .. } => ExitCode::from(130),
+            Self::Partial(_) => ExitCode::from(1),
+            Self::Log { error, .. } if error.is_corruption() => ExitCode::from(1),
+            _ => ExitCode::from(2),
+        }
+    }
+}
+
+impl From<LockError> for Error {
+    fn from(error: LockError) -> Self {
+        Self::Library(error.into())
+    }
+}
+
+impl From<ArchiveError> for Error {
+    fn from(error: ArchiveError) -> Self {
+        Self::Library(error.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_one_line_whatever_its_cause_holds() {
+        let error = Error::config("a.toml", 3, "bad\n  |\n3 | x\n");
+        assert_eq!(error.message().unwrap(), "a.toml: line 3: bad; |; 3 | x");
+        assert!(Error::OutputClosed.message().is_none());
+    }
+}
