@@ -20,12 +20,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use outrigger::engine::replica::config::register::first_config;
-use outrigger::engine::replica::store::Rows;
-use outrigger::engine::replica::store::kv::{ClientId, Op, Write};
 use outrigger::replica::{ConfigSink, ConfigStore, ConfigVersion, Identity, ShardConfig};
 use outrigger::wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId, Wal, WalOptions};
 use outrigger::{Replica, ReplicaOptions};
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
+use outrigger_kv::store::{ClientId, Op, Rows, Write};
 
 type Failure = Box<dyn Error + Send + Sync>;
 

@@ -57,10 +57,9 @@ pub mod archive {
 pub mod store {
     pub use outrigger_node::state_machine::Pairs;
     pub use outrigger_replica::store::files::{FileChunk, FileSource, StoreFile, StoreFiles};
-    pub use outrigger_replica::store::memory::MemoryStore;
     pub use outrigger_replica::store::{
-        KeyRange, Pair, Partition, Rows, RunError, Snapshot, StateHash, StoreError, kv,
-        parallel_apply, run, take_rows,
+        KeyRange, Pair, PairStore, Partition, RunError, Snapshot, StateHash, StoreError,
+        parallel_apply, run,
     };
     pub use outrigger_wal::disk::plain::{free_bytes, make_dir};
 }

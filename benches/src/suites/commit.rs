@@ -8,10 +8,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use outrigger_kv::store::{ClientId, Op, Write};
 use outrigger_node::config::{self, InstanceConfig};
 use outrigger_node::process;
 use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::kv::{ClientId, Op, Write};
 use outrigger_server::launcher::{ChildProcess, MemorySampler};
 use outrigger_server::{Error, Verdict};
 

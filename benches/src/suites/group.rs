@@ -10,13 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use outrigger_kv::store::{ClientId, MemoryStore, Op, Write};
 use outrigger_node::group::{Node, NodeConfig, NodeStatus};
 use outrigger_node::process;
 use outrigger_node::state_machine::StateMachine;
 use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::Replica;
-use outrigger_replica::store::kv::{ClientId, Op, Write};
-use outrigger_replica::store::memory::MemoryStore;
 use outrigger_server::launcher::ChildProcess;
 use outrigger_server::output::announce;
 use outrigger_server::{Error, Verdict};

@@ -1,4 +1,4 @@
-//! The follower of a key-value shard at a second site: it repeats the archived log in its own.
+//! The follower of a shard at a second site: it repeats the archived log in its own.
 //!
 //! The primary appends each batch of the source together with its LSN there ([`FollowMark`]). So
 //! each batch takes effect exactly once, also across failovers, and mirrors need nothing special.
@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_replica::runtime::{PendingCommit, ReadLevel, ReadToken, Replica};
-use outrigger_replica::store::StateStore;
-use outrigger_replica::store::kv::FollowMark;
+use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::format::{Block, RecordFlag};
 use outrigger_wal::{ClusterId, Epoch};
 use parking_lot::{Condvar, Mutex};
@@ -29,6 +28,35 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Log that is appended before its commit is awaited, in bytes.
 const WINDOW_BYTES: u64 = 2 << 20;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A number that a following shard keeps in its replicated state. It only grows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FollowMark {
+    /// [`Self::FOLLOWING`] or [`Self::PROMOTED`].
+    Stage,
+    /// The LSN of the source up to which the shard has its records.
+    Lsn,
+    /// The time up to which the shard has all commits of the source, in microseconds UTC.
+    Time,
+}
+
+impl FollowMark {
+    /// The stage in which clients cannot write.
+    pub const FOLLOWING: u64 = 1;
+    /// The last stage.
+    pub const PROMOTED: u64 = 2;
+}
+
+/// How an application's store keeps [`FollowMark`]s. Each cluster has marks of its own, so that a
+/// restored cluster ignores those of its source.
+#[derive(Clone, Copy, Debug)]
+pub struct MarkCodec {
+    /// Returns the record that raises a mark to a value. It is appended to batches of the source,
+    /// and must not change their effect.
+    pub record: fn(FollowMark, ClusterId, u64) -> Bytes,
+    /// Returns the value of a mark; 0 if it was never set.
+    pub read: fn(FollowMark, ClusterId, &dyn StateStore) -> std::result::Result<u64, StoreError>,
+}
 
 /// The history that a second site was restored from, and follows.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -50,13 +78,13 @@ impl FollowSource {
 
     /// Returns the records that make a restored store follow from this LSN and time on.
     #[must_use]
-    pub fn first_records(cluster: ClusterId, lsn: u64, time: Time) -> Vec<Bytes> {
+    pub fn first_records(codec: MarkCodec, cluster: ClusterId, lsn: u64, time: Time) -> Vec<Bytes> {
         let marks = [
             (FollowMark::Stage, FollowMark::FOLLOWING),
             (FollowMark::Lsn, lsn),
             (FollowMark::Time, time.0),
         ];
-        marks.map(|(mark, value)| mark.record(cluster, value)).into()
+        marks.map(|(mark, value)| (codec.record)(mark, cluster, value)).into()
     }
 }
 
@@ -108,6 +136,7 @@ impl Follower {
     pub fn start(
         replica: &Replica,
         store: Arc<dyn StateStore>,
+        marks: MarkCodec,
         archive: Archive,
         source: FollowSource,
         mode: FollowMode,
@@ -116,6 +145,7 @@ impl Follower {
         let task = Task {
             replica: replica.clone(),
             store,
+            marks,
             archive: archive.clone(),
             source,
             mode,
@@ -144,6 +174,7 @@ impl Drop for Follower {
 struct Task {
     replica: Replica,
     store: Arc<dyn StateStore>,
+    marks: MarkCodec,
     archive: Archive,
     source: FollowSource,
     mode: FollowMode,
@@ -190,7 +221,8 @@ impl Task {
             // ORDER: all that earlier followers have appended is applied before the marks are read.
             self.append(&mut new, &[], FollowMark::Time, 0)?;
             self.wait_applied(&mut new)?;
-            let read = |mark: FollowMark| mark.read(self.replica.identity().cluster, &*self.store);
+            let read =
+                |mark| (self.marks.read)(mark, self.replica.identity().cluster, &*self.store);
             *cursor = Cursor {
                 lsn: read(FollowMark::Lsn)?,
                 time: Time(read(FollowMark::Time)?),
@@ -270,7 +302,7 @@ impl Task {
         mark: FollowMark,
         value: u64,
     ) -> Result<()> {
-        let mark = mark.record(self.replica.identity().cluster, value);
+        let mark = (self.marks.record)(mark, self.replica.identity().cluster, value);
         let appended = self.replica.append_batch_in(cursor.epoch, &[batch, &[&mark]].concat());
         cursor.pending.push(appended.map_err(ArchiveError::local)?);
         Ok(())

@@ -55,7 +55,7 @@ pub use archive::{Archive, Rule};
 pub use archiver::{ArchiveStatus, Archiver};
 pub use cluster_manifest::{Cut, Layout, RestorePoint, RowMap};
 pub use error::ArchiveError;
-pub use follower::{FollowMode, FollowSource, FollowStatus, Follower};
+pub use follower::{FollowMark, FollowMode, FollowSource, FollowStatus, Follower, MarkCodec};
 pub use inventory::{Inventory, Plan, ShardPlan, ShardSummary};
 pub use maintenance::Maintenance;
 pub use objects::{Condition, Objects, Version};

@@ -6,18 +6,16 @@ use std::time::Duration;
 
 use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::{Replica, ReplicaError};
-use outrigger_replica::store::kv::{ClientId, Op, Write};
-use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::PairStore;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn open(cluster: &LocalCluster, dir: &Path) -> Result<Replica, ReplicaError> {
-    cluster.open(dir, Arc::new(MemoryStore::default()))
+    cluster.open(dir, Arc::new(PairStore::default()))
 }
 
 fn commit(replica: &Replica) {
-    let op = Op::Put { key: "key".into(), value: "value".into() };
-    let record = Write { client: ClientId::NONE, sequence: 0, op }.encode().unwrap();
+    let record = PairStore::record("key", "value");
     assert!(replica.append(&record).unwrap().wait().is_committed());
 }
 

@@ -28,7 +28,6 @@ use bytes::Bytes;
 use outrigger::SyncLevel;
 use outrigger::replica::ReadToken;
 use outrigger::rpc::{PendingResponse, RpcConnection, RpcError, Service, Tls};
-use outrigger::store::kv::{ClientId, Write};
 use outrigger::wal::{Epoch, Lsn, record_frame_bytes};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -38,6 +37,7 @@ use super::connector::{Connector, Route};
 use super::protocol::{
     Answer, BucketOwners, Change, CommitPosition, ReadConsistency, Request, Token,
 };
+use crate::store::{ClientId, Write};
 
 /// Maximum distance between the oldest undecided write and the newest. The store remembers this
 /// many writes per client.

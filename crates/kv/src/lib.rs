@@ -2,6 +2,7 @@
 //! instance, the router in front of all shards, and a client that follows failovers.
 //!
 //! # Layout
+//! - [`store`]: the data model, which both stores share
 //! - [`lsm`]: the store of an instance, an LSM tree on disk
 //! - [`protocol`]: requests, answers and their encoding
 //! - `service`: answers requests in an instance
@@ -29,6 +30,7 @@ mod range_reads;
 mod router;
 mod routes;
 mod service;
+pub mod store;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,10 +41,11 @@ use outrigger::StateStore;
 use outrigger::cluster::{
     Application, ClientRouter, InstanceConfig, OpenStore, PartitionMapWriter, RoutingTable,
 };
-use outrigger::store::{Rows, StoreError};
+use outrigger::store::StoreError;
 use router::{Router, RouterOptions, RouterRequests};
 use routes::RouteReceiver;
 use service::Service;
+use store::Rows;
 use tokio::sync::watch;
 
 fn store_options(config: &InstanceConfig) -> LsmOptions {
@@ -60,7 +63,7 @@ fn store_options(config: &InstanceConfig) -> LsmOptions {
 pub fn open_application(folder: &Path, config: &InstanceConfig) -> Result<Application, StoreError> {
     let store = Arc::new(LsmStore::open(folder, store_options(config))?);
     let requests = Service::new(Arc::clone(&store) as Arc<dyn Rows>);
-    Ok(Application { store, requests })
+    Ok(Application { store, requests, follow_marks: Some(store::FOLLOW_MARKS) })
 }
 
 /// Returns a function that opens the store of an instance with this configuration.

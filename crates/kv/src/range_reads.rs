@@ -7,8 +7,9 @@
 use std::sync::Arc;
 
 use crate::buckets::Bucket;
+use crate::store::Rows;
 use bytes::Bytes;
-use outrigger::store::{Rows, StoreError};
+use outrigger::store::StoreError;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
@@ -146,9 +147,8 @@ fn count(
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use outrigger::store::kv::{BucketOwnership, ClientId, WriteStatus};
-
     use super::*;
+    use crate::store::{BucketOwnership, ClientId, WriteStatus};
 
     /// Rows without an end: each scan finds another one.
     #[derive(Default)]

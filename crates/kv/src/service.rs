@@ -21,8 +21,6 @@ use bytes::Bytes;
 use outrigger::cluster::ApplicationRequests;
 use outrigger::replica::{ClientHandle, RequestHandler, Role, Status as ReplicaStatus};
 use outrigger::rpc::{Service as ServiceNumber, Services};
-use outrigger::store::Rows;
-use outrigger::store::kv::{ClientId, FollowMark, Op, OwnershipVersion, Write, WriteStatus};
 use outrigger::wal::{Lsn, record_frame_bytes};
 use outrigger::{CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, SyncLevel};
 use tokio::time::{Instant, sleep, timeout};
@@ -34,6 +32,7 @@ use super::protocol::{
     Answer, Change, CommitPosition, MAX_BODY_BYTES, ReplicaJoin, Request, Status, Truncation,
 };
 use super::range_reads::{RangeRead, RangeReads};
+use crate::store::{ClientId, Op, OwnershipVersion, Rows, Write, WriteStatus, is_following};
 
 /// A client with more unread answer bytes than this is told to retry.
 const MAX_QUEUED_BYTES: u64 = 256 << 10;
@@ -144,7 +143,7 @@ impl Service {
             return Err("this client id is reserved; draw a random one".to_owned());
         }
         if !self.is_independent.load(Ordering::Relaxed) {
-            if FollowMark::is_following(replica.identity().cluster, &*self.rows) {
+            if is_following(replica.identity().cluster, &*self.rows) {
                 let text = "this cluster follows an archive, and is read-only until `outrigger backup promote`";
                 return Err(text.to_owned());
             }
@@ -550,8 +549,7 @@ fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
 mod tests {
     use outrigger::replica::ClientService;
     use outrigger::rpc::{PendingResponse, RpcConnection, RpcTarget};
-    use outrigger::store::kv::BucketOwnership;
-    use outrigger::store::{MemoryStore, StoreError};
+    use outrigger::store::StoreError;
     use outrigger::wal::{ClusterId, InstanceId, MIN_SEGMENT_BYTES, ShardId};
     use outrigger::{LocalCluster, StateStore};
     use parking_lot::Mutex;
@@ -560,6 +558,7 @@ mod tests {
     use super::super::admission::MAX_PER_CONNECTION;
     use super::super::protocol::{BucketSet, ReadConsistency};
     use super::*;
+    use crate::store::{BucketOwnership, MemoryStore};
 
     /// Longer than any operation that completes.
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use outrigger_archive::MarkCodec;
 use outrigger_net::rpc::Services;
 use outrigger_net::transport::tls::Tls;
 use outrigger_replica::runtime::Replica;
@@ -23,6 +24,8 @@ pub struct Application {
     pub store: Arc<dyn StateStore>,
     /// Answers the requests of clients.
     pub requests: Arc<dyn ApplicationRequests>,
+    /// Without it, the instance cannot be part of a second site.
+    pub follow_marks: Option<MarkCodec>,
 }
 
 /// Answers the requests of an instance's clients.

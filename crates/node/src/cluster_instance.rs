@@ -235,8 +235,12 @@ impl Arguments {
     ) -> Result<Stop, Error> {
         self.die_with.map_or(Ok(()), signals::die_with)?;
         if self.restores {
-            return restore::run(&self.config, &|folder| Ok(Arc::new(S::open_store(folder)?)))
-                .map(|()| Stop::Terminated);
+            return restore::run(
+                &self.config,
+                &|folder| Ok(Arc::new(S::open_store(folder)?)),
+                None,
+            )
+            .map(|()| Stop::Terminated);
         }
         let config: InstanceConfig = config::read(&self.config)?;
         if self.rebuilds {
@@ -246,7 +250,7 @@ impl Arguments {
         let open = |folder: &Path, _: &InstanceConfig| {
             let store = Arc::new(S::open_store(folder)?);
             let requests = Requests { store: Arc::clone(&store), serve: Arc::clone(&serve) };
-            Ok(Application { store, requests: Arc::new(requests) })
+            Ok(Application { store, requests: Arc::new(requests), follow_marks: None })
         };
         let mode = if self.init { StartMode::Init } else { StartMode::Existing };
         instance::run((&config, &self.config), mode, None, (&open, |_| {}))

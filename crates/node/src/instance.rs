@@ -220,7 +220,7 @@ fn open(
     let (age, read) = (Some(disk_probe.age()), Arc::clone(&progress));
     let heartbeat = HeartbeatResponder::start(listen, identity, incarnation, age, read, keys)?;
     let folder = dir.join("store");
-    let Application { store, requests } =
+    let Application { store, requests, follow_marks } =
         open_application(&folder, config).map_err(|error| Error::at(folder, error))?;
     let store_corruption = store_check::check_before_open(dir, &*store);
     let coordinator =
@@ -272,7 +272,8 @@ fn open(
     let repair_worker = RepairWorker::start(&replica, config.scrub_bytes_per_second, tls)?;
     let store_check =
         StoreCheck::start(dir, &replica, Arc::clone(&store), config.scrub_bytes_per_second)?;
-    let archive = InstanceArchive::start(dir, &replica, Arc::clone(&store), archive_settings);
+    let archive =
+        InstanceArchive::start(dir, &replica, Arc::clone(&store), follow_marks, archive_settings);
     archive_slot.get_or_init(|| Arc::downgrade(&archive));
     let backup_thread = dispatcher.start_backups(
         &replica,

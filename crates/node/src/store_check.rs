@@ -125,8 +125,7 @@ impl StoreCheck {
 mod tests {
     use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
     use outrigger_replica::control::Identity;
-    use outrigger_replica::store::memory::MemoryStore;
-    use outrigger_replica::store::{KeyRange, Pair, Snapshot};
+    use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot};
     use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
     use outrigger_wal::disk::{DiskExt, FileId};
     use outrigger_wal::format::Record;
@@ -158,7 +157,7 @@ mod tests {
         }
 
         fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
-            MemoryStore::default().snapshot(range)
+            PairStore::default().snapshot(range)
         }
 
         fn restore(

@@ -2,14 +2,12 @@
 //!
 //! A [`StoreFactory`] creates stores, and reopens them after a clean close or a crash. [`run`] puts
 //! them through all [`checks`], and reports which ones failed and why. Except for the interleaving
-//! of readers, the suite is deterministic. Each check uses new stores. The checks of rows and named
-//! writes run if the factory provides [`TestStore::rows`].
+//! of readers, the suite is deterministic. Each check uses new stores.
 //!
 //! For a store on disk, [`StoreFactory::crash`] should lose what was not synced. At the least it
 //! must drop the store without closing it.
 
 mod durability;
-mod rows;
 mod state;
 mod test_log;
 
@@ -19,8 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::store::files::StoreFiles;
-use crate::store::kv::{ClientId, Op, Write};
-use crate::store::{Rows, StateStore, StoreError};
+use crate::store::{StateStore, StoreError};
 
 /// A store under test.
 #[derive(Clone)]
@@ -29,8 +26,6 @@ pub struct TestStore {
     pub id: u64,
     /// The store.
     pub state: Arc<dyn StateStore>,
-    /// The rows of the same store, if it is a key-value store.
-    pub rows: Option<Arc<dyn Rows>>,
 }
 
 /// Creates and reopens stores. Several of them may be in use at the same time.
@@ -62,15 +57,8 @@ pub trait StoreFactory {
         Err(StoreError::Other { cause: "the factory does not implement `open_files`".to_owned() })
     }
 
-    /// Returns the body of a record that sets the key with number `key` to `value`. The default is
-    /// a put without a name. A store with records of its own must override it.
-    fn body(&self, key: u64, value: u64) -> Bytes {
-        let op = Op::Put {
-            key: Bytes::copy_from_slice(&key.to_be_bytes()),
-            value: Bytes::copy_from_slice(&value.to_be_bytes()),
-        };
-        Write { client: ClientId::NONE, sequence: 0, op }.encode().unwrap_or_default()
-    }
+    /// Returns the body of a record that sets the key with number `key` to `value`.
+    fn body(&self, key: u64, value: u64) -> Bytes;
 }
 
 /// Description of a failed check.
@@ -120,7 +108,6 @@ type Run = fn(&mut dyn StoreFactory) -> Result<(), Failure>;
 #[derive(Clone, Copy)]
 pub struct Check {
     name: &'static str,
-    needs_rows: bool,
     run: Run,
 }
 
@@ -129,12 +116,6 @@ impl Check {
     #[must_use]
     pub const fn name(&self) -> &'static str {
         self.name
-    }
-
-    /// Returns whether the check needs rows or named writes.
-    #[must_use]
-    pub const fn needs_rows(&self) -> bool {
-        self.needs_rows
     }
 
     /// Runs the check on stores of this factory.
@@ -149,10 +130,7 @@ impl Check {
 /// Returns all checks, in the order in which they run.
 #[must_use]
 pub fn checks() -> Vec<Check> {
-    let of = |needs_rows, list: &[(&'static str, Run)]| -> Vec<Check> {
-        list.iter().map(|&(name, run)| Check { name, needs_rows, run }).collect()
-    };
-    [of(false, state::CHECKS), of(false, durability::CHECKS), of(true, rows::CHECKS)].concat()
+    state::CHECKS.iter().chain(durability::CHECKS).map(|&(name, run)| Check { name, run }).collect()
 }
 
 /// The result of the suite.
@@ -160,8 +138,6 @@ pub fn checks() -> Vec<Check> {
 pub struct Report {
     /// Names of the passed checks.
     pub passed: Vec<&'static str>,
-    /// The checks that do not apply to the store, because it has no rows.
-    pub skipped: Vec<&'static str>,
     /// The checks that failed, and why.
     pub failed: Vec<(&'static str, Failure)>,
 }
@@ -176,8 +152,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (passed, skipped) = (self.passed.len(), self.skipped.len());
-        write!(f, "{passed} checks passed, {skipped} skipped, {} failed", self.failed.len())?;
+        write!(f, "{} checks passed, {} failed", self.passed.len(), self.failed.len())?;
         for (name, failure) in &self.failed {
             write!(f, "\n{name}: {failure}")?;
         }
@@ -188,12 +163,7 @@ impl fmt::Display for Report {
 /// Runs all checks on stores of this factory.
 pub fn run(factory: &mut dyn StoreFactory) -> Report {
     let mut report = Report::default();
-    let has_rows = factory.create().is_ok_and(|subject| subject.rows.is_some());
     for check in checks() {
-        if check.needs_rows && !has_rows {
-            report.skipped.push(check.name);
-            continue;
-        }
         match check.run(factory) {
             Ok(()) => report.passed.push(check.name),
             Err(failure) => report.failed.push((check.name, failure)),

@@ -8,9 +8,7 @@ use outrigger_replica::compare::protocol::{CompareRequest, CompareResponse};
 use outrigger_replica::compare::{
     CompareServer, Comparison, ComparisonReport, Difference, NextAction,
 };
-use outrigger_replica::store::kv::SessionLimits;
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_replica::store::{KeyRange, PairStore, StateStore};
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
 use outrigger_wal::format::Block;
@@ -22,7 +20,7 @@ use crate::rebuild_support::{Primary, SEGMENT, apply};
 /// Another replica with the same log and state, which continues in an epoch of its own.
 fn twin(primary: &mut Primary, epoch: u64) -> Primary {
     let disk = replica_of(&mut primary.disk);
-    let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+    let store = Arc::new(PairStore::default());
     primary.blocks.iter().for_each(|block| apply(&*store, block));
     let mut twin = Primary::open(disk, store, epoch);
     twin.blocks.splice(0..0, primary.blocks.iter().cloned());
@@ -161,7 +159,7 @@ fn a_differing_row_is_named_when_the_logs_are_equal() {
     let mut common = filled();
     let (mut one, mut other) = (twin(&mut common, 2), twin(&mut common, 2));
     let end = other.store.applied();
-    let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+    let store = Arc::new(PairStore::default());
     let pairs = other.store.snapshot(&KeyRange::all()).unwrap();
     let mut pairs = pairs.map(|pair| {
         pair.map(|(key, value)| match key.ends_with(b"row-00031") {
@@ -176,5 +174,5 @@ fn a_differing_row_is_named_when_the_logs_are_equal() {
         panic!("{report:?}")
     };
     let words = difference.describe(["the primary", "the mirror"]);
-    assert!(words.contains("the row \"row-00031\" has a different value on each"), "{words}");
+    assert!(words.contains("the key \"row-00031\" has a different value on each"), "{words}");
 }

@@ -8,17 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, StoreFactory, TestStore};
 use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::kv::{
-    self, BucketOwnership, ClientId, Op, SessionLimits, Write, WriteStatus,
+use outrigger_replica::store::{
+    KeyRange, Pair, PairStore, Partition, Snapshot, StateStore, StoreError,
 };
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{KeyRange, Pair, Partition, Rows, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
-use parking_lot::Mutex;
-
-use crate::store_support;
-use crate::store_support::put;
 
 /// Faults of a store, each with the check that must detect it.
 const FAULTS: &[(Fault, &str)] = &[
@@ -38,19 +32,11 @@ const FAULTS: &[(Fault, &str)] = &[
     (Fault::RestoresAllButOne, "a_restored_store_equals_the_one_that_was_exported"),
     (Fault::KeepsHalfARestore, "an_interrupted_restore_leaves_nothing"),
     (Fault::ChangesExportedFiles, "exported_files_open_elsewhere_as_the_same_state"),
-    (Fault::HidesEmptyRows, "rows_are_read_as_they_were_written"),
-    (Fault::ScansFromBehind, "scans_page_through_all_rows_in_order"),
-    (Fault::ForgetsNames, "a_named_write_takes_effect_at_most_once"),
-    (Fault::IgnoresSettling, "a_settled_write_never_takes_effect"),
-    (Fault::SettlesAnything, "settling_does_not_undo_what_was_applied"),
-    (Fault::SplitsBatches, "a_batch_takes_effect_whole_or_not_at_all"),
-    (Fault::ForgetsOutcomesInACrash, "outcomes_survive_crashes_and_restores"),
-    (Fault::CallsTooOldUnknown, "outcomes_beyond_the_window_are_in_doubt"),
-    (Fault::Forgives, "errors_are_sticky_and_reading_goes_on"),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
+    None,
     SwapsNeighbours,
     ShowsHalfABatch,
     MixesThreads,
@@ -65,39 +51,28 @@ enum Fault {
     RestoresAllButOne,
     KeepsHalfARestore,
     ChangesExportedFiles,
-    HidesEmptyRows,
-    ScansFromBehind,
-    ForgetsNames,
-    IgnoresSettling,
-    SettlesAnything,
-    SplitsBatches,
-    ForgetsOutcomesInACrash,
-    CallsTooOldUnknown,
-    Forgives,
 }
 
 struct BrokenStore {
     fault: Fault,
-    inner: Arc<MemoryStore>,
+    inner: Arc<PairStore>,
     /// Always one record behind.
-    lagging: MemoryStore,
-    settled: Mutex<BTreeMap<(ClientId, u64), Lsn>>,
+    lagging: PairStore,
     runs: AtomicU64,
 }
 
 impl BrokenStore {
-    fn new(fault: Fault, inner: MemoryStore) -> Self {
+    fn new(fault: Fault, inner: PairStore) -> Self {
         Self {
             fault,
             inner: Arc::new(inner),
-            lagging: MemoryStore::default(),
-            settled: Mutex::default(),
+            lagging: PairStore::default(),
             runs: AtomicU64::new(0),
         }
     }
 
     /// Returns the run as this store applies it.
-    fn garble(&self, run: &[Record]) -> Result<Vec<Record>, StoreError> {
+    fn garble(&self, run: &[Record]) -> Vec<Record> {
         let mut run = run.to_vec();
         match self.fault {
             Fault::SwapsNeighbours => {
@@ -116,39 +91,12 @@ impl BrokenStore {
             Fault::CountsRuns => {
                 let count = self.runs.fetch_add(1, Ordering::Relaxed).to_string();
                 if let Some(last) = run.last_mut() {
-                    last.body = put(Bytes::from_static(b"runs"), count);
-                }
-            }
-            Fault::SplitsBatches => {
-                run.iter_mut().for_each(|record| record.flag = RecordFlag::Record);
-            }
-            Fault::ForgetsNames | Fault::IgnoresSettling | Fault::SettlesAnything => {
-                run.iter_mut().for_each(|record| self.rename(record));
-            }
-            Fault::Forgives => {
-                for record in &run {
-                    Write::decode(&record.body)
-                        .map_err(|cause| StoreError::InvalidRecord { lsn: record.lsn, cause })?;
+                    last.body = PairStore::record("runs", count);
                 }
             }
             _ => {}
         }
-        Ok(run)
-    }
-
-    fn rename(&self, record: &mut Record) {
-        let Ok(mut write) = Write::decode(&record.body) else {
-            return;
-        };
-        match self.fault {
-            Fault::ForgetsNames if write.op != Op::Settle => write.client = ClientId::NONE,
-            Fault::IgnoresSettling if write.op == Op::Settle => write.client = ClientId(1),
-            Fault::SettlesAnything if write.op == Op::Settle => {
-                self.settled.lock().insert((write.client, write.sequence), record.end);
-            }
-            _ => {}
-        }
-        record.body = write.encode().unwrap_or_default();
+        run
     }
 }
 
@@ -158,7 +106,7 @@ impl StateStore for BrokenStore {
     }
 
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
-        let mut run = self.garble(run)?;
+        let mut run = self.garble(run);
         let applied = self.inner.apply(&run);
         run.pop();
         if let Some(last) = run.last_mut() {
@@ -241,56 +189,27 @@ impl StateStore for BrokenStore {
     }
 }
 
-impl Rows for BrokenStore {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let value = self.inner.get(key)?;
-        Ok(value.filter(|value| self.fault != Fault::HidesEmptyRows || !value.is_empty()))
-    }
-
-    fn scan(&self, from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let mut from = from.to_vec();
-        if self.fault == Fault::ScansFromBehind {
-            from.push(0);
-        }
-        self.inner.scan(&from, limit)
-    }
-
-    fn count(&self) -> Result<u64, StoreError> {
-        self.inner.count()
-    }
-
-    fn write_status(&self, client: ClientId, sequence: u64) -> WriteStatus {
-        if let Some(end) = self.settled.lock().get(&(client, sequence)) {
-            return WriteStatus::Refused { end: *end };
-        }
-        match self.inner.write_status(client, sequence) {
-            WriteStatus::TooOld if self.fault == Fault::CallsTooOldUnknown => WriteStatus::Unknown,
-            outcome => outcome,
-        }
-    }
-
-    fn bucket_ownership(&self) -> &BucketOwnership {
-        self.inner.bucket_ownership()
-    }
-}
-
 struct BrokenFactory {
     fault: Fault,
     stores: BTreeMap<u64, Arc<BrokenStore>>,
 }
 
 impl BrokenFactory {
-    fn hand_out(&mut self, id: u64, inner: MemoryStore) -> TestStore {
+    fn hand_out(&mut self, id: u64, inner: PairStore) -> TestStore {
         let store = Arc::new(BrokenStore::new(self.fault, inner));
         self.stores.insert(id, Arc::clone(&store));
-        TestStore { id, state: store.clone(), rows: Some(store) }
+        TestStore { id, state: store }
     }
 }
 
 impl StoreFactory for BrokenFactory {
+    fn body(&self, key: u64, value: u64) -> Bytes {
+        PairStore::record(key.to_be_bytes(), value.to_be_bytes())
+    }
+
     fn create(&mut self) -> Result<TestStore, StoreError> {
         let id = self.stores.len() as u64;
-        Ok(self.hand_out(id, MemoryStore::new(SessionLimits::default())))
+        Ok(self.hand_out(id, PairStore::default()))
     }
 
     fn reopen(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
@@ -300,16 +219,11 @@ impl StoreFactory for BrokenFactory {
     fn crash(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
         let before = Arc::clone(&self.stores[&subject.id].inner);
         let found = match self.fault {
-            Fault::LosesTheCheckpoint => MemoryStore::default(),
+            Fault::LosesTheCheckpoint => PairStore::default(),
             Fault::KeepsWhatWasNotDurable => {
-                let found = MemoryStore::default();
+                let found = PairStore::default();
                 let mut pairs = before.snapshot(&KeyRange::all())?;
                 found.restore(before.checkpointed(), &mut pairs)?;
-                found
-            }
-            Fault::ForgetsOutcomesInACrash => {
-                let (kept, found) = (before.after_crash(), MemoryStore::default());
-                found.restore(kept.applied(), &mut kept.snapshot(&kv::row_range())?)?;
                 found
             }
             _ => before.after_crash(),
@@ -319,7 +233,7 @@ impl StoreFactory for BrokenFactory {
 
     /// The files contain the state that the store has by now, instead of the exported one.
     fn open_files(&mut self, files: StoreFiles) -> Result<TestStore, StoreError> {
-        let (id, found) = (self.stores.len() as u64, MemoryStore::default());
+        let (id, found) = (self.stores.len() as u64, PairStore::default());
         let exporter = &self.stores[&(id - 1)].inner;
         found.restore(files.at(), &mut exporter.snapshot(&KeyRange::all())?)?;
         Ok(self.hand_out(id, found))
@@ -340,21 +254,8 @@ fn every_check_finds_a_store_that_breaks_its_promise() {
 }
 
 #[test]
-fn a_store_without_rows_is_checked_for_all_the_rest() {
-    struct RowLess(store_support::Memory);
-    impl StoreFactory for RowLess {
-        fn create(&mut self) -> Result<TestStore, StoreError> {
-            Ok(TestStore { rows: None, ..self.0.create()? })
-        }
-        fn reopen(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
-            Ok(TestStore { rows: None, ..self.0.reopen(subject)? })
-        }
-        fn crash(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
-            Ok(TestStore { rows: None, ..self.0.crash(subject)? })
-        }
-    }
-    let report = conformance::run(&mut RowLess(store_support::Memory::default()));
+fn the_store_of_pairs_conforms() {
+    let report =
+        conformance::run(&mut BrokenFactory { fault: Fault::None, stores: BTreeMap::new() });
     assert!(report.is_conformant(), "{report}");
-    assert_eq!(report.skipped.len(), 9, "{report}");
-    assert_eq!(report.passed.len(), 15, "{report}");
 }

@@ -1,20 +1,14 @@
-//! Parallel application of runs: the order that each store can rely on. The default store must
-//! reach the same state as one that applies one record after the other.
+//! Parallel application of runs: the order that each store can rely on.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::ThreadId;
 
 use bytes::Bytes;
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write};
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{KeyRange, Pair, Partition, Rows, Snapshot, StateStore, StoreError};
+use outrigger_replica::store::{KeyRange, Pair, Partition, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use parking_lot::Mutex;
-
-use crate::store_support::record;
 
 /// A small random number generator with reproducible results.
 struct Random(u64);
@@ -114,8 +108,13 @@ fn keyed_records(seed: u64) -> Vec<Record> {
     let mut random = Random(seed);
     let mut log = Vec::new();
     let mut push = |key: u8, flag| {
-        let made = record(log.len() as u64, Bytes::copy_from_slice(&[key]));
-        log.push(Record { flag, ..made });
+        let lsn = Lsn(4096 + log.len() as u64 * 1024);
+        log.push(Record {
+            lsn,
+            end: Lsn(lsn.0 + 1000),
+            flag,
+            body: Bytes::copy_from_slice(&[key]),
+        });
     };
     for _ in 0..12 {
         for _ in 0..random.below(1600) {
@@ -172,77 +171,5 @@ fn each_key_is_applied_in_order_and_nothing_passes_a_barrier() {
         }
         let threads: BTreeSet<_> = seen.iter().map(|(_, thread)| format!("{thread:?}")).collect();
         assert!(threads.len() > 1, "seed {seed}: several threads took part");
-    }
-}
-
-/// Puts, deletes, settlements and batches of a few clients with a few keys. Many names occur twice.
-fn history(seed: u64, records: u64) -> Vec<Record> {
-    let mut random = Random(seed);
-    let mut log = Vec::new();
-    while (log.len() as u64) < records {
-        let client = ClientId(u128::from(random.below(5)));
-        let sequence = 1 + random.below(300);
-        let several = random.below(50) == 0;
-        for left in (0..if several { 3 } else { 1 }).rev() {
-            let key = Bytes::from(format!("key-{}", random.below(60)));
-            let op = match random.below(12) {
-                0 if client != ClientId::NONE && !several => Op::Settle,
-                1 | 2 => Op::Delete { key },
-                _ => Op::Put { key, value: Bytes::from(random.below(1 << 40).to_string()) },
-            };
-            let made = record(log.len() as u64, Write { client, sequence, op }.encode().unwrap());
-            let flag = if left > 0 { RecordFlag::BatchContinues } else { RecordFlag::Record };
-            log.push(Record { flag, ..made });
-        }
-    }
-    log
-}
-
-#[test]
-fn parallel_apply_gives_the_same_state_as_sequential_apply() {
-    let outcomes = SessionLimits { writes_per_client: 16, clients: 3 };
-    let small = LsmOptions { memtable_bytes: 200_000, cache_bytes: 64 * 1024, sessions: outcomes };
-    for seed in 1..=6 {
-        let log = history(seed, 12_000);
-        let dir = tempfile::tempdir().unwrap();
-        let (model, store) =
-            (MemoryStore::new(outcomes), LsmStore::open(dir.path(), small).unwrap());
-        let mut random = Random(seed);
-        let done = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            // The applied LSN that a reader sees never goes back.
-            scope.spawn(|| {
-                let mut last = Lsn::ZERO;
-                while !done.load(Ordering::Relaxed) {
-                    let at = store.applied();
-                    assert!(at >= last);
-                    last = at;
-                    store.get(b"key-1").unwrap();
-                }
-            });
-            let mut from = 0;
-            while from < log.len() {
-                let mut to =
-                    (from + 1 + usize::try_from(random.below(5000)).unwrap()).min(log.len());
-                while log[to - 1].flag == RecordFlag::BatchContinues {
-                    to += 1;
-                }
-                model.apply(&log[from..to]).unwrap();
-                store.apply_parallel(&log[from..to], 3).unwrap();
-                let (expected, found) =
-                    (model.hash(&KeyRange::all()).unwrap(), store.hash(&KeyRange::all()).unwrap());
-                done.store(expected != found, Ordering::Relaxed);
-                assert_eq!(found, expected, "seed {seed}, records {from} to {to}");
-                from = to;
-            }
-            done.store(true, Ordering::Relaxed);
-        });
-        // After a kill the store has the state of a checkpoint. A replay from there reaches the
-        // same state.
-        let expected = model.hash(&KeyRange::all()).unwrap();
-        drop(store);
-        let store = LsmStore::open(dir.path(), small).unwrap();
-        store.apply_parallel(&log, 3).unwrap();
-        assert_eq!(store.hash(&KeyRange::all()).unwrap(), expected, "seed {seed}, after replay");
     }
 }

@@ -14,9 +14,7 @@ use outrigger_replica::runtime::{
     CommitOutcome, ConfigStore, PendingCommit, ReadLevel, ReadToken, Replica, ReplicaError,
     ReplicaOptions, Status, SyncLevel,
 };
-use outrigger_replica::store::Rows;
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write};
-use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::PairStore;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
@@ -50,7 +48,7 @@ fn open(
     instance: u128,
     port: &str,
     register: &Arc<Register>,
-) -> (Replica, Arc<MemoryStore>) {
+) -> (Replica, Arc<PairStore>) {
     let identity = Identity {
         cluster: ClusterId(9),
         shard: ShardId(0),
@@ -61,7 +59,7 @@ fn open(
     if !home.exists() {
         Replica::init(home, identity).expect("made");
     }
-    let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+    let store = Arc::new(PairStore::default());
     let options = ReplicaOptions::new(home, format!("127.0.0.1:{port}"));
     let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
     let config_store: Arc<dyn ConfigStore> = register.clone();
@@ -69,8 +67,7 @@ fn open(
 }
 
 fn put(replica: &Replica, key: &str) -> PendingCommit {
-    let op = Op::Put { key: key.as_bytes().to_vec().into(), value: "value".into() };
-    let record = Write { client: ClientId::NONE, sequence: 0, op }.encode().expect("fits");
+    let record = PairStore::record(key, "value");
     replica.append(&record).expect("serves")
 }
 
@@ -110,23 +107,23 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
         let CommitOutcome::Committed { epoch, end } = put(&a, &key).wait() else { panic!("{n}") };
         let token = ReadLevel::Token(ReadToken { epoch, end });
         assert!(block_on(b.readable(token, TIMEOUT)).expect("the write arrives") >= end);
-        assert!(b_rows.get(key.as_bytes()).expect("reads").is_some());
+        assert!(b_rows.get(key.as_bytes()).is_some());
         // Linearizable, on the primary.
         let key = format!("linearizable {n}");
         assert!(put(&a, &key).wait().is_committed());
         block_on(a.readable(ReadLevel::Linearizable, TIMEOUT)).expect("it is the primary");
-        assert!(a_rows.get(key.as_bytes()).expect("reads").is_some());
+        assert!(a_rows.get(key.as_bytes()).is_some());
         // Applied on all replicas before the answer, so that any read sees it.
         let key = format!("applied {n}");
         assert!(put(&a, &key).wait_level(SyncLevel::Applied).is_committed());
-        assert!(b_rows.get(key.as_bytes()).expect("reads").is_some());
+        assert!(b_rows.get(key.as_bytes()).is_some());
         // With an LSN, on the mirror.
         let key = format!("lsn {n}");
         let received = put(&a, &key);
         assert!(!matches!(received.wait_level(SyncLevel::Received), CommitOutcome::InDoubt { .. }));
         block_on(b.readable(ReadLevel::AtLeast(received.end()), TIMEOUT))
             .expect("the write arrives");
-        assert!(b_rows.get(key.as_bytes()).expect("reads").is_some());
+        assert!(b_rows.get(key.as_bytes()).is_some());
     }
     let refused = block_on(b.readable(ReadLevel::Linearizable, TIMEOUT));
     assert!(matches!(refused, Err(ReplicaError::NotPrimary)), "{refused:?}");
@@ -147,7 +144,7 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
     let token = ReadLevel::Token(ReadToken { epoch, end });
     let pending = block_on(a.readable(token, SHORT_TIMEOUT));
     assert!(matches!(pending, Err(ReplicaError::Timeout { .. })), "{pending:?}");
-    assert!(a_rows.get(b"lost").expect("reads").is_none(), "nobody sees an uncommitted write");
+    assert!(a_rows.get(b"lost").is_none(), "nobody sees an uncommitted write");
     assert!(matches!(a.close(), Err(ReplicaError::InDoubt { .. })));
     drop(a);
 
@@ -160,6 +157,6 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
     assert!(b.wait_serving(TIMEOUT), "{:?}", b.status());
     let gone = block_on(b.readable(token, TIMEOUT));
     assert!(matches!(gone, Err(ReplicaError::LostWrite { .. })), "{gone:?}");
-    assert!(b_rows.get(b"lost").expect("reads").is_none());
+    assert!(b_rows.get(b"lost").is_none());
     b.close().expect("closes");
 }

@@ -11,7 +11,7 @@ use outrigger_replica::rebuild::protocol::{BackupRequest, BackupResponse, OpenPa
 use outrigger_replica::rebuild::{
     BackupServer, BackupServerOptions, Mode, NextAction, Plan, RebuildError, Staging, Target,
 };
-use outrigger_replica::store::{Rows, StateStore};
+use outrigger_replica::store::StateStore;
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros};
@@ -57,11 +57,11 @@ fn a_client_cannot_make_a_stale_range_pass_for_the_current_one() {
     let (old, new) = (value(b"0001", b"9999"), value(b"9999", b"0001"));
     assert_eq!(xxhash_rust::xxh3::xxh3_128(&old), xxhash_rust::xxh3::xxh3_128(&new));
     let (mut primary, mut wire) = (Primary::new(1), Wire::new(1));
-    primary.put("k", &old[10..]);
+    primary.put("rk", &old[10..]);
     let mut folder = Folder::replica_of(&mut primary);
-    primary.put("k", &new[10..]);
+    primary.put("rk", &new[10..]);
     wire.run(&mut primary, &mut folder, plan(), unchanged).unwrap();
-    assert_eq!(folder.store.unwrap().get(b"k").unwrap().unwrap(), new[10..]);
+    assert_eq!(folder.store.unwrap().get(b"rk").unwrap(), new[10..]);
 }
 
 #[test]

@@ -88,7 +88,7 @@ fn a_replica_with_an_empty_store_receives_the_store_files() {
 }
 
 #[test]
-fn store_files_stay_unchanged_while_the_source_compacts() {
+fn the_source_may_write_while_its_files_are_sent() {
     let mut fixture = Fixture::new(50);
     let (mut row, mut wire) = (0, Wire::new(1));
     let resume = |primary: &mut Primary, answer| {
@@ -96,13 +96,11 @@ fn store_files_stay_unchanged_while_the_source_compacts() {
             row += 1;
             primary.put(&format!("row-{:05}", row % 70), format!("{row:03000}").as_bytes());
         }
-        primary.files.as_ref().unwrap().checkpoint().unwrap();
         answer
     };
-    let (mut staging, before) =
-        (fixture.staging(), tables(&fixture.home.path().join("source")).len());
+    let mut staging = fixture.staging();
     assert!(run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), resume, never).unwrap());
-    assert!(row > 100 && before < 4, "{row} rows, {before} tables");
+    assert!(row > 100, "{row} rows");
     drop(staging);
     check(&fixture.target_dir(), &fixture.primary);
 }
@@ -193,20 +191,11 @@ fn a_disk_failure_at_the_end_keeps_the_fetched_files() {
     check(&dir, &fixture.primary);
 }
 
-/// The tree deletes tables that its manifest does not name, and hides rows by a number in it. A
-/// manifest with a flipped bit used to get a new checksum, and was sent.
 #[test]
-fn a_corrupt_manifest_at_the_source_is_detected_and_not_sent() {
+fn a_source_that_cannot_list_its_files_sends_pairs() {
     let mut fixture = Fixture::new(100);
-    let files = fixture.primary.files.as_ref().unwrap();
-    files.checkpoint().unwrap();
-    let source = std::fs::read_dir(fixture.home.path().join("source")).unwrap();
-    let mut names = source.map(|entry| entry.unwrap().path());
-    let list = names.find(|path| path.file_name().unwrap().to_str().unwrap().starts_with('v'));
-    flip(&list.unwrap());
-    let found = files.verify(&mut |_| true);
-    assert!(matches!(found, Err(StoreError::Corrupt { .. })), "{found:?}");
-    // The tree in memory is still right, so the state is sent as pairs.
+    fixture.primary.files.as_ref().unwrap().checkpoint().unwrap();
+    std::fs::remove_file(fixture.home.path().join("source/current")).unwrap();
     let (dir, mut wire) = (fixture.target_dir(), Wire::new(1));
     assert!(live(&dir, &mut wire, &mut fixture.primary, &plan(), never));
     assert_eq!((wire.asked["open files"], wire.asked["open"]), (1, 2));

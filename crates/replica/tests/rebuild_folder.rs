@@ -1,4 +1,4 @@
-//! Rebuild in a real folder, with the default store. It is killed between any two renames, and an
+//! Rebuild in a real folder, with a store in files. It is killed between any two renames, and an
 //! incomplete replica never opens.
 
 use outrigger_replica::rebuild::{Mode, Step, Target};

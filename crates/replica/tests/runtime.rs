@@ -16,9 +16,7 @@ use outrigger_replica::core::{BackupRefused, Event};
 use outrigger_replica::runtime::{
     CommitOutcome, ConfigStore, Replica, ReplicaError, ReplicaOptions, Status,
 };
-use outrigger_replica::store::Rows;
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write};
-use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::PairStore;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
@@ -36,8 +34,8 @@ fn identity(instance: u128) -> Identity {
     }
 }
 
-fn open(dir: &Path, port: &str, register: &Arc<Register>) -> (Replica, Arc<MemoryStore>) {
-    let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+fn open(dir: &Path, port: &str, register: &Arc<Register>) -> (Replica, Arc<PairStore>) {
+    let store = Arc::new(PairStore::default());
     let options = ReplicaOptions::new(dir, format!("127.0.0.1:{port}"));
     let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
     let config_store: Arc<dyn ConfigStore> = register.clone();
@@ -90,9 +88,7 @@ fn mirrored(homes: &[PathBuf; 2], register: &Arc<Register>) -> [Replica; 2] {
 }
 
 fn put(key: &str, value: &str, sequence: u64) -> Vec<u8> {
-    let (key, value) = (key.as_bytes().to_vec().into(), value.as_bytes().to_vec().into());
-    let write = Write { client: ClientId(5), sequence, op: Op::Put { key, value } };
-    write.encode().expect("fits").to_vec()
+    PairStore::record(key, format!("{value} {sequence}")).into()
 }
 
 #[test]
@@ -128,14 +124,14 @@ fn an_acknowledged_commit_survives_a_promotion_and_the_old_primary_returns() {
     let CommitOutcome::Committed { end: after, .. } = outcome else { panic!("{outcome:?}") };
     assert!(b.wait_until(TIMEOUT, |status| status.applied >= after));
     for key in &acked {
-        assert!(b_rows.get(key.as_bytes()).expect("reads").is_some(), "{key} is lost");
+        assert!(b_rows.get(key.as_bytes()).is_some(), "{key} is lost");
     }
     assert!(after > end, "the log continues");
 
     let (a, a_rows) = open(&homes[0], &address, &register);
     assert!(b.wait_until(TIMEOUT, both_in_sync), "{:?} {:?}", b.status(), a.status());
     assert!(a.wait_until(TIMEOUT, |status| status.applied >= after), "{:?}", a.status());
-    assert!(a_rows.get(b"after").expect("reads").is_some());
+    assert!(a_rows.get(b"after").is_some());
     a.close().expect("closes");
     b.close().expect("closes");
 }
@@ -200,7 +196,7 @@ fn a_replica_with_a_corrupt_store_stops_following_and_requests_a_rebuild() {
     b.close().expect("closes");
     let mut options = ReplicaOptions::new(&homes[1], address);
     options.store_corruption = Some("a table is corrupt".to_owned());
-    let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+    let store = Arc::new(PairStore::default());
     let b = Replica::open(options, store, register, None).expect("opens");
     assert!(b.wait_until(TIMEOUT, |status| status.needs_base_backup.is_some()), "{:?}", b.status());
     assert!(!both_in_sync(&a.status()), "the replica must not join again");
@@ -296,7 +292,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
     for (replica, rows) in [(&a, &a_rows), (&b, &b_rows)] {
         assert!(replica.wait_until(TIMEOUT, |status| status.applied >= end));
         for key in &taken {
-            assert!(rows.get(key.as_bytes()).expect("reads").is_some(), "{key} is lost");
+            assert!(rows.get(key.as_bytes()).is_some(), "{key} is lost");
         }
         assert_eq!(replica.status().counters.truncations, 0, "no log was truncated");
     }
@@ -307,7 +303,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
     let mut options = ReplicaOptions::new(home, "127.0.0.1:0");
     progress.store(0, Ordering::SeqCst);
     options.recovery_progress = Some(Arc::clone(&progress));
-    let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+    let store = Arc::new(PairStore::default());
     let b = Replica::open(options, store, register, None).expect("opens");
     assert_eq!(progress.load(Ordering::SeqCst), b.status().end.0, "progress of the recovery");
     b.close().expect("closes");

@@ -11,8 +11,7 @@ use outrigger_replica::core::{Event, Limit};
 use outrigger_replica::runtime::{
     AtLimit, ConfigStore, PendingCommit, Replica, ReplicaError, ReplicaOptions, SlotBudget,
 };
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write};
-use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::PairStore;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
@@ -38,7 +37,7 @@ fn open_retaining(
     options.core.retain_bytes = retain_bytes;
     options.core.slots = slots;
     let config_store: Arc<dyn ConfigStore> = register.clone();
-    let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+    let store = Arc::new(PairStore::default());
     Replica::open(options, store, config_store, None).expect("opens")
 }
 
@@ -90,8 +89,7 @@ fn append(replica: &Replica, sequence: u64) -> PendingCommit {
 
 /// Returns `None` if too much is waiting for the disk.
 fn try_append(replica: &Replica, sequence: u64) -> Option<PendingCommit> {
-    let op = Op::Put { key: "k".into(), value: vec![7; 100 << 10].into() };
-    let record = Write { client: ClientId(5), sequence, op }.encode().expect("fits");
+    let record = PairStore::record(sequence.to_string(), vec![7; 100 << 10]);
     match replica.append(&record) {
         Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => None,
         appended => Some(appended.expect("serves")),

@@ -14,9 +14,9 @@ use outrigger_replica::core::{Event, Role};
 use outrigger_replica::runtime::{
     CommitOutcome, ConfigStore, Replica, ReplicaError, ReplicaOptions,
 };
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write};
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{KeyRange, Pair, Partition, Snapshot, StateStore, StoreError};
+use outrigger_replica::store::{
+    KeyRange, Pair, PairStore, Partition, Snapshot, StateStore, StoreError,
+};
 use outrigger_wal::format::Record;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -40,7 +40,7 @@ enum Gate {
 
 /// A store that blocks while the gate is shut, reports a full disk, or fails.
 struct GatedStore {
-    inner: MemoryStore,
+    inner: PairStore,
     gate: Mutex<Gate>,
     waits: AtomicBool,
     changed: Condvar,
@@ -136,7 +136,7 @@ fn open_with(
     };
     Replica::init(home, identity).expect("made");
     let store = Arc::new(GatedStore {
-        inner: MemoryStore::new(SessionLimits::default()),
+        inner: PairStore::default(),
         gate: Mutex::default(),
         waits: AtomicBool::new(false),
         changed: Condvar::new(),
@@ -149,8 +149,7 @@ fn open_with(
 }
 
 fn put(sequence: u64) -> Vec<u8> {
-    let op = Op::Put { key: "key".into(), value: "value".into() };
-    Write { client: ClientId(5), sequence, op }.encode().expect("fits").to_vec()
+    PairStore::record("key", sequence.to_string()).into()
 }
 
 /// The primary's store blocks on a committed write and then fails. Meanwhile another write waits

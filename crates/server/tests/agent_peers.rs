@@ -9,10 +9,8 @@ use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_wal::{Epoch, InstanceId};
 
-use crate::support::{BINARY, wait_until};
 use crate::support::hosts::Hosts;
-
-
+use crate::support::{BINARY, wait_until};
 
 const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
 

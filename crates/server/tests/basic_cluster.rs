@@ -12,7 +12,7 @@ use crate::support::{Cluster, Process, ask, config, instance_keys, run, wait_in_
 /// Returns the records of a log by LSN: key, and CRC-32 of the value.
 fn puts(dir: &str) -> BTreeMap<u64, (String, u32)> {
     use base64::Engine;
-    use outrigger_replica::store::kv::{Op, Write};
+    use outrigger_kv::store::{Op, Write};
     let mut found = BTreeMap::new();
     for block in run(&["wal", "dump", dir, "--json", "--data"]).json() {
         for record in block["records"].as_array().unwrap() {

@@ -15,11 +15,9 @@ use outrigger_server::launcher::LoopbackNetwork;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 use crate::backup_book::{ARCHIVED, PATIENT, site, wait_archived};
-use crate::support::{Process, wait_until};
 use crate::support::hosts::Hosts;
 use crate::support::runbook::situation;
-
-
+use crate::support::{Process, wait_until};
 
 const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
 

@@ -23,7 +23,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_replica::store::kv::WriteStatus;
+use outrigger_kv::store::WriteStatus;
 use outrigger_wal::recover::RecoveredLog;
 use outrigger_wal::{Epoch, Lsn, RunningHash};
 

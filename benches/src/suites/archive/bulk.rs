@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use outrigger_archive::{ArchiveOptions, Archiver, Inventory, Target, restore};
 use outrigger_kv::open_store;
+use outrigger_kv::store::{Op, Write};
 use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::{Replica, RetainReason};
 use outrigger_replica::store::KeyRange;
-use outrigger_replica::store::kv::{Op, Write};
 use outrigger_wal::Lsn;
 
 use super::baselines::{self, KEY_BYTES, ROW_BYTES, evict};

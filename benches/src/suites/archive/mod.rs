@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
 use outrigger_archive::{Archive, ArchiveOptions, ArchiveStatus, Archiver, Location, Time};
+use outrigger_kv::store::MemoryStore;
 use outrigger_node::process;
 use outrigger_replica::runtime::RetainReason;
-use outrigger_replica::store::memory::MemoryStore;
 use outrigger_server::launcher::MemorySampler;
 use outrigger_server::{Error, Verdict};
 

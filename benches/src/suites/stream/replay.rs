@@ -11,7 +11,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use lsm_tree::{AbstractTree, AnyTree, Config, SequenceNumberCounter};
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_replica::store::kv::{ClientId, Op, Write};
+use outrigger_kv::store::{ClientId, Op, Write};
 use outrigger_replica::store::{Replay, StateStore};
 use outrigger_server::Error;
 use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};

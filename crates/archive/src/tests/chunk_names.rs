@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{StateStore, kv};
+use outrigger_replica::store::{PairStore, StateStore};
 use outrigger_wal::Lsn;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -12,12 +11,12 @@ use crate::{Archive, snapshot};
 
 /// Returns a store with one row. Two words of its chunk cancel the public constants of XXH3, so
 /// `first` and `second` can be exchanged without changing that hash.
-fn store(first: &[u8; 4], second: &[u8; 4]) -> MemoryStore {
+fn store(first: &[u8; 4], second: &[u8; 4]) -> PairStore {
     let mut value = vec![b'.'; 400];
     value[54..62].copy_from_slice(&[*b"\x7c\x01\x81\x2c", *first].concat());
     value[118..126].copy_from_slice(&[*b"\xde\xd4\x6d\xe9", *second].concat());
-    let store = MemoryStore::default();
-    store.restore(Lsn(1), &mut [Ok((kv::row_key(b"k"), value.into()))].into_iter()).unwrap();
+    let store = PairStore::default();
+    store.restore(Lsn(1), &mut [Ok(("rk".into(), value.into()))].into_iter()).unwrap();
     store
 }
 

@@ -1,7 +1,7 @@
 //! Objects with a valid checksum and arbitrary contents, and objects of any size.
 
 use outrigger_replica::control::Identity;
-use outrigger_replica::store::memory::MemoryStore;
+use outrigger_replica::store::PairStore;
 use outrigger_wal::ClusterId;
 
 use super::site::{Site, time};
@@ -55,8 +55,7 @@ fn no_bytes_in_a_manifest_or_an_index_cause_a_panic() {
             inventory.shards().for_each(drop);
             for target in [Target::Latest, Target::Time(time(1015))] {
                 for plan in inventory.plan_nearest(&target).iter().flat_map(|it| &it.shards) {
-                    let restored =
-                        restore::into_store(&site.archive, plan, &MemoryStore::default());
+                    let restored = restore::into_store(&site.archive, plan, &PairStore::default());
                     restores += u32::from(restored.is_ok());
                 }
             }
@@ -179,7 +178,7 @@ fn the_length_of_an_index_is_checked_before_its_entries_are_decoded() {
 fn a_staged_restore_with_any_flipped_bit_in_its_position_creates_no_replica() {
     let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
     let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
-    let open = |_: &std::path::Path| Ok(std::sync::Arc::new(MemoryStore::default()) as _);
+    let open = |_: &std::path::Path| Ok(std::sync::Arc::new(PairStore::default()) as _);
     restore::stage(&site.archive, &plan, dir.path(), &open, &[], &mut |_| {}).unwrap();
     let identity = Identity { segment_bytes: 1 << 20, ..Identity::default() };
     let path = dir.path().join(restore::STAGING_DIR).join("complete");

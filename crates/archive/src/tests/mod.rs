@@ -8,8 +8,7 @@ mod forgery;
 mod site;
 
 use bytes::Bytes;
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{KeyRange, StateStore, kv};
+use outrigger_replica::store::{KeyRange, PairStore, StateStore};
 use outrigger_wal::{ClusterId, Lsn};
 
 use self::site::{Site, time};
@@ -226,19 +225,19 @@ fn a_restore_that_reads_ahead_has_every_row_or_stops_at_a_lost_object() {
         site.round(at).unwrap();
     }
     let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
-    let hash = |store: &MemoryStore| store.hash(&KeyRange::all()).unwrap().hash;
-    let store = MemoryStore::default();
+    let hash = |store: &PairStore| store.hash(&KeyRange::all()).unwrap().hash;
+    let store = PairStore::default();
     restore::into_store(&site.archive, &plan, &store).unwrap();
     assert_eq!(hash(&store), hash(&site.replica.store));
     site.bucket.delete(vec![site.bucket.names("/log/").remove(0)]).unwrap();
-    restore::into_store(&site.archive, &plan, &MemoryStore::default()).unwrap_err();
+    restore::into_store(&site.archive, &plan, &PairStore::default()).unwrap_err();
 }
 
 /// Returns a store with 8 MiB of rows. `changed` has another length than the others.
-fn rows(at: Position, changed: u32) -> MemoryStore {
-    let (store, value) = (MemoryStore::default(), Bytes::from(vec![7; 16 << 10]));
+fn rows(at: Position, changed: u32) -> PairStore {
+    let (store, value) = (PairStore::default(), Bytes::from(vec![7; 16 << 10]));
     let row = |key: u32| {
-        Ok((kv::row_key(&key.to_be_bytes()), value.slice(usize::from(key == changed)..)))
+        Ok((key.to_be_bytes().to_vec().into(), value.slice(usize::from(key == changed)..)))
     };
     store.restore(Lsn(at.lsn), &mut (0..512).map(row)).unwrap();
     store
@@ -286,7 +285,7 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
 fn a_restore_removes_no_file_that_it_has_not_written() {
     let site = Site::new();
     let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
-    let open: restore::OpenStore<'_> = &|_| Ok(std::sync::Arc::new(MemoryStore::default()));
+    let open: restore::OpenStore<'_> = &|_| Ok(std::sync::Arc::new(PairStore::default()));
     for name in ["restore/notes", "download/notes"] {
         let home = tempfile::tempdir().unwrap();
         let (dir, file) = (home.path(), home.path().join(name));

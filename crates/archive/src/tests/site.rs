@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_replica::control::Identity;
-use outrigger_replica::store::kv::{Op, Write};
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{Replay, StateStore};
+use outrigger_replica::store::{PairStore, Replay, StateStore};
 use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, RecordFlag, Seal};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
@@ -84,7 +82,7 @@ pub(super) struct Replica {
     pub(super) is_mirror: bool,
     pub(super) has_mirror: bool,
     pub(super) accepted_loss_epoch: u64,
-    pub(super) store: MemoryStore,
+    pub(super) store: PairStore,
     pub(super) padding_bytes: usize,
     now: Time,
     blocks: Vec<(Epoch, Block)>,
@@ -101,9 +99,8 @@ impl Replica {
             Seal { log, lsn, epoch: number, hash_before, durable: lsn, commit: lsn, sealed_micros };
         let block = if previous == epoch {
             let value = seconds.to_string() + &" ".repeat(self.padding_bytes);
-            let op = Op::Put { key: "key".into(), value: value.into() };
             let mut builder = BlockBuilder::new();
-            builder.push(&Write::unnamed(op).encode().unwrap(), RecordFlag::Record);
+            builder.push(&PairStore::record("key", value), RecordFlag::Record);
             builder.seal(&seal)
         } else {
             let begin = EpochBegin { epoch, instance: InstanceId(1), from: lsn, previous };

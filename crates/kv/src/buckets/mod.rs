@@ -59,7 +59,7 @@ impl Bucket {
 /// never changes.
 #[must_use]
 pub fn bucket_of(key: &[u8]) -> Bucket {
-    Bucket(outrigger::store::kv::bucket_of(key))
+    Bucket(crate::store::bucket_of(key))
 }
 
 /// Version of a map; 0 means none.

@@ -11,7 +11,7 @@
 //!
 //! # Keys in the tree
 //! The key `m` has the metadata of the store (`meta`). All other keys are those of the exported
-//! state ([`outrigger::store::kv`]).
+//! state ([`crate::store`]).
 //!
 //! `tree` wraps the LSM tree itself. `flusher` and `compactor` are its threads.
 
@@ -30,17 +30,17 @@ use compactor::Compactor;
 use flusher::Flusher;
 use meta::{META_KEY, Meta};
 use outrigger::StateStore;
-use outrigger::store::kv::{
-    self, BucketOwnership, Change, ClientId, ClientSessions, OWNERSHIP_PREFIX, PairKind,
-    ROW_PREFIX, SESSION_PREFIX, SessionLimits, WriteStatus,
-};
 use outrigger::store::{
-    KeyRange, Pair, Rows, Snapshot, StoreError, StoreFiles, free_bytes, parallel_apply, run,
-    take_rows,
+    KeyRange, Pair, Snapshot, StoreError, StoreFiles, free_bytes, parallel_apply, run,
 };
 use outrigger::wal::{Lsn, Record};
 use parking_lot::Mutex;
 use tree::{FIRST_SEQNO, Tree, seqno};
+
+use crate::store::{
+    self, BucketOwnership, Change, ClientId, ClientSessions, OWNERSHIP_PREFIX, PairKind,
+    ROW_PREFIX, Rows, SESSION_PREFIX, SessionLimits, WriteStatus, take_rows,
+};
 
 const OWNERSHIP_END: u8 = OWNERSHIP_PREFIX + 1;
 const SESSIONS_END: u8 = SESSION_PREFIX + 1;
@@ -216,8 +216,8 @@ impl Shared {
                 && let Some(batch) = batches.next()
             {
                 let Writer { sessions: outcomes, changes, .. } = writer;
-                if let Err((lsn, cause)) = kv::decide(outcomes, &self.ownership, batch, changes) {
-                    failed = Some(StoreError::InvalidRecord { lsn, cause });
+                if let Err(error) = store::decide(outcomes, &self.ownership, batch, changes) {
+                    failed = Some(error);
                     break;
                 }
                 decided = batch.last().map(|last| last.end);
@@ -308,7 +308,7 @@ impl Writer {
         pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
     ) -> Result<(), StoreError> {
         let tree = &shared.tree;
-        let mut order = kv::PairOrder::default();
+        let mut order = store::PairOrder::default();
         let mark = Meta { applied: Lsn::ZERO, restoring: true };
         tree.insert(META_KEY, Some(&mark.encode()), FIRST_SEQNO)?;
         // ORDER: the marker is durable before any row. It is then compacted into the last level, so
@@ -410,7 +410,7 @@ impl StateStore for LsmStore {
         let shared = &*self.shared;
         shared.check_not_failed()?;
         let mut writer = shared.writer.lock();
-        kv::check_empty(shared.tree.visible(), shared.tree.is_empty())?;
+        store::check_empty(shared.tree.visible(), shared.tree.is_empty())?;
         if at > run::MAX_LSN {
             let fault = outrigger::store::RunError::LsnTooLarge;
             return Err(StoreError::InvalidRun { lsn: at, fault });
@@ -430,14 +430,14 @@ impl StateStore for LsmStore {
 
 impl Rows for LsmStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if key.len() > kv::MAX_KEY_BYTES {
+        if key.len() > store::MAX_KEY_BYTES {
             return Ok(None);
         }
-        self.shared.tree.get(&kv::row_key(key))
+        self.shared.tree.get(&store::row_key(key))
     }
 
     fn scan(&self, from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let rows = self.shared.tree.range(&kv::row_key(from), &[ROWS_END]);
+        let rows = self.shared.tree.range(&store::row_key(from), &[ROWS_END]);
         take_rows(rows.map(|row| row.map(|(key, value)| (key.slice(1..), value))), limit)
     }
 
@@ -467,7 +467,7 @@ impl std::fmt::Debug for LsmStore {
 
 #[cfg(test)]
 mod tests {
-    use outrigger::store::kv::{Op, Write};
+    use crate::store::{Op, Write};
     use outrigger::wal::RecordFlag;
 
     use super::*;

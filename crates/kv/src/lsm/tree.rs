@@ -36,7 +36,6 @@ use lsm_tree::compaction::Leveled;
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SeqNo, SequenceNumberCounter,
 };
-use outrigger::store::kv::MAX_KEY_BYTES;
 use outrigger::store::{FileSource, Pair, StoreError, StoreFile, make_dir};
 use outrigger::wal::Lsn;
 use parking_lot::RwLock;
@@ -44,6 +43,7 @@ use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::manifest::{self, CURRENT, TABLES};
+use crate::store::MAX_KEY_BYTES;
 
 /// Lowest sequence number of a reader. The numbers of file versions stay below it.
 const SEQNO_BASE: u64 = 16;

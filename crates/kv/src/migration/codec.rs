@@ -7,10 +7,10 @@
 
 use bytes::Bytes;
 use outrigger::rpc::{CodecError, FieldReader, FieldWriter};
-use outrigger::store::kv::{MoveToken, OwnershipChange};
 
 use super::{Changes, MigrationReply, MigrationRequest};
 use crate::buckets::{BUCKETS, Bucket};
+use crate::store::{MoveToken, OwnershipChange};
 
 /// First byte, which distinguishes these requests from those of clients.
 const MAGIC: u8 = b'M';

@@ -12,14 +12,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger::replica::ClientHandle;
-use outrigger::store::Rows;
-use outrigger::store::kv::{BucketOwnership, MoveToken, Op, Ownership, OwnershipChange, Write};
 use outrigger::wal::Lsn;
 use outrigger::{PendingCommit, Replica};
 
 use super::{Changes, MigrationReply, MigrationRequest};
 use crate::buckets::Bucket;
 use crate::protocol::{BucketSet, PAGE_BYTES, next_key};
+use crate::store::{BucketOwnership, MoveToken, Op, Ownership, OwnershipChange, Rows, Write};
 
 /// Rows of one scan.
 const SCAN_BATCH_ROWS: usize = 256;

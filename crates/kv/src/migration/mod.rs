@@ -46,7 +46,6 @@ mod mover;
 mod tests;
 
 use bytes::Bytes;
-use outrigger::store::kv::{MoveToken, OwnershipChange};
 use outrigger::wal::{Micros, ShardId};
 
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};

@@ -44,7 +44,7 @@ pub use levels::{ReadConsistency, Token};
 /// Longest value, in bytes. It fits into a message together with its key.
 pub const MAX_VALUE_BYTES: usize = 960 * 1024;
 /// Longest key, in bytes.
-pub const MAX_KEY_BYTES: usize = outrigger::store::kv::MAX_KEY_BYTES;
+pub const MAX_KEY_BYTES: usize = crate::store::MAX_KEY_BYTES;
 /// Most rows in one answer, and most changes in one write.
 pub const MAX_ROWS: usize = 4096;
 /// An answer to a scan takes no further rows when it has this many bytes.

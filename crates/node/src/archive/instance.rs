@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use outrigger_archive::{
-    Archive, ArchiveError, Archiver, Failure, Follower, Position, confirmed_position,
+    Archive, ArchiveError, Archiver, Failure, Follower, MarkCodec, Position, confirmed_position,
 };
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Reply, Service};
@@ -65,6 +65,7 @@ pub(crate) struct InstanceArchive {
     path: PathBuf,
     replica: Replica,
     store: Arc<dyn StateStore>,
+    marks: Option<MarkCodec>,
     /// `None` once the instance stops.
     state: Mutex<Option<State>>,
 }
@@ -84,12 +85,14 @@ impl InstanceArchive {
         dir: &Path,
         replica: &Replica,
         store: Arc<dyn StateStore>,
+        marks: Option<MarkCodec>,
         settings: ArchiveSettings,
     ) -> Arc<Self> {
         let service = Self {
             path: dir.join(FILE_NAME),
             replica: replica.clone(),
             store,
+            marks,
             state: Mutex::default(),
         };
         let mut state = State { settings, ..State::default() };
@@ -182,11 +185,16 @@ impl InstanceArchive {
             state.archiver = started(archiver, &mut state.archive_failure);
         }
         if let (Some(FollowSettings { location, source, mode }), None) = (follow, &state.follower) {
-            let follower = Archive::open(&location)
-                .and_then(|it| Follower::start(replica, store(), it, source, mode));
+            let follower = Archive::open(&location).and_then(|it| {
+                Follower::start(replica, store(), required(self.marks)?, it, source, mode)
+            });
             state.follower = started(follower, &mut state.follow_failure);
         }
     }
+}
+
+pub(super) fn required(marks: Option<MarkCodec>) -> Result<MarkCodec, ArchiveError> {
+    marks.ok_or_else(|| ArchiveError::Config("this program cannot run a second site".to_owned()))
 }
 
 fn started<T>(result: Result<T, ArchiveError>, failure: &mut Option<Failure>) -> Option<T> {

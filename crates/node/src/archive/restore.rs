@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use outrigger_archive::restore::{OpenStore, stage};
-use outrigger_archive::{Archive, FollowSource, Location, Plan, ShardPlan, Target, Time};
+use outrigger_archive::{
+    Archive, FollowSource, Location, MarkCodec, Plan, ShardPlan, Target, Time,
+};
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service};
 use outrigger_wal::ClusterId;
@@ -123,24 +125,20 @@ pub async fn ask_agent(
 ///
 /// # Errors
 /// The archive is corrupt or cannot be read, or the directory cannot be written.
-pub fn run(task: &Path, open: OpenStore<'_>) -> Result<(), Error> {
+pub fn run(task: &Path, open: OpenStore<'_>, marks: Option<MarkCodec>) -> Result<(), Error> {
     let unreadable = || Error::file("cannot be read", task, std::io::ErrorKind::InvalidData.into());
     let Task { from, plan, data_dir, follower } = super::load(task).ok_or_else(unreadable)?;
-    let marks = follower
-        .map(|(cluster, time)| FollowSource::first_records(ClusterId(cluster), plan.end.lsn, time));
+    let mut first_records = Vec::new();
+    if let Some((cluster, time)) = follower {
+        let marks = super::instance::required(marks)?;
+        first_records = FollowSource::first_records(marks, ClusterId(cluster), plan.end.lsn, time);
+    }
     let mut printed = Instant::now();
-    stage(
-        &Archive::open(&from)?,
-        &plan,
-        &data_dir,
-        open,
-        &marks.unwrap_or_default(),
-        &mut |bytes| {
-            if printed.elapsed() >= PROGRESS_INTERVAL {
-                printed = Instant::now();
-                drop(writeln!(std::io::stdout(), "{bytes}"));
-            }
-        },
-    )?;
+    stage(&Archive::open(&from)?, &plan, &data_dir, open, &first_records, &mut |bytes| {
+        if printed.elapsed() >= PROGRESS_INTERVAL {
+            printed = Instant::now();
+            drop(writeln!(std::io::stdout(), "{bytes}"));
+        }
+    })?;
     Ok(())
 }

@@ -62,7 +62,7 @@ impl Factory {
     fn open(&self, id: u64) -> Result<TestStore, StoreError> {
         let dir = self.0[usize::try_from(id).unwrap()].path();
         let state = Arc::new(MachineStore::<Accounts>::open(dir)?);
-        Ok(TestStore { id, state, rows: None })
+        Ok(TestStore { id, state })
     }
 }
 
@@ -93,7 +93,7 @@ impl StoreFactory for Factory {
 #[test]
 fn the_store_keeps_the_contract_of_a_state_store() {
     let mut failures = Vec::new();
-    for check in conformance::checks().iter().filter(|check| !check.needs_rows()) {
+    for check in conformance::checks() {
         if let Err(failure) = check.run(&mut Factory(vec![tempfile::tempdir().unwrap()])) {
             failures.push(format!("{}: {failure}", check.name()));
         }

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use outrigger_wal::{LogId, Lsn};
 
 use super::protocol::BlockDigest;
-use crate::store::kv::ROW_PREFIX;
 
 /// The first difference between two replicas. In each array, element 0 belongs to the first
 /// replica.
@@ -78,8 +77,8 @@ impl Difference {
                     _ => format!("exists only on {other}"),
                 };
                 format!(
-                    "the logs are equal, but the states at LSN {at} differ: {} {what}",
-                    describe_key(key)
+                    "the logs are equal, but the states at LSN {at} differ: the key \"{}\" {what}",
+                    key.escape_ascii()
                 )
             }
         }
@@ -90,12 +89,4 @@ fn describe_block(digest: Option<&BlockDigest>) -> String {
     digest.map_or("none".to_owned(), |digest| {
         format!("{} bytes of epoch {}", digest.stored_bytes, digest.epoch)
     })
-}
-
-/// Returns a readable form of an exported key.
-fn describe_key(key: &[u8]) -> String {
-    match key.split_first() {
-        Some((&ROW_PREFIX, row)) => format!("the row \"{}\"", row.escape_ascii()),
-        _ => format!("the entry \"{}\"", key.escape_ascii()),
-    }
 }

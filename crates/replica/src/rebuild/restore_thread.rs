@@ -107,18 +107,16 @@ impl Iterator for QueuedPairs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::kv::SessionLimits;
-    use crate::store::memory::MemoryStore;
-    use crate::store::{KeyRange, Rows};
+    use crate::store::{KeyRange, PairStore};
 
-    fn rows(store: &MemoryStore) -> u64 {
-        store.count().unwrap()
+    fn rows(store: &PairStore) -> usize {
+        store.snapshot(&KeyRange::all()).unwrap().count()
     }
 
-    fn source(keys: u32) -> (MemoryStore, Vec<Pair>) {
-        let store = MemoryStore::new(SessionLimits::default());
+    fn source(keys: u32) -> (PairStore, Vec<Pair>) {
+        let store = PairStore::default();
         let pairs = (0..keys).map(|key| {
-            let key = crate::store::kv::row_key(format!("{key:05}").as_bytes());
+            let key = format!("{key:05}").into();
             Ok((key, "value".into()))
         });
         store.restore(Lsn(4096), &mut pairs.collect::<Vec<_>>().into_iter()).unwrap();
@@ -129,7 +127,7 @@ mod tests {
     #[test]
     fn a_complete_restore_equals_its_source() {
         let (from, pairs) = source(1000);
-        let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+        let store = Arc::new(PairStore::default());
         let mut restore =
             Box::new(RestoreThread::start(Arc::clone(&store) as _, Lsn(4096)).unwrap());
         pairs.chunks(7).for_each(|run| assert!(restore.take(run.to_vec())));
@@ -141,7 +139,7 @@ mod tests {
     #[test]
     fn an_abandoned_restore_leaves_an_empty_store() {
         let (_, pairs) = source(1000);
-        let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+        let store = Arc::new(PairStore::default());
         let mut restore = RestoreThread::start(Arc::clone(&store) as _, Lsn(4096)).unwrap();
         assert!(restore.take(pairs[..500].to_vec()));
         drop(restore);
@@ -152,7 +150,7 @@ mod tests {
     fn a_failed_restore_reports_its_error() {
         let (_, mut pairs) = source(50);
         pairs.reverse();
-        let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+        let store = Arc::new(PairStore::default());
         let mut restore = Box::new(RestoreThread::start(store, Lsn(4096)).unwrap());
         while restore.take(pairs.clone()) {}
         assert!(matches!(restore.finish(), Err(StoreError::PairOrder)));

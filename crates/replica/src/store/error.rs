@@ -7,8 +7,6 @@ use std::path::PathBuf;
 
 use outrigger_wal::Lsn;
 
-use super::kv::{OwnershipError, SessionError, WriteError};
-
 /// An error of a [`StateStore`](super::StateStore).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -20,14 +18,6 @@ pub enum StoreError {
         lsn: Lsn,
         /// The violation.
         fault: RunError,
-    },
-    /// The store cannot interpret a record of the log.
-    #[error("cannot apply the record at LSN {lsn}: {cause}")]
-    InvalidRecord {
-        /// Start of the record.
-        lsn: Lsn,
-        /// Why the record cannot be decoded.
-        cause: WriteError,
     },
     /// The disk or the files of the store failed.
     #[error(
@@ -102,12 +92,6 @@ pub enum StoreError {
         /// The key of the first of these rows.
         first_key: bytes::Bytes,
     },
-    /// A client session cannot be decoded.
-    #[error("cannot read a client session: {0}")]
-    ClientSession(#[from] SessionError),
-    /// The ownership record of a bucket cannot be decoded.
-    #[error("cannot read the ownership of a bucket: {0}")]
-    BucketOwnership(#[from] OwnershipError),
     /// A restore was requested for a store that is not empty.
     #[error(
         "cannot restore into a store that is not empty (its applied LSN is {applied}); \

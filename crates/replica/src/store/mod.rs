@@ -1,21 +1,12 @@
-//! State stores: the contract between the log and the state that it drives, and the stores that
-//! come with the crate.
-//!
-//! # Layout
-//! - [`StateStore`]: the contract; [`crate::conformance`] tests it
-//! - [`kv`]: records and semantics of the key-value state, shared by both key-value stores
-//! - [`memory`]: key-value store in memory, for tests
-//! - [`Replay`]: applies blocks of the log to a store
-//! - [`files`]: the files of a store, for a base backup
-//! - [`run`]: validation of a run of records, for authors of stores
+//! State stores: the contract between the log and the state that it drives. [`crate::conformance`]
+//! tests a store against it.
 //!
 //! [`crate::core`] decides when records are applied and when checkpoints are made.
 
 mod error;
 mod export;
 pub mod files;
-pub mod kv;
-pub mod memory;
+mod pairs;
 pub mod parallel_apply;
 mod replay;
 pub mod run;
@@ -23,14 +14,13 @@ pub mod run;
 pub use error::{RunError, StoreError};
 pub(crate) use export::hash_pair;
 pub use export::{KeyRange, Pair, Snapshot, StateHash};
+pub use pairs::PairStore;
 pub use replay::Replay;
 
-use bytes::Bytes;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
 use files::StoreFiles;
-use kv::{BucketOwnership, ClientId, WriteStatus};
 
 /// How a record must be ordered relative to others.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -183,63 +173,4 @@ pub trait StateStore: Send + Sync {
     fn hash(&self, range: &KeyRange) -> Result<StateHash, StoreError> {
         self.snapshot(range)?.into_hash()
     }
-}
-
-/// Read access to the rows of a key-value store, at its applied LSN.
-pub trait Rows: Send + Sync {
-    /// Returns the value of the row at `key`.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
-
-    /// Returns rows in key order, from the first key at or after `from`. There are at most `limit`
-    /// rows, and none after the one that reaches [`SCAN_BYTES`]. The result is empty if there are
-    /// no more rows, or if `limit` is 0.
-    ///
-    /// Each call sees the state of one moment. To continue, pass the last key with a zero byte
-    /// appended.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
-    fn scan(&self, from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
-
-    /// Returns the number of rows. Reads all of them.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
-    fn count(&self) -> Result<u64, StoreError>;
-
-    /// Returns the status of a named write.
-    fn write_status(&self, client: ClientId, sequence: u64) -> WriteStatus;
-
-    /// Returns which buckets the shard owns, at the applied LSN.
-    fn bucket_ownership(&self) -> &BucketOwnership;
-}
-
-/// Size limit of a [`Rows::scan`], in bytes of keys and values: 4 MiB. The row that reaches the
-/// limit is the last one.
-pub const SCAN_BYTES: usize = 4 * 1024 * 1024;
-
-/// A key-value store: a state and its rows.
-pub trait KvStore: StateStore + Rows {}
-
-impl<T: StateStore + Rows + ?Sized> KvStore for T {}
-
-/// Collects rows until one of the limits of [`Rows::scan`] is reached.
-pub fn take_rows(
-    rows: impl Iterator<Item = Result<(Bytes, Bytes), StoreError>>,
-    limit: usize,
-) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-    let mut taken = Vec::new();
-    let mut bytes = 0_usize;
-    for row in rows.take(limit) {
-        let (key, value) = row?;
-        bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
-        taken.push((key, value));
-        if bytes >= SCAN_BYTES {
-            break;
-        }
-    }
-    Ok(taken)
 }

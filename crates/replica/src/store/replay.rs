@@ -15,9 +15,9 @@ const RUN_RECORDS: usize = 4096;
 /// Applies blocks to stores, and reuses the memory for their records.
 ///
 /// ```
-/// use outrigger_replica::store::{Replay, StateStore, memory::MemoryStore};
+/// use outrigger_replica::store::{PairStore, Replay, StateStore};
 ///
-/// let store = MemoryStore::default();
+/// let store = PairStore::default();
 /// Replay::new(1).apply(&store, &[])?;
 /// assert_eq!(store.applied().0, 0);
 /// # Ok::<(), outrigger_replica::store::StoreError>(())

@@ -1,20 +1,19 @@
-//! Test support: a rebuild in a real folder, with the default store.
+//! Test support: a rebuild in a real folder, with a store in files.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_replica::rebuild::{NextAction, Plan, RebuildError, StagingDir, Target};
 use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::{KeyRange, StateStore, StoreError};
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use outrigger_wal::verify::{VerifyOptions, verify};
 
-use super::{Primary, REPLICA, Wire, identity};
+use super::{FileStore, Primary, REPLICA, Wire, identity};
 
 pub fn open_store(path: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
-    LsmStore::open(path, LsmOptions::default()).map(|store| Arc::new(store) as Arc<dyn StateStore>)
+    FileStore::open(path).map(|store| Arc::new(store) as Arc<dyn StateStore>)
 }
 
 /// Runs a rebuild in one process, until `ends` returns true or the replica is ready.

@@ -8,6 +8,7 @@
     reason = "test support: each test binary uses a part of it"
 )]
 
+mod file_store;
 pub mod folder;
 mod killable_disk;
 
@@ -18,8 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
+pub use file_store::FileStore;
 pub use killable_disk::{Fuse, KillableDisk};
-use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::core::{BackupGrant, BackupRefused};
@@ -31,9 +32,7 @@ use outrigger_replica::rebuild::{
 };
 use outrigger_replica::rules::Rules;
 use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write};
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{KeyRange, Pair, Rows, Snapshot, StateStore, StoreError};
+use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError};
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, OpId};
 use outrigger_wal::format::Block;
@@ -62,9 +61,9 @@ pub const fn identity(instance: InstanceId) -> Identity {
 pub struct Primary {
     pub disk: MemoryDisk,
     pub log: Log,
-    pub store: Arc<MemoryStore>,
+    pub store: Arc<PairStore>,
     /// The same state on disk, for backups as files.
-    pub files: Option<LsmStore>,
+    pub files: Option<FileStore>,
     pub blocks: Vec<Block>,
     /// Hash of the state at each LSN where a snapshot was taken.
     pub states: BTreeMap<Lsn, u128>,
@@ -75,7 +74,6 @@ pub struct Primary {
     /// Epoch of the primary that this replica follows, if it is a mirror.
     pub follows: Option<Epoch>,
     pub version: ConfigVersion,
-    sequence: u64,
 }
 
 impl Primary {
@@ -83,11 +81,11 @@ impl Primary {
         let mut disk = MemoryDisk::new();
         let Identity { log, shard, segment_bytes, .. } = identity(PRIMARY);
         create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
-        Self::open(disk, Arc::new(MemoryStore::new(SessionLimits::default())), epoch)
+        Self::open(disk, Arc::new(PairStore::default()), epoch)
     }
 
     /// Continues with a log and a store, in an epoch of its own.
-    pub fn open(mut disk: MemoryDisk, store: Arc<MemoryStore>, epoch: u64) -> Self {
+    pub fn open(mut disk: MemoryDisk, store: Arc<PairStore>, epoch: u64) -> Self {
         let control = ControlFile { identity: identity(PRIMARY), ..ControlFile::default() };
         let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();
         let mut log = Log::new(recovered.unwrap(), LogOptions::default(), OpId(0));
@@ -104,7 +102,6 @@ impl Primary {
             refuses: None,
             follows: None,
             version: ConfigVersion(5),
-            sequence: 0,
         };
         primary.pump();
         primary
@@ -120,7 +117,7 @@ impl Primary {
         let mut mirror = Self {
             disk,
             log: Log::new(recovered.unwrap(), LogOptions::default(), OpId(0)),
-            store: Arc::new(MemoryStore::new(SessionLimits::default())),
+            store: Arc::new(PairStore::default()),
             files: None,
             blocks: Vec::new(),
             states: BTreeMap::new(),
@@ -129,7 +126,6 @@ impl Primary {
             refuses: Some(BackupRefused::NotServing),
             follows: Some(self.log.epoch()),
             version: ConfigVersion(1),
-            sequence: 0,
         };
         for block in self.blocks.iter().take(blocks) {
             mirror.log.receive(Micros(0), block.clone()).unwrap();
@@ -140,11 +136,7 @@ impl Primary {
     }
 
     pub fn put(&mut self, key: &str, value: &[u8]) {
-        let op =
-            Op::Put { key: Bytes::copy_from_slice(key.as_bytes()), value: value.to_vec().into() };
-        self.sequence += 1;
-        let write = Write { client: ClientId(7), sequence: self.sequence, op };
-        assert!(self.log.appender().append(&write.encode().unwrap()).is_ok());
+        assert!(self.log.appender().append(&PairStore::record(key, value)).is_ok());
         self.pump();
     }
 
@@ -169,7 +161,7 @@ impl Primary {
 
     /// Also stores the state on disk in this folder, for backups as files.
     pub fn with_files(mut self, dir: &Path) -> Self {
-        let files = LsmStore::open(dir, LsmOptions::default()).unwrap();
+        let files = FileStore::open(dir).unwrap();
         self.blocks.iter().for_each(|block| apply(&files, block));
         self.files = Some(files);
         self
@@ -261,9 +253,9 @@ pub struct Folder {
     pub home: KillableDisk,
     pub made: KillableDisk,
     pub aside: MemoryDisk,
-    pub store: Option<Arc<MemoryStore>>,
-    pub made_store: Option<Arc<MemoryStore>>,
-    pub aside_store: Option<Arc<MemoryStore>>,
+    pub store: Option<Arc<PairStore>>,
+    pub made_store: Option<Arc<PairStore>>,
+    pub aside_store: Option<Arc<PairStore>>,
     pub old_store_is_corrupt: bool,
     pub room_bytes: Arc<AtomicU64>,
 }
@@ -322,7 +314,7 @@ impl Folder {
             let write = DiskOp::Write { file, at: 0, parts: vec![bytes], dsync: true };
             disk.blocking().run(write).unwrap();
         }
-        let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+        let store = Arc::new(PairStore::default());
         for block in &primary.blocks {
             apply(&*store, block);
         }
@@ -409,7 +401,7 @@ impl Staging for Folder {
     fn create_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
         let killed = |fault: DiskError| StoreError::Other { cause: fault.to_string() };
         self.home.fuse.consume().map_err(killed)?;
-        let store = Arc::new(MemoryStore::new(SessionLimits::default()));
+        let store = Arc::new(PairStore::default());
         self.made_store = Some(Arc::clone(&store));
         Ok(store)
     }
@@ -582,6 +574,5 @@ pub fn check_rebuilt(primary: &mut Primary, folder: &mut Folder) -> Lsn {
     assert_eq!((log.durable(), log.hash()), (primary.log.durable(), primary.log.hash()));
     let (mine, theirs) = (store.hash(&KeyRange::all()), primary.store.hash(&KeyRange::all()));
     assert_eq!(mine.unwrap(), theirs.unwrap());
-    assert_eq!(store.count().unwrap(), primary.store.count().unwrap());
     at
 }

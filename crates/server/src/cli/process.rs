@@ -109,7 +109,11 @@ impl Process {
 
     pub(super) fn restore(self) -> Result<Verdict, Error> {
         self.prepare("warn")?;
-        outrigger_node::archive::restore::run(&self.config, &outrigger_kv::open_store)?;
+        outrigger_node::archive::restore::run(
+            &self.config,
+            &outrigger_kv::open_store,
+            Some(outrigger_kv::store::FOLLOW_MARKS),
+        )?;
         Ok(Verdict::Good)
     }
 

@@ -12,8 +12,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_replica::store::Rows;
-use outrigger_replica::store::kv::{Op, Write};
+use outrigger_kv::store::{Op, Rows, Write};
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use outrigger_wal::format::{Block, RecordFlag};
 use outrigger_wal::verify::blocks;

@@ -8,7 +8,8 @@ use std::path::Path;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_replica::store::{StateStore, kv};
+use outrigger_kv::store as kv;
+use outrigger_replica::store::StateStore;
 use outrigger_wal::disk::lock::DirLock;
 use serde::Serialize;
 

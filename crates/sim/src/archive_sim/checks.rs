@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use outrigger_archive::{
     Archive, ArchiveError, Inventory, Position, RestorePoint, Source, Target, Time, restore, verify,
 };
-use outrigger_replica::store::memory::MemoryStore;
+use outrigger_kv::store::MemoryStore;
 use outrigger_replica::store::{KeyRange, StateStore};
 
 use super::KEEP;

@@ -2,8 +2,8 @@
 //! doubt, as in `shard_sim::writes`.
 
 use bytes::Bytes;
+use outrigger_kv::store::WriteStatus;
 use outrigger_replica::core::{Input, Role};
-use outrigger_replica::store::kv::WriteStatus;
 use outrigger_wal::Lsn;
 use xxhash_rust::xxh3::xxh3_64;
 

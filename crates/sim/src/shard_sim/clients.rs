@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use outrigger_replica::store::kv::{self, ClientId, Op};
+use outrigger_kv::store::{self as kv, ClientId, Op};
 use outrigger_wal::{Epoch, Lsn};
 
 use crate::effects::WriteId;

@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write, WriteStatus};
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{KeyRange, Rows, SCAN_BYTES, StateHash, StateStore};
+use outrigger_kv::store::{
+    ClientId, MemoryStore, Op, Rows, SCAN_BYTES, SessionLimits, Write, WriteStatus,
+};
+use outrigger_replica::store::{KeyRange, StateHash, StateStore};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, Record, RecordFlag};
 use xxhash_rust::xxh3::xxh3_64;

@@ -6,9 +6,9 @@
 //! again too. The checker verifies the answers.
 
 use bytes::Bytes;
+use outrigger_kv::store::WriteStatus;
 use outrigger_net::shard_config::AcceptedDataLoss;
 use outrigger_replica::core::{Input, Role};
-use outrigger_replica::store::kv::WriteStatus;
 use outrigger_wal::Lsn;
 use xxhash_rust::xxh3::xxh3_64;
 

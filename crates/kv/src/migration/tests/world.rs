@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use outrigger::StateStore;
-use outrigger::store::kv::{
-    ClientId, MoveToken, Op, Ownership, OwnershipChange, Write, WriteStatus,
-};
-use outrigger::store::{KeyRange, MemoryStore, Rows};
+use outrigger::store::KeyRange;
 use outrigger::wal::{Lsn, Micros, Record, RecordFlag, ShardId};
 
 use super::super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest};
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep, bucket_of};
+use crate::store::{
+    ClientId, MemoryStore, MoveToken, Op, Ownership, OwnershipChange, Rows, Write, WriteStatus,
+};
 
 /// Rows in one page; small, to get many pages.
 const PAGE: usize = 3;

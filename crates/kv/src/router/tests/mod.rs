@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::store::Rows;
 use test_cluster::{TestCluster, put, send};
 
 use super::super::client::{Client, ClientError, ClientOptions};
 use super::super::connector::Route;
 use super::super::protocol::{Answer, CommitPosition, Request};
 use super::RouterOptions;
+use crate::store::Rows;
 
 fn write(client: u128, sequence: u64, key: &Bytes, value: &str) -> Request {
     Request::Write { client, sequence, map_version: 1, changes: vec![put(key, value)] }

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use outrigger::SyncLevel;
 use outrigger::replica::PauseAt;
 use outrigger::rpc::{PendingResponse, Service};
-use outrigger::store::kv::{MoveToken, OwnershipChange};
 
 use super::super::super::protocol::{Answer, CommitPosition, Request};
 use super::super::RouterOptions;
 use super::test_cluster::{TestCluster, bucket, put};
 use super::{short_timeout, write};
 use crate::migration::{MigrationReply, MigrationRequest};
+use crate::store::{MoveToken, OwnershipChange};
 
 fn outcome(sequence: u64, map_version: u64, key: &Bytes) -> Request {
     Request::WriteStatus { client: 1, sequence, map_version, key: Some(key.clone()) }

@@ -13,8 +13,6 @@ use outrigger::replica::{ClientHandle, ClientService, RequestHandler};
 use outrigger::rpc::{
     PendingResponse, Role, RpcConnection, RpcTarget, Service as ServiceNumber, Services,
 };
-use outrigger::store::kv::{MoveToken, OwnershipChange};
-use outrigger::store::{MemoryStore, Rows};
 use outrigger::wal::{ClusterId, InstanceId, MIN_SEGMENT_BYTES, ShardId};
 use outrigger::{LocalCluster, Replica, StateStore};
 use tempfile::TempDir;
@@ -27,6 +25,7 @@ use super::super::super::protocol::{Answer, Change, Request};
 use super::super::super::routes::RouteReceiver;
 use super::super::{Router, RouterOptions, RouterRequests};
 use crate::service::Service;
+use crate::store::{MemoryStore, MoveToken, OwnershipChange, Rows};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
 /// Longer than any operation that completes.

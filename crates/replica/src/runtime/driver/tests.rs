@@ -12,8 +12,7 @@ use super::super::{ClientService, ConfigSink, Replica, ReplicaOptions};
 use super::actions::MAX_CALLER_WRITE_BYTES;
 use super::*;
 use crate::core::Event;
-use crate::store::kv::{ClientId, Op, Write};
-use crate::store::memory::MemoryStore;
+use crate::store::PairStore;
 
 /// Configuration store in memory that accepts every valid compare-and-swap.
 struct MemoryConfigStore(Mutex<(ShardConfig, Option<ConfigSink>)>);
@@ -55,7 +54,7 @@ impl ConfigStore for MemoryConfigStore {
 fn open_single(
     dir: &std::path::Path,
     listen: &str,
-    store: Arc<MemoryStore>,
+    store: Arc<PairStore>,
 ) -> Result<Replica, ReplicaError> {
     open_with_service(dir, listen, store, ClientService::Disabled)
 }
@@ -63,7 +62,7 @@ fn open_single(
 fn open_with_service(
     dir: &std::path::Path,
     listen: &str,
-    store: Arc<MemoryStore>,
+    store: Arc<PairStore>,
     service: ClientService,
 ) -> Result<Replica, ReplicaError> {
     let identity = Identity {
@@ -157,8 +156,7 @@ fn an_append_during_a_query_is_sealed_when_the_query_ends() {
     let dir = tempfile::tempdir().unwrap();
     let replica = open_single(dir.path(), "127.0.0.1:0", Arc::default()).unwrap();
     assert!(replica.wait_serving(Duration::from_secs(20)));
-    let op = Op::Put { key: "key".into(), value: "value".into() };
-    let record = Write { client: ClientId::NONE, sequence: 0, op }.encode().unwrap();
+    let record = PairStore::record("key", "value");
     for _ in 0..20 {
         let end = replica.shared.with_state(|_| replica.append(&record).unwrap().end());
         let is_committed = |status: &Status| status.commit >= end;
@@ -179,8 +177,7 @@ fn a_waiting_caller_performs_only_small_writes_itself() {
         assert!(replica.wait_until(Duration::from_secs(20), at_rest));
         // The thread that published this status may still hold the lock and would take the step.
         replica.shared.with_state(|_| ());
-        let op = Op::Put { key: "key".into(), value: vec![7; value_bytes].into() };
-        let record = Write { client: ClientId::NONE, sequence: 0, op }.encode().unwrap();
+        let record = PairStore::record("key", vec![7; value_bytes]);
         let pending = replica.append(&record).unwrap();
         let caller_write = replica.shared.step(CallerWrite::Wanted);
         let is_own = caller_write.is_some_and(|(disk, op, io)| {
@@ -203,7 +200,7 @@ fn a_waiting_caller_performs_only_small_writes_itself() {
 fn a_failed_open_releases_the_store() {
     // The port is taken but the directory is free again. The next attempt must not find the store
     // of the first one still open.
-    let (dir, store) = (tempfile::tempdir().unwrap(), Arc::new(MemoryStore::default()));
+    let (dir, store) = (tempfile::tempdir().unwrap(), Arc::new(PairStore::default()));
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     assert!(open_single(dir.path(), &address, Arc::clone(&store)).is_err());
@@ -227,7 +224,7 @@ fn a_closed_replica_releases_its_store() {
     // The handler and the replica refer to each other, and so does a listener. Without breaking
     // that cycle, a closed store
     // continued to compact a directory that was being removed.
-    let (dir, store) = (tempfile::tempdir().unwrap(), Arc::new(MemoryStore::default()));
+    let (dir, store) = (tempfile::tempdir().unwrap(), Arc::new(PairStore::default()));
     let holder = Arc::new(SelfHolder::default());
     let service =
         Some(Services::default().serve_encoded(Service::Rows, Arc::clone(&holder) as _)).into();

@@ -7,8 +7,9 @@ use clap::Args;
 use outrigger_archive::{Archive, Plan, Target, restore};
 use outrigger_cluster::catalog::PartitionMap;
 use outrigger_kv::buckets::Buckets;
+use outrigger_kv::store as kv;
 use outrigger_node::archive::restore::RestoreRequest;
-use outrigger_replica::store::{KeyRange, kv};
+use outrigger_replica::store::KeyRange;
 use serde_json::Value;
 
 use super::Source;

@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 
 use super::SESSION_PREFIX;
@@ -80,6 +81,12 @@ pub enum SessionError {
     /// Lengths, order or tags are invalid.
     #[error("the client session is malformed")]
     Malformed,
+}
+
+impl From<SessionError> for StoreError {
+    fn from(error: SessionError) -> Self {
+        Self::other(format_args!("cannot read a client session: {error}"))
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,19 +1,17 @@
 //! A process that writes to a store is killed with SIGKILL at random moments. The store must then
 //! have the state of one of its checkpoints, no older than the last one reported. It must contain
 //! exactly the rows of that prefix of the log.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
-
-mod store_support;
 
 use std::io::{BufRead, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_replica::store::memory::MemoryStore;
+use outrigger_kv::store::MemoryStore;
 use outrigger_replica::store::{KeyRange, StateStore};
 use outrigger_wal::format::Record;
-use store_support::{put, record};
+
+use crate::store_support::{put, record};
 
 const DIR: &str = "OUTRIGGER_TEST_STORE_DIR";
 
@@ -50,7 +48,12 @@ fn a_kill_at_any_moment_falls_back_to_a_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     for round in 1..=8 {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "child_writes_until_it_is_killed", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "store_kill::child_writes_until_it_is_killed",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(DIR, dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

@@ -1,10 +1,5 @@
 //! Test support: factories for both stores, and a log of rows.
-#![allow(
-    dead_code,
-    unreachable_pub,
-    clippy::unwrap_used,
-    reason = "test support: each test binary uses a part of it"
-)]
+#![allow(unreachable_pub, reason = "test support")]
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -13,11 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
+use outrigger_kv::store::{ClientId, MemoryStore, Op, SessionLimits, Write};
 use outrigger_replica::conformance::{StoreFactory, TestStore};
 use outrigger_replica::store::StoreError;
 use outrigger_replica::store::files::{FileChunk, StoreFiles};
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write};
-use outrigger_replica::store::memory::MemoryStore;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
@@ -31,11 +25,15 @@ impl Memory {
     fn hand_out(&mut self, id: u64, store: MemoryStore) -> TestStore {
         let store = Arc::new(store);
         self.stores.insert(id, Arc::clone(&store));
-        TestStore { id, state: store.clone(), rows: Some(store) }
+        TestStore { id, state: store }
     }
 }
 
 impl StoreFactory for Memory {
+    fn body(&self, key: u64, value: u64) -> Bytes {
+        put(key.to_be_bytes().to_vec(), value.to_be_bytes().to_vec())
+    }
+
     fn create(&mut self) -> Result<TestStore, StoreError> {
         let id = self.stores.len() as u64;
         Ok(self.hand_out(id, MemoryStore::new(SessionLimits::default())))
@@ -69,11 +67,15 @@ impl Lsm {
 
     fn open(&self, id: u64) -> Result<TestStore, StoreError> {
         let store = Arc::new(LsmStore::open(&self.path(id), self.options)?);
-        Ok(TestStore { id, state: store.clone(), rows: Some(store) })
+        Ok(TestStore { id, state: store })
     }
 }
 
 impl StoreFactory for Lsm {
+    fn body(&self, key: u64, value: u64) -> Bytes {
+        put(key.to_be_bytes().to_vec(), value.to_be_bytes().to_vec())
+    }
+
     fn create(&mut self) -> Result<TestStore, StoreError> {
         self.made += 1;
         self.open(self.made)

@@ -9,22 +9,23 @@
 //! not remember the batch, as if it had never arrived.
 
 use bytes::Bytes;
+use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
 use super::bucket_ownership::BucketOwnership;
 use super::client_sessions::{ClientSessions, WriteStatus};
-use super::codec::{ClientId, Op, Write, WriteError};
+use super::codec::{ClientId, Op, Write};
 
 /// A change of one row.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Change {
+pub(crate) struct Change {
     /// LSN of the record that makes the change.
-    pub lsn: Lsn,
+    pub(crate) lsn: Lsn,
     /// Key of the row.
-    pub key: Bytes,
+    pub(crate) key: Bytes,
     /// New value of the row; `None` if the row is deleted.
-    pub value: Option<Bytes>,
+    pub(crate) value: Option<Bytes>,
 }
 
 /// Decides one batch or single record. Records the status of its writes in `sessions`, and appends
@@ -35,15 +36,21 @@ pub struct Change {
 /// writes.
 ///
 /// # Errors
-/// Returns the LSN and the cause if a record cannot be decoded. Nothing is recorded or appended
-/// then.
-pub fn decide(
+/// Fails if a record cannot be decoded. Nothing is recorded or appended then.
+pub(crate) fn decide(
     sessions: &mut ClientSessions,
     ownership: &BucketOwnership,
     batch: &[Record],
     changes: &mut Vec<Change>,
-) -> Result<(), (Lsn, WriteError)> {
-    let decode = |record: &Record| Write::decode(&record.body).map_err(|error| (record.lsn, error));
+) -> Result<(), StoreError> {
+    let decode = |record: &Record| {
+        Write::decode(&record.body).map_err(|error| {
+            StoreError::other(format_args!(
+                "cannot apply the record at LSN {}: {error}",
+                record.lsn
+            ))
+        })
+    };
     // Evaluated before the batch is recorded, so a name that occurs twice in it is no duplicate.
     let is_new = |sessions: &ClientSessions, write: &Write| {
         write.client != ClientId::NONE && sessions.is_new(write.client, write.sequence)

@@ -23,7 +23,7 @@
 //! | 7 move a row, 8 delete a moved row | token, key length `u16`, key, value |
 //!
 //! A token is two `u64`. Decoding never panics and clones no bytes. Each write has exactly one
-//! encoding. [`super::decide()`] implements the effect of a write.
+//! encoding.
 
 use std::fmt;
 
@@ -56,7 +56,7 @@ impl ClientId {
     /// no status.
     pub const NONE: Self = Self(0);
 
-    /// The ids of [`FollowMark`](super::FollowMark)s. Their sessions are never evicted, and do not
+    /// The ids of [follow marks](super::FOLLOW_MARKS). Their sessions are never evicted, and do not
     /// count. A server must refuse clients that use them.
     pub const RESERVED: std::ops::Range<Self> = {
         let prefix = u64::from_be_bytes(*b"\xFFfollow\0") as u128;
@@ -101,7 +101,7 @@ pub enum Op {
     Settle,
     /// Changes the ownership of a bucket. The record has no client id.
     ChangeOwnership {
-        /// Number of the bucket, less than [`BUCKETS`].
+        /// Number of the bucket, less than 1,024.
         bucket: u16,
         /// The change.
         change: OwnershipChange,

@@ -2,7 +2,7 @@
 //!
 //! Both key-value stores share this code, so the same log gives the same state on every replica.
 //! Nothing here depends on time, on the order of a hash map, or on when a checkpoint is made.
-//! [`super::memory`] and the store of the key-value server keep the rows.
+//! [`MemoryStore`] and [`crate::lsm`] keep the rows.
 //!
 //! # The exported state
 //! Pairs in key order. The first byte of a key tells the kind of the pair:
@@ -14,11 +14,12 @@
 //! | `o` | client id, 16 bytes big-endian | session of the client |
 //! | `r` | key of the row | value of the row |
 
-pub mod bucket_ownership;
+mod bucket_ownership;
 mod client_sessions;
 mod codec;
 mod decide;
 mod follow_mark;
+mod memory;
 
 pub use bucket_ownership::{
     BucketOwnership, MoveToken, Ownership, OwnershipChange, OwnershipError, OwnershipVersion,
@@ -26,20 +27,22 @@ pub use bucket_ownership::{
 };
 pub use client_sessions::{ClientSessions, SessionError, SessionLimits, WriteStatus};
 pub use codec::{ClientId, MAX_KEY_BYTES, Op, Write, WriteError};
-pub use decide::{Change, decide};
-pub use follow_mark::FollowMark;
+pub(crate) use decide::{Change, decide};
+pub use follow_mark::FOLLOW_MARKS;
+pub(crate) use follow_mark::is_following;
+pub use memory::MemoryStore;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use outrigger_wal::Lsn;
 
-use super::{KeyRange, StoreError};
+use outrigger_replica::store::{KeyRange, StoreError};
 
 /// First byte of the exported key of a bucket's ownership.
-pub const OWNERSHIP_PREFIX: u8 = b'h';
+pub(crate) const OWNERSHIP_PREFIX: u8 = b'h';
 /// First byte of the exported key of a client session.
-pub const SESSION_PREFIX: u8 = b'o';
+pub(crate) const SESSION_PREFIX: u8 = b'o';
 /// First byte of the exported key of a row.
-pub const ROW_PREFIX: u8 = b'r';
+pub(crate) const ROW_PREFIX: u8 = b'r';
 
 /// Returns the exported key of a row.
 #[must_use]
@@ -63,13 +66,13 @@ pub fn session_range() -> KeyRange {
 }
 
 /// Returns an error unless the store is empty, as a restore requires.
-pub const fn check_empty(applied: Lsn, no_rows: bool) -> Result<(), StoreError> {
+pub(crate) const fn check_empty(applied: Lsn, no_rows: bool) -> Result<(), StoreError> {
     if applied.0 == 0 && no_rows { Ok(()) } else { Err(StoreError::NotEmpty { applied }) }
 }
 
 /// Kind of an exported pair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PairKind {
+pub(crate) enum PairKind {
     /// Which buckets the shard owns.
     Ownership,
     /// The table of a client session.
@@ -80,13 +83,13 @@ pub enum PairKind {
 
 /// Checks that pairs to restore are in key order and of a known kind.
 #[derive(Debug, Default)]
-pub struct PairOrder {
+pub(crate) struct PairOrder {
     last: Option<Bytes>,
 }
 
 impl PairOrder {
     /// Checks the key of the next pair and returns the kind of the pair.
-    pub fn check_next(&mut self, key: &Bytes) -> Result<PairKind, StoreError> {
+    pub(crate) fn check_next(&mut self, key: &Bytes) -> Result<PairKind, StoreError> {
         if self.last.as_ref().is_some_and(|last| last >= key) {
             return Err(StoreError::PairOrder);
         }
@@ -98,4 +101,58 @@ impl PairOrder {
             first => Err(StoreError::ForeignPair { first }),
         }
     }
+}
+
+/// Read access to the rows of a key-value store, at its applied LSN.
+pub trait Rows: Send + Sync {
+    /// Returns the value of the row at `key`.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
+
+    /// Returns rows in key order, from the first key at or after `from`. There are at most `limit`
+    /// rows, and none after the one that reaches [`SCAN_BYTES`]. The result is empty if there are
+    /// no more rows, or if `limit` is 0.
+    ///
+    /// Each call sees the state of one moment. To continue, pass the last key with a zero byte
+    /// appended.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    fn scan(&self, from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+
+    /// Returns the number of rows. Reads all of them.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    fn count(&self) -> Result<u64, StoreError>;
+
+    /// Returns the status of a named write.
+    fn write_status(&self, client: ClientId, sequence: u64) -> WriteStatus;
+
+    /// Returns which buckets the shard owns, at the applied LSN.
+    fn bucket_ownership(&self) -> &BucketOwnership;
+}
+
+/// Size limit of a [`Rows::scan`], in bytes of keys and values: 4 MiB. The row that reaches the
+/// limit is the last one.
+pub const SCAN_BYTES: usize = 4 * 1024 * 1024;
+
+/// Collects rows until one of the limits of [`Rows::scan`] is reached.
+pub(crate) fn take_rows(
+    rows: impl Iterator<Item = Result<(Bytes, Bytes), StoreError>>,
+    limit: usize,
+) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    let mut taken = Vec::new();
+    let mut bytes = 0_usize;
+    for row in rows.take(limit) {
+        let (key, value) = row?;
+        bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
+        taken.push((key, value));
+        if bytes >= SCAN_BYTES {
+            break;
+        }
+    }
+    Ok(taken)
 }

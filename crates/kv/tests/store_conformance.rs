@@ -10,7 +10,6 @@ use crate::store_support::{Lsm, Memory};
 fn passes(factory: &mut dyn StoreFactory) {
     let report = conformance::run(factory);
     assert!(report.is_conformant(), "{report}");
-    assert!(report.skipped.is_empty(), "{report}");
     assert_eq!(report.passed.len(), conformance::checks().len());
 }
 

@@ -8,14 +8,15 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError, run};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use parking_lot::RwLock;
 
-use super::kv::{
-    self, BucketOwnership, ClientId, ClientSessions, PairKind, SessionLimits, WriteStatus,
+use super::{
+    BucketOwnership, ClientId, ClientSessions, PairKind, PairOrder, Rows, SessionLimits,
+    WriteStatus, check_empty, decide, row_key, take_rows,
 };
-use super::{KeyRange, Pair, Rows, Snapshot, StateStore, StoreError, run, take_rows};
 
 #[derive(Clone, Debug, Default)]
 struct State {
@@ -77,18 +78,15 @@ impl StateStore for MemoryStore {
         if let Some(error) = &inner.failed {
             return Err(error.clone());
         }
-        let (decide, mut changes) = (kv::decide, Vec::new());
+        let mut changes = Vec::new();
         for batch in run::batches(run, inner.live.applied)? {
             let state = &mut inner.live;
-            if let Err((lsn, cause)) =
-                decide(&mut state.sessions, &self.ownership, batch, &mut changes)
-            {
-                let error = StoreError::InvalidRecord { lsn, cause };
+            if let Err(error) = decide(&mut state.sessions, &self.ownership, batch, &mut changes) {
                 inner.failed = Some(error.clone());
                 return Err(error);
             }
             for change in changes.drain(..) {
-                let key = kv::row_key(&change.key);
+                let key = row_key(&change.key);
                 match change.value {
                     // Cloned, because a slice would keep the whole block in memory.
                     Some(value) => state.rows.insert(key, Bytes::copy_from_slice(&value)),
@@ -155,10 +153,10 @@ impl StateStore for MemoryStore {
         if let Some(error) = &inner.failed {
             return Err(error.clone());
         }
-        kv::check_empty(inner.live.applied, inner.live.rows.is_empty())?;
+        check_empty(inner.live.applied, inner.live.rows.is_empty())?;
         let mut state =
             State { sessions: ClientSessions::new(self.limits), applied: at, ..State::default() };
-        let mut order = kv::PairOrder::default();
+        let mut order = PairOrder::default();
         for pair in pairs {
             let (key, value) = pair?;
             match order.check_next(&key)? {
@@ -176,12 +174,12 @@ impl StateStore for MemoryStore {
 
 impl Rows for MemoryStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        Ok(self.inner.read().live.rows.get(&kv::row_key(key)).cloned())
+        Ok(self.inner.read().live.rows.get(&row_key(key)).cloned())
     }
 
     fn scan(&self, from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let inner = self.inner.read();
-        let from = kv::row_key(from);
+        let from = row_key(from);
         let rows = inner.live.rows_from(&from);
         take_rows(rows.map(|(key, value)| Ok((key.slice(1..), value.clone()))), limit)
     }

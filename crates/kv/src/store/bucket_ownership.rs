@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use xxhash_rust::xxh3::xxh3_64;
@@ -26,7 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::OWNERSHIP_PREFIX;
 
 /// Number of buckets in every cluster. It never changes.
-pub const BUCKETS: u16 = 1024;
+pub(super) const BUCKETS: u16 = 1024;
 /// Maximum number of changed keys that are tracked during a transfer of rows. With more changes the
 /// transfer starts over.
 const MAX_TRACKED: usize = 1 << 16;
@@ -179,6 +180,12 @@ pub enum OwnershipError {
         /// Version of the pair.
         found: u8,
     },
+}
+
+impl From<OwnershipError> for StoreError {
+    fn from(error: OwnershipError) -> Self {
+        Self::other(format_args!("cannot read the ownership of a bucket: {error}"))
+    }
 }
 
 #[derive(Clone, Debug, Default)]

@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_replica::store::kv::{ClientId, Op, SessionLimits, Write};
-use outrigger_replica::store::memory::MemoryStore;
-use outrigger_replica::store::{KeyRange, Pair, Rows, StateStore, StoreError};
+use outrigger_kv::store::{ClientId, MemoryStore, Op, Rows, SessionLimits, Write};
+use outrigger_replica::store::{KeyRange, Pair, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
@@ -379,4 +378,23 @@ fn a_store_continues_once_its_full_disk_has_space() {
     let store = open(dir.path());
     assert_eq!(store.get(b"a").unwrap().unwrap().as_ref(), b"1");
     assert_eq!(store.get(b"b").unwrap().unwrap().as_ref(), b"2");
+}
+
+/// The tree deletes tables that its manifest does not name, and hides rows by a number in it, so a
+/// corrupt manifest must not get a new checksum on its way to another replica.
+#[test]
+fn a_corrupt_manifest_is_detected_and_not_offered_for_a_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    store.apply(&[record(0, put("key", "value"))]).unwrap();
+    store.checkpoint().unwrap();
+    let mut names = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
+    let manifest = names.find(|it| it.file_name().to_str().unwrap().starts_with('v')).unwrap();
+    let mut bytes = std::fs::read(manifest.path()).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 0x08;
+    std::fs::write(manifest.path(), bytes).unwrap();
+    for found in [store.verify(&mut |_| true), store.files().map(drop)] {
+        assert!(matches!(found, Err(StoreError::Corrupt { .. })), "{found:?}");
+    }
 }

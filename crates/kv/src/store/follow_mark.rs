@@ -1,0 +1,64 @@
+//! Marks of a shard that follows an archive: numbers in its replicated state that only grow.
+//!
+//! A mark is a settlement under a reserved client id. It can end any batch without changing its
+//! effect, so a batch and its position in the archive are committed together. The id depends on the
+//! cluster, so a restored cluster ignores the marks of its source.
+
+use bytes::Bytes;
+use outrigger_archive::{FollowMark, MarkCodec};
+use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_wal::ClusterId;
+
+use super::{ClientId, ClientSessions, Op, Rows, Write, WriteStatus, session_range};
+
+/// How a key-value store keeps the marks of a follower.
+pub const FOLLOW_MARKS: MarkCodec = MarkCodec { record, read };
+
+const fn client(mark: FollowMark, cluster: ClusterId) -> ClientId {
+    ClientId(ClientId::RESERVED.start.0 | ((cluster.0 << 2) & u64::MAX as u128) | mark as u128)
+}
+
+fn record(mark: FollowMark, cluster: ClusterId, value: u64) -> Bytes {
+    let write = Write { client: client(mark, cluster), sequence: value, op: Op::Settle };
+    // Only a settlement without a client has no encoding.
+    write.encode().unwrap_or_default()
+}
+
+fn read(mark: FollowMark, cluster: ClusterId, store: &dyn StateStore) -> Result<u64, StoreError> {
+    let mut sessions = ClientSessions::default();
+    for pair in store.snapshot(&session_range())? {
+        let (key, value) = pair?;
+        sessions.import(&key, &value)?;
+    }
+    Ok(sessions.last_sequence(client(mark, cluster)).unwrap_or(0))
+}
+
+/// Returns whether these rows follow an archive. Once this is false, it stays false.
+pub(crate) fn is_following(cluster: ClusterId, rows: &dyn Rows) -> bool {
+    let client = client(FollowMark::Stage, cluster);
+    let has = |stage| rows.write_status(client, stage) != WriteStatus::Unknown;
+    has(FollowMark::FOLLOWING) && !has(FollowMark::PROMOTED)
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_wal::Lsn;
+
+    use super::super::SessionLimits;
+    use super::*;
+
+    /// Otherwise a follower would apply a repeated write that its source has refused.
+    #[test]
+    fn marks_neither_evict_clients_nor_are_evicted() {
+        let mut sessions = ClientSessions::new(SessionLimits { writes_per_client: 2, clients: 2 });
+        let [lsn, time] = [FollowMark::Lsn, FollowMark::Time].map(|it| client(it, ClusterId(7)));
+        for (at, client) in (1..).zip([lsn, ClientId(1), ClientId(2), ClientId(3)]) {
+            sessions.record(client, 5, Lsn(at), Lsn(at + 1), true);
+        }
+        assert_eq!(sessions.status(time, 9), WriteStatus::Unknown);
+        sessions.record(time, 9, Lsn(8), Lsn(9), false);
+        let known =
+            [lsn, time, ClientId(1), ClientId(2), ClientId(3)].map(|it| sessions.last_sequence(it));
+        assert_eq!(known, [Some(5), Some(9), None, Some(5), Some(5)]);
+    }
+}

@@ -1,0 +1,9 @@
+//! The tests of the stores, in one executable so that it is linked once.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
+
+mod parallel_apply;
+mod rows;
+mod store_conformance;
+mod store_kill;
+mod store_lsm;
+mod store_support;
