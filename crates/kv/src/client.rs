@@ -10,6 +10,9 @@
 //! write again under a new number. A write that waits for a weaker sync level has only the
 //! guarantee of that level.
 //!
+//! A shard ends the session of a client that has been idle while many others wrote. The client then
+//! draws a new id and sends the write again, unless an earlier attempt may have taken effect.
+//!
 //! # Order
 //! Writes enter each shard's log in the order in which they were begun, except for writes that have
 //! to be sent again. If the order of two writes matters, wait for the first one.
@@ -101,7 +104,6 @@ pub struct Client {
 struct Shared {
     request_timeout: Duration,
     connector: Connector,
-    id: ClientId,
     sequences: Mutex<Sequences>,
     /// Notified when a sequence number is released.
     sequence_released: Notify,
@@ -112,6 +114,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Sequences {
+    client: ClientId,
     last: u64,
     open: BTreeSet<u64>,
 }
@@ -120,6 +123,7 @@ struct Sequences {
 #[derive(Debug)]
 struct OpenSequence {
     shared: Arc<Shared>,
+    client: ClientId,
     number: u64,
 }
 
@@ -179,8 +183,7 @@ impl Client {
     /// # Errors
     /// If the system has no random numbers.
     pub fn new(options: ClientOptions) -> Result<Self, outrigger::cluster::Error> {
-        let mut id = [0; 16];
-        getrandom::fill(&mut id).map_err(|error| {
+        let client = random_id().map_err(|error| {
             outrigger::cluster::Error::system(
                 "cannot create a random client id",
                 std::io::Error::other(error.to_string()),
@@ -191,8 +194,7 @@ impl Client {
             shared: Arc::new(Shared {
                 request_timeout: options.request_timeout,
                 connector: Connector::new(options.coordinators, options.route, options.tls),
-                id: ClientId(u128::from_le_bytes(id)),
-                sequences: Mutex::default(),
+                sequences: Mutex::new(Sequences { client, ..Sequences::default() }),
                 sequence_released: Notify::new(),
                 connection: Mutex::default(),
                 connect_lock: tokio::sync::Mutex::default(),
@@ -223,7 +225,7 @@ impl Client {
         // After connecting, because a new connection reports the current map version.
         let map_version = shared.connector.map_version();
         let request =
-            write_request(level, shared.id, sequence.number, map_version, changes.clone());
+            write_request(level, sequence.client, sequence.number, map_version, changes.clone());
         let (body, encode_error) = match request.encode() {
             _ if refusal.is_some() => (None, refusal),
             Ok(body) => (Some(body), None),
@@ -325,6 +327,11 @@ impl Client {
     }
 }
 
+fn random_id() -> Result<ClientId, getrandom::Error> {
+    let mut id = [0; 16];
+    getrandom::fill(&mut id).map(|()| ClientId(u128::from_le_bytes(id)))
+}
+
 fn write_request(
     level: Option<SyncLevel>,
     client: ClientId,
@@ -422,19 +429,21 @@ impl PendingWrite {
                     answer = self.resend().await;
                     continue;
                 }
+                // This attempt had no effect. Nor had earlier ones, because a write in doubt is
+                // never sent again under the same name.
+                Ok(Answer::SessionEnded) => {
+                    self.shared.begin_session(self.sequence.client).map_err(|error| {
+                        ClientError::Refused(format!("cannot create a random client id: {error}"))
+                    })?;
+                    answer = self.resend_renamed().await;
+                    continue;
+                }
                 Ok(_) | Err(RequestError::Disconnected) => {}
                 Err(RequestError::Failed(text)) => return Err(ClientError::InDoubt(text)),
             }
             match self.settle().await? {
                 Some(position) => return Ok(self.committed_ack(position)),
-                None => {
-                    // The old number is refused for good, so the write can be sent again under a
-                    // new one. Release the old number first: a new one must stay close to the
-                    // oldest open number.
-                    self.sequence.release();
-                    self.sequence = self.shared.next_sequence().await;
-                    answer = self.resend().await;
-                }
+                None => answer = self.resend_renamed().await,
             }
         }
     }
@@ -442,7 +451,7 @@ impl PendingWrite {
     /// Decides the write on the current primary. Returns its position, or `None` if it has no
     /// effect and never will.
     async fn settle(&self) -> Result<Option<CommitPosition>, ClientError> {
-        let (client, sequence) = (self.shared.id.0, self.sequence.number);
+        let (client, sequence) = (self.sequence.client.0, self.sequence.number);
         let encode = |request: Request| {
             request.encode().map_err(|error| ClientError::InDoubt(error.to_string()))
         };
@@ -459,7 +468,7 @@ impl PendingWrite {
                 Ok(Answer::Committed(position)) => return Ok(Some(position)),
                 Ok(Answer::Refused { .. }) => return Ok(None),
                 Ok(Answer::Unknown) => body = &settle,
-                Ok(Answer::TooOld) => {
+                Ok(Answer::TooOld | Answer::SessionEnded) => {
                     let text = "the primary no longer remembers this write";
                     return Err(ClientError::InDoubt(text.to_owned()));
                 }
@@ -471,11 +480,19 @@ impl PendingWrite {
         }
     }
 
+    /// Sends the write under a new name, once the old one can never take effect.
+    async fn resend_renamed(&mut self) -> Result<Answer, RequestError> {
+        // ORDER: release first, because a new number must stay close to the oldest open one.
+        self.sequence.release();
+        self.sequence = self.shared.next_sequence().await;
+        self.resend().await
+    }
+
     async fn resend(&mut self) -> Result<Answer, RequestError> {
         // ORDER: connect first, because a new connection may report a newer map.
         self.shared.connection(self.deadline).await?;
         self.map_version = self.map_version.max(self.shared.connector.map_version());
-        let (client, changes) = (self.shared.id, self.changes.clone());
+        let (client, changes) = (self.sequence.client, self.changes.clone());
         let request =
             write_request(self.level, client, self.sequence.number, self.map_version, changes);
         let body = request.encode().map_err(|error| RequestError::Failed(error.to_string()))?;
@@ -500,6 +517,15 @@ fn record_bytes(change: &Change) -> u64 {
 }
 
 impl Shared {
+    /// Replaces the id of a session that has ended, unless another write has done so.
+    fn begin_session(&self, ended: ClientId) -> Result<(), getrandom::Error> {
+        let mut sequences = self.sequences.lock();
+        if sequences.client == ended {
+            sequences.client = random_id()?;
+        }
+        Ok(())
+    }
+
     /// Returns the next number once it is close enough to the oldest open one.
     async fn next_sequence(self: &Arc<Self>) -> OpenSequence {
         loop {
@@ -512,7 +538,11 @@ impl Shared {
                 if names.open.first().is_none_or(|oldest| next - oldest < MAX_OPEN_WRITES) {
                     names.last = next;
                     names.open.insert(next);
-                    return OpenSequence { shared: Arc::clone(self), number: next };
+                    return OpenSequence {
+                        shared: Arc::clone(self),
+                        client: names.client,
+                        number: next,
+                    };
                 }
             }
             freed.await;

@@ -269,8 +269,12 @@ impl Service {
                 };
                 if level.is_some_and(|level| level < SyncLevel::Durable) {
                     // Whether the write takes effect is decided when it is applied, and this client
-                    // does not wait for that.
-                    return ack(false);
+                    // does not wait for that. But it has to learn that its session has ended, or
+                    // all its further writes would be dropped.
+                    return match self.rows.write_status(client, sequence) {
+                        WriteStatus::SessionEnded { at } if at < end => Answer::SessionEnded,
+                        _ => ack(false),
+                    };
                 }
                 if replica.applied(end).await.is_err() {
                     return Answer::InDoubt(place);
@@ -293,6 +297,8 @@ impl Service {
                     },
                     // The write is behind the record that released its bucket, so it had no effect.
                     WriteStatus::Unknown if ownership.is_some() => Answer::Moved { map_version: 0 },
+                    // The session ended only after this record, which may have taken effect.
+                    WriteStatus::SessionEnded { at } if at >= end => Answer::TooOld,
                     // A settlement, or a write that arrived twice: the first one counts.
                     write_status => write_status_answer(replica, write_status),
                 }
@@ -527,6 +533,7 @@ fn write_status_answer(replica: &Replica, write_status: WriteStatus) -> Answer {
     match write_status {
         WriteStatus::Unknown => Answer::Unknown,
         WriteStatus::TooOld => Answer::TooOld,
+        WriteStatus::SessionEnded { .. } => Answer::SessionEnded,
         WriteStatus::Refused { .. } => {
             Answer::Refused { text: "the write was settled before it arrived".to_owned() }
         }

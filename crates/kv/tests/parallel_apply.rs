@@ -29,7 +29,10 @@ fn history(seed: u64, records: u64) -> Vec<Record> {
     let mut random = Random(seed);
     let mut log = Vec::new();
     while (log.len() as u64) < records {
-        let client = ClientId(u128::from(random.below(5)));
+        // Clients come and go, because most writes would otherwise belong to ended sessions.
+        let client = ClientId(u128::from(
+            random.below(5).checked_sub(1).map_or(0, |it| 1 + it + log.len() as u64 / 100),
+        ));
         let sequence = 1 + random.below(300);
         let several = random.below(50) == 0;
         for left in (0..if several { 3 } else { 1 }).rev() {

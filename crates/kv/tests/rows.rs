@@ -360,6 +360,9 @@ fn ended_session(kind: Kind) -> Outcome {
     let store = kind.crash(store)?;
     apply(&store, &mut log, put(CLIENT, 1, "a", "first"))?;
     assert_eq!(value(&store, "a")?, some("later"), "the row after the repeated write");
+    apply(&store, &mut log, settle(CLIENT, 1))?;
+    let status = store.state.write_status(CLIENT, 1);
+    assert!(matches!(status, WriteStatus::SessionEnded { .. }), "{status:?}");
     Ok(())
 }
 

@@ -55,7 +55,8 @@ fn mixed_log(seed: u64, records: u64) -> Vec<Record> {
                     value: Bytes::from(b"value-".repeat(usize::from(random.byte() % 20))),
                 },
             };
-            let client = ClientId(1 + u128::from(random.below(5)));
+            // Clients come and go, and one whose session has ended may write once more.
+            let client = ClientId(u128::from(1 + n / 40 + random.below(4)));
             record(n, Write { client, sequence: 1 + random.below(200), op }.encode().unwrap())
         })
         .collect()

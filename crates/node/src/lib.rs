@@ -76,6 +76,7 @@ pub mod release;
 pub mod repair_worker;
 mod reserved_ports;
 pub mod routing_table;
+pub mod sessions;
 mod set_aside;
 pub mod signals;
 pub mod state_machine;

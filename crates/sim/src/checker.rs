@@ -552,7 +552,9 @@ impl Checker {
         let applied = match outcome {
             WriteStatus::Applied { .. } => true,
             WriteStatus::Refused { .. } => false,
-            WriteStatus::Unknown | WriteStatus::TooOld => return Ok(()),
+            WriteStatus::Unknown | WriteStatus::TooOld | WriteStatus::SessionEnded { .. } => {
+                return Ok(());
+            }
         };
         if self.write_positions.contains_key(&name) != applied {
             return Err(format!(

@@ -137,7 +137,6 @@ impl LsmStore {
             let (key, value) = pair?;
             outcomes.import(&key, &value)?;
         }
-        outcomes.drain_changed();
         let holdings = BucketOwnership::default();
         for pair in tree.newest_range(&[OWNERSHIP_PREFIX], &[OWNERSHIP_END]) {
             let (key, value) = pair?;
@@ -321,11 +320,14 @@ impl Writer {
         let mut sort = |pair: Result<Pair, StoreError>| {
             let (key, value) = pair?;
             match order.check_next(&key)? {
-                PairKind::Row => return Ok(Some((key, value))),
+                PairKind::Row => {}
                 PairKind::Session => outcomes.import(&key, &value)?,
-                PairKind::Ownership => shared.ownership.import(&key, &value)?,
+                // These keys sort before the marker, so they are left to `seal`.
+                PairKind::Ownership => {
+                    return Ok(shared.ownership.import(&key, &value).map(|()| None)?);
+                }
             }
-            Ok(None)
+            Ok(Some((key, value)))
         };
         tree.ingest(&mut pairs.filter_map(|pair| sort(pair).transpose()))?;
         tree.compact()?;
@@ -375,7 +377,7 @@ impl StateStore for LsmStore {
         let at = self.shared.tree.visible();
         let holdings = self.shared.ownership.export().into_iter();
         let outcomes: Vec<_> = holdings
-            .chain(writer.sessions.export())
+            .chain(writer.sessions.export(range))
             .filter(|(key, _)| range.contains(key))
             .map(Ok)
             .collect();

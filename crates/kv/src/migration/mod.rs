@@ -49,6 +49,7 @@ use bytes::Bytes;
 use outrigger::wal::{Micros, ShardId};
 
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
+use crate::store::{MoveToken, OwnershipChange};
 
 pub(crate) use handler::handle;
 pub(crate) use mover::Mover;

@@ -254,6 +254,9 @@ pub enum Answer {
     Unknown,
     /// The write is older than what the client's session remembers.
     TooOld,
+    /// The client's session has ended, so this request had no effect. Whether an earlier one with
+    /// the same name had can no longer be told. The client continues under a new id.
+    SessionEnded,
     /// This replica does not serve, and nothing was done.
     NotPrimary {
         /// Address of the primary, or why there is none. May be empty.
@@ -483,6 +486,7 @@ impl Answer {
             }
             Self::Unknown => put.u8(4),
             Self::TooOld => put.u8(5),
+            Self::SessionEnded => put.u8(17),
             Self::NotPrimary { hint } => {
                 put.u8(6);
                 put_text(&mut put, hint);
@@ -546,6 +550,7 @@ impl Answer {
             3 => Self::InDoubt(take_position(&mut take)?),
             4 => Self::Unknown,
             5 => Self::TooOld,
+            17 => Self::SessionEnded,
             6 => Self::NotPrimary { hint: take_text(&mut take)? },
             7 => Self::Busy,
             8 => Self::Value(take.option(take_value)?),

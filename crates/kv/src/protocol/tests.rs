@@ -93,6 +93,7 @@ fn answers() -> Vec<Answer> {
         Answer::InDoubt(position),
         Answer::Unknown,
         Answer::TooOld,
+        Answer::SessionEnded,
         Answer::NotPrimary { hint: String::new() },
         Answer::Busy,
         Answer::Value(None),

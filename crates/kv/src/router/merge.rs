@@ -84,7 +84,7 @@ pub(super) fn write_status(answers: Vec<Answer>) -> Answer {
     // Answers that decide alone come first, those that every shard must give last.
     let precedence = |answer: &Answer| match answer {
         Answer::Committed(_) => 0,
-        Answer::TooOld => 2,
+        Answer::TooOld | Answer::SessionEnded => 2,
         Answer::Unknown => 3,
         Answer::Refused { .. } => 4,
         // A shard that could not answer may know better.
@@ -175,6 +175,7 @@ mod tests {
         assert_eq!(write_status(vec![refused(), Answer::TooOld]), Answer::TooOld);
         assert_eq!(write_status(vec![refused(), Answer::Unknown]), Answer::Unknown);
         assert_eq!(write_status(vec![refused(), refused()]), refused());
+        assert_eq!(write_status(vec![refused(), Answer::SessionEnded]), Answer::SessionEnded);
         assert_eq!(write_status(vec![]), Answer::TooOld);
     }
 

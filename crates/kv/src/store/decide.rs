@@ -31,9 +31,9 @@ pub(crate) struct Change {
 /// Decides one batch or single record. Records the status of its writes in `sessions`, and appends
 /// the changes that take effect to `changes`.
 ///
-/// A batch has no effect if one of its writes is already known, or is older than what the session
-/// remembers. The other writes of the batch are then refused. Settlements are processed after the
-/// writes.
+/// A batch has no effect if one of its writes is already known, is older than what its session
+/// remembers, or belongs to a session that has ended. The other writes of the batch are then
+/// refused. Settlements are processed after the writes.
 ///
 /// # Errors
 /// Fails if a record cannot be decoded. Nothing is recorded or appended then.
@@ -96,8 +96,6 @@ fn decide_all<W: AsRef<[Write]> + IntoIterator<Item = Write>>(
         }
         if *fresh {
             sessions.record(write.client, write.sequence, record.lsn, record.end, takes_effect);
-        } else {
-            sessions.touch(write.client, record.lsn);
         }
     }
     for (record, write) in batch.iter().zip(decoded) {

@@ -9,7 +9,7 @@ use outrigger_archive::{FollowMark, MarkCodec};
 use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::ClusterId;
 
-use super::{ClientId, ClientSessions, Op, Rows, Write, WriteStatus, session_range};
+use super::{ClientId, ClientSessions, Op, Rows, Write, WriteStatus};
 
 /// How a key-value store keeps the marks of a follower.
 pub const FOLLOW_MARKS: MarkCodec = MarkCodec { record, read };
@@ -26,11 +26,11 @@ fn record(mark: FollowMark, cluster: ClusterId, value: u64) -> Bytes {
 
 fn read(mark: FollowMark, cluster: ClusterId, store: &dyn StateStore) -> Result<u64, StoreError> {
     let mut sessions = ClientSessions::default();
-    for pair in store.snapshot(&session_range())? {
+    for pair in store.snapshot(&ClientSessions::mark_range())? {
         let (key, value) = pair?;
         sessions.import(&key, &value)?;
     }
-    Ok(sessions.last_sequence(client(mark, cluster)).unwrap_or(0))
+    Ok(sessions.mark(client(mark, cluster)).unwrap_or(0))
 }
 
 /// Returns whether these rows follow an archive. Once this is false, it stays false.
@@ -57,8 +57,9 @@ mod tests {
         }
         assert_eq!(sessions.status(time, 9), WriteStatus::Unknown);
         sessions.record(time, 9, Lsn(8), Lsn(9), false);
-        let known =
-            [lsn, time, ClientId(1), ClientId(2), ClientId(3)].map(|it| sessions.last_sequence(it));
-        assert_eq!(known, [Some(5), Some(9), None, Some(5), Some(5)]);
+        assert_eq!([lsn, time].map(|it| sessions.mark(it)), [Some(5), Some(9)]);
+        let has_ended =
+            |id| matches!(sessions.status(ClientId(id), 5), WriteStatus::SessionEnded { .. });
+        assert_eq!([1, 2, 3].map(has_ended), [true, false, false]);
     }
 }

@@ -130,7 +130,7 @@ impl StateStore for MemoryStore {
             .ownership
             .export()
             .into_iter()
-            .chain(state.sessions.export())
+            .chain(state.sessions.export(range))
             .filter(|(key, _)| range.contains(key))
             .chain(rows.take_while(|(key, _)| range.contains(key)))
             .map(Ok)

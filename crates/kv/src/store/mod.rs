@@ -10,8 +10,8 @@
 //! | first byte | rest of the key | value |
 //! |---|---|---|
 //! | `h` | bucket, 2 bytes big-endian | ownership of the bucket, if the log has changed it |
-//! | `o` | empty | number of clients that were evicted, if any |
-//! | `o` | client id, 16 bytes big-endian | session of the client |
+//! | `o` | 0, reserved client id | value of a follower's mark |
+//! | `o` | as in [`outrigger_node::sessions`] | the client sessions |
 //! | `r` | key of the row | value of the row |
 
 mod bucket_ownership;
@@ -25,12 +25,14 @@ pub use bucket_ownership::{
     BucketOwnership, MoveToken, Ownership, OwnershipChange, OwnershipError, OwnershipVersion,
     bucket_of,
 };
-pub use client_sessions::{ClientSessions, SessionError, SessionLimits, WriteStatus};
+pub(crate) use client_sessions::ClientSessions;
+pub use client_sessions::WriteStatus;
 pub use codec::{ClientId, MAX_KEY_BYTES, Op, Write, WriteError};
 pub(crate) use decide::{Change, decide};
 pub use follow_mark::FOLLOW_MARKS;
 pub(crate) use follow_mark::is_following;
 pub use memory::MemoryStore;
+pub use outrigger_node::sessions::SessionLimits;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use outrigger_wal::Lsn;

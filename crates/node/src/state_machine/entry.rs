@@ -7,15 +7,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{decode_message, encode_message};
+use crate::sessions::WriteName;
 
 const VERSION: u8 = 1;
-
-/// Name of a write that takes effect at most once.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct WriteName {
-    pub(crate) session: u128,
-    pub(crate) sequence: u64,
-}
 
 /// What a record says of its command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -8,7 +8,6 @@
 //! - `entry`: the records of the log
 //! - `encoding`: the bytes of states, commands and replies; `fingerprint` compares two states
 //! - `replies`: the callers that wait for a reply
-//! - `sessions`: the replies of named writes; `session_pairs`: the same on disk
 //! - `snapshot_file`: the durable copy of a state in memory
 
 pub(crate) mod encoding;
@@ -20,8 +19,6 @@ pub(crate) mod on_disk_tests;
 #[cfg(test)]
 mod ownership_tests;
 mod replies;
-mod session_pairs;
-mod sessions;
 mod snapshot_file;
 #[cfg(test)]
 mod snapshot_tests;
@@ -36,8 +33,8 @@ use outrigger_replica::store::{StateStore, StoreError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub(crate) use crate::sessions::WriteName;
 pub use encoding::copy_through_snapshot;
-pub(crate) use entry::WriteName;
 pub use on_disk::{OnDisk, OnDiskStateMachine, OnDiskStore, Pairs};
 pub use replies::Replies;
 pub(crate) use replies::WriteReply;

@@ -24,8 +24,7 @@ use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::entry::{self, Head};
-use super::replies::{Replies, WriteReply};
-use super::session_pairs::{Changes, StoredSessions};
+use super::replies::{NamedReplies, Replies, SESSION_LIMITS, WriteReply};
 
 /// Key of the mark. Only this replica has it.
 const MARK: &[u8] = &[0];
@@ -111,7 +110,7 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
 }
 
 struct Live {
-    sessions: StoredSessions,
+    sessions: NamedReplies,
     applied: Lsn,
     /// The applied LSN that the last commit contains.
     committed: Lsn,
@@ -158,18 +157,17 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             return Ok(());
         }
         let mut transaction = self.machine.begin()?;
-        let (mut changes, mut replies, mut end) = (Changes::new(), Vec::new(), live.applied);
+        let (mut replies, mut end) = (Vec::new(), live.applied);
         for record in records {
             let (head, command) = entry::decode(record)?;
-            let known = head.name.and_then(|name| live.sessions.table.find(name).reply());
-            let reply = match known {
+            let reply = match WriteReply::of_repeated(&live.sessions, head.name) {
                 Some(reply) => reply,
                 None => {
                     let apply = || M::apply(&mut transaction, command);
                     let reply = entry::catch_panic(record, apply)??;
                     if let Some(name) = head.name {
                         let encoded = entry::encode_reply(record, &reply)?;
-                        live.sessions.insert(name, record.lsn, encoded, &mut changes);
+                        live.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
                     }
                     WriteReply::Reply(reply)
                 }
@@ -177,10 +175,10 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             replies.push((head, reply));
             end = record.end;
         }
-        changes.push((MARK.to_vec(), Some(applied_mark(end))));
-        for (key, value) in &changes {
-            M::put(&mut transaction, key, value.as_deref())?;
+        for (key, value) in live.sessions.drain_changed(0) {
+            M::put(&mut transaction, &key, value.as_deref())?;
         }
+        M::put(&mut transaction, MARK, Some(&applied_mark(end)))?;
         self.machine.commit(transaction)?;
         (live.applied, live.committed) = (end, end);
         self.applied.store(end.0, Ordering::Release);
@@ -193,7 +191,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     fn load(
         &self,
         pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<StoredSessions, StoreError> {
+    ) -> Result<NamedReplies, StoreError> {
         let (mut last, mut written) = (Bytes::from_static(MARK), PairsHash::default());
         let mut pairs = pairs.peekable();
         while pairs.peek().is_some() {
@@ -255,9 +253,14 @@ fn commit_mark<M: OnDiskStateMachine>(machine: &M, mark: Option<&[u8]>) -> Resul
     machine.commit(transaction)
 }
 
-fn load_sessions<M: OnDiskStateMachine>(machine: &M) -> Result<StoredSessions, StoreError> {
+fn load_sessions<M: OnDiskStateMachine>(machine: &M) -> Result<NamedReplies, StoreError> {
     let range = KeyRange { from: after(MARK), to: Some(Bytes::from_static(&[1])) };
-    StoredSessions::load(machine.pairs(&range)?)
+    let mut sessions = NamedReplies::default();
+    for pair in machine.pairs(&range)? {
+        let (key, value) = pair?;
+        sessions.import(&key, &value)?;
+    }
+    Ok(sessions)
 }
 
 fn refuse_rows(mut pairs: Pairs) -> Result<(), StoreError> {

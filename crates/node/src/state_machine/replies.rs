@@ -7,7 +7,14 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::encoding::decode_message;
-use super::entry::{self, Head, WriteName};
+use super::entry::{self, Head};
+use crate::sessions::{Known, SessionLimits, Sessions, WriteName};
+
+pub(super) const SESSION_LIMITS: SessionLimits =
+    SessionLimits { writes_per_client: 256, clients: 4096 };
+
+/// The encoded replies of named writes.
+pub(super) type NamedReplies = Sessions<Vec<u8>>;
 
 /// Replies that callers wait for. A reply is `None` until its command is applied.
 pub struct Replies<R> {
@@ -29,6 +36,21 @@ pub(crate) enum WriteReply<R> {
     Forgotten,
     /// A named write whose session has ended: it may have taken effect before.
     SessionEnded,
+}
+
+impl<R: DeserializeOwned> WriteReply<R> {
+    /// Returns the reply of a write that must not take effect again.
+    pub(super) fn of_repeated(sessions: &NamedReplies, name: Option<WriteName>) -> Option<Self> {
+        match sessions.find(name?) {
+            Known::New => None,
+            Known::Forgotten => Some(Self::Forgotten),
+            Known::SessionEnded { .. } => Some(Self::SessionEnded),
+            // An earlier release may have written a reply that this one cannot read.
+            Known::Decided(reply) => {
+                Some(decode_message(reply).map_or(Self::Forgotten, Self::Reply))
+            }
+        }
+    }
 }
 
 /// A place for one reply.

@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::StateMachine;
 use super::encoding::{decode_state, encode_state};
 use super::entry;
-use super::replies::{Replies, WriteReply};
-use super::sessions::{Known, Sessions};
+use super::replies::{NamedReplies, Replies, SESSION_LIMITS, WriteReply};
 use super::snapshot_file::SnapshotFile;
 
 /// Size of the pairs in which the state is exported.
@@ -26,7 +25,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct State<S> {
     machine: S,
-    sessions: Sessions,
+    sessions: NamedReplies,
 }
 
 struct Live<S> {
@@ -111,14 +110,14 @@ impl<S: StateMachine> MachineStore<S> {
 
     fn apply_record(&self, state: &mut State<S>, record: &Record) -> Result<(), StoreError> {
         let (head, command) = entry::decode(record)?;
-        let known = head.name.map_or(Known::New, |name| state.sessions.find(name));
-        let reply = match known.reply() {
+        let reply = match WriteReply::of_repeated(&state.sessions, head.name) {
             Some(reply) => reply,
             None => {
                 let machine = &mut state.machine;
                 let reply = entry::catch_panic(record, || machine.apply(command))?;
                 if let Some(name) = head.name {
-                    state.sessions.insert(name, record.lsn, entry::encode_reply(record, &reply)?);
+                    let encoded = entry::encode_reply(record, &reply)?;
+                    state.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
                 }
                 WriteReply::Reply(reply)
             }

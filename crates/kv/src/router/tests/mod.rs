@@ -9,13 +9,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger::SyncLevel;
 use test_cluster::{TestCluster, put, send};
 
 use super::super::client::{Client, ClientError, ClientOptions};
 use super::super::connector::Route;
 use super::super::protocol::{Answer, CommitPosition, Request};
 use super::RouterOptions;
-use crate::store::Rows;
+use crate::store::{ClientId, Op, Rows, SessionLimits, Write};
 
 fn write(client: u128, sequence: u64, key: &Bytes, value: &str) -> Request {
     Request::Write { client, sequence, map_version: 1, changes: vec![put(key, value)] }
@@ -322,4 +323,30 @@ fn status_is_answered_by_the_primary_of_a_shard() {
         cluster.request(&connection, &Request::BucketMap),
         Answer::BucketMap { version: 1, shards: 2 }
     );
+}
+
+#[test]
+fn an_idle_client_whose_session_has_ended_continues_and_a_repeated_write_has_no_effect() {
+    let cluster = TestCluster::new(1, 1, RouterOptions::default());
+    let (shard, key) = (&cluster.shards[0].replicas[0], cluster.key_on(0, 0));
+    let connection = cluster.connect_to_router(&cluster.router.address);
+    let first = write(1, 1, &key, "first");
+    assert!(matches!(cluster.request(&connection, &first), Answer::Committed(_)));
+    let client = cluster.client(&[&cluster.router.address]);
+    cluster.runtime.block_on(client.write_request(vec![put(&key, "second")])).unwrap();
+    let mut others = (2..).map(|id| Write { client: ClientId(id), sequence: 1, op: Op::Settle });
+    for level in [SyncLevel::Durable, SyncLevel::Local] {
+        let crowd = others.by_ref().take(SessionLimits::default().clients);
+        let crowd: Vec<_> = crowd.map(|write| write.encode().unwrap()).collect();
+        let end = shard.replica.append_batch(&crowd).unwrap().end();
+        cluster.runtime.block_on(shard.replica.applied(end)).unwrap();
+        let value = format!("{level:?}");
+        let ack = cluster.runtime.block_on(client.write_with_level(level, vec![put(&key, &value)]));
+        ack.unwrap();
+        assert_eq!(cluster.request(&connection, &first), Answer::SessionEnded);
+        assert_eq!(shard.rows.get(&key).unwrap().unwrap(), value);
+    }
+    // The write took effect, so it must not be reported as refused.
+    let settle = Request::Settle { client: 1, sequence: 1, map_version: 1, key: Some(key) };
+    assert_eq!(cluster.request(&connection, &settle), Answer::SessionEnded);
 }

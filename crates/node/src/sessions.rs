@@ -1,0 +1,402 @@
+//! Client sessions: the table that lets a named write take effect at most once (section 6.3 of
+//! Ongaro's dissertation on Raft).
+//!
+//! The table is part of the replicated state, so the same log gives the same table on every
+//! replica. It remembers the latest writes of the latest sessions. Of older sessions it remembers
+//! only that they have ended, so that their writes do not take effect again.
+//!
+//! A store either serializes the table as a whole, or keeps it as pairs, of which each write
+//! changes a few. Their keys begin with a byte of the store's choice, and numbers are big-endian:
+//!
+//! | rest of the key | value |
+//! |---|---|
+//! | 1, session | start of its last record, and the oldest known sequence number |
+//! | 2, session, sequence number | what is remembered of the write |
+//! | 3, start of a record | id of the session that ended there |
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use outrigger_replica::store::{Pair, StoreError};
+use outrigger_wal::Lsn;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// Number of ended sessions that are remembered. The id of an older one counts as new.
+const MAX_ENDED: usize = 1 << 18;
+
+const SESSION: u8 = 1;
+const WRITE: u8 = 2;
+const ENDED: u8 = 3;
+
+/// Name of a write that takes effect at most once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WriteName {
+    /// Random id that the client chose.
+    pub session: u128,
+    /// The client's number for the write. Numbers may have gaps, and may arrive out of order.
+    pub sequence: u64,
+}
+
+/// Size limits of a table. They shape the state, so all replicas of a shard must have the same.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SessionLimits {
+    /// Number of writes remembered for each session, at least 1. A client with no more writes in
+    /// flight always gets a definite answer. Default 64.
+    pub writes_per_client: usize,
+    /// Number of open sessions, at least 1. The one that has not written for longest ends first.
+    /// Default 4096.
+    pub clients: usize,
+}
+
+impl Default for SessionLimits {
+    fn default() -> Self {
+        Self { writes_per_client: 64, clients: 4096 }
+    }
+}
+
+/// What the table knows of a write. Only a new write may take effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Known<T> {
+    /// The table has not seen the write.
+    New,
+    /// The write was decided, with this result.
+    Decided(T),
+    /// The write is older than what its session remembers, and may have taken effect.
+    Forgotten,
+    /// The session has ended. The write may have taken effect before that.
+    SessionEnded {
+        /// Start of the record that displaced the session.
+        at: Lsn,
+    },
+}
+
+/// The sessions of all clients, with a `T` for each write that is remembered.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Sessions<T> {
+    open: BTreeMap<u128, Session<T>>,
+    ended: EndedSessions,
+    /// Open sessions that have written since the last [`Sessions::drain_changed`].
+    #[serde(skip)]
+    changed: BTreeSet<u128>,
+    /// Keys, without their first byte, of the pairs that the store has and must remove.
+    #[serde(skip)]
+    removed: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Session<T> {
+    last_used: u64,
+    /// Writes with lower sequence numbers were forgotten.
+    oldest_known: u64,
+    replies: BTreeMap<u64, Reply<T>>,
+    #[serde(skip)]
+    is_stored: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Reply<T> {
+    value: T,
+    /// Whether the store has its pair. A busy client's writes are mostly forgotten before that, and
+    /// then cost the store nothing.
+    #[serde(skip)]
+    is_stored: bool,
+}
+
+/// The ids of ended sessions, and the records at which they ended.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "VecDeque<(u64, u128)>", into = "VecDeque<(u64, u128)>")]
+struct EndedSessions {
+    by_id: BTreeMap<u128, u64>,
+    oldest_first: VecDeque<(u64, u128)>,
+    /// The store has the pairs of those that ended up to this record.
+    stored_until: Option<u64>,
+}
+
+impl EndedSessions {
+    fn push(&mut self, at: u64, session: u128) {
+        self.by_id.insert(session, at);
+        self.oldest_first.push_back((at, session));
+    }
+}
+
+impl From<VecDeque<(u64, u128)>> for EndedSessions {
+    fn from(oldest_first: VecDeque<(u64, u128)>) -> Self {
+        let by_id = oldest_first.iter().map(|&(at, session)| (session, at)).collect();
+        Self { by_id, oldest_first, stored_until: None }
+    }
+}
+
+impl From<EndedSessions> for VecDeque<(u64, u128)> {
+    fn from(ended: EndedSessions) -> Self {
+        ended.oldest_first
+    }
+}
+
+impl<T> Default for Sessions<T> {
+    fn default() -> Self {
+        let (open, ended, changed, removed) = Default::default();
+        Self { open, ended, changed, removed }
+    }
+}
+
+impl<T> Sessions<T> {
+    /// Returns what is known of a write.
+    #[must_use]
+    pub fn find(&self, name: WriteName) -> Known<&T> {
+        let Some(session) = self.open.get(&name.session) else {
+            let ended = self.ended.by_id.get(&name.session);
+            return ended.map_or(Known::New, |&at| Known::SessionEnded { at: Lsn(at) });
+        };
+        match session.replies.get(&name.sequence) {
+            Some(reply) => Known::Decided(&reply.value),
+            None if name.sequence < session.oldest_known => Known::Forgotten,
+            None => Known::New,
+        }
+    }
+
+    /// Returns whether a write that counts as new may belong to a session which ended so long ago
+    /// that even its id is forgotten.
+    #[must_use]
+    pub fn may_be_forgotten(&self, name: WriteName) -> bool {
+        let first = self.open.get(&name.session).and_then(|it| it.replies.first_key_value());
+        self.ended.oldest_first.len() >= MAX_ENDED
+            && first.is_none_or(|(first, _)| name.sequence < *first)
+    }
+
+    /// Remembers the result of a write whose record starts at `at`, unless its session has ended.
+    pub fn insert(&mut self, name: WriteName, at: Lsn, value: T, limits: SessionLimits) {
+        let WriteName { session: id, sequence } = name;
+        if !self.open.contains_key(&id) {
+            if self.ended.by_id.contains_key(&id) {
+                return;
+            }
+            if self.open.len() >= limits.clients {
+                self.end_oldest(at);
+            }
+        }
+        let begin = || Session {
+            last_used: 0,
+            oldest_known: 0,
+            replies: BTreeMap::new(),
+            is_stored: false,
+        };
+        let session = self.open.entry(id).or_insert_with(begin);
+        session.last_used = at.0;
+        session.replies.insert(sequence, Reply { value, is_stored: false });
+        while session.replies.len() > limits.writes_per_client.max(1)
+            && let Some((sequence, reply)) = session.replies.pop_first()
+        {
+            session.oldest_known = session.oldest_known.max(sequence.saturating_add(1));
+            self.removed.extend(reply.is_stored.then(|| write_key(id, sequence)));
+        }
+        self.changed.insert(id);
+    }
+
+    fn end_oldest(&mut self, at: Lsn) {
+        let oldest = self.open.iter().map(|(id, session)| (session.last_used, *id)).min();
+        let Some((id, session)) = oldest.and_then(|(_, id)| self.open.remove_entry(&id)) else {
+            return;
+        };
+        self.changed.remove(&id);
+        let stored = session.replies.iter().filter(|(_, reply)| reply.is_stored);
+        self.removed.extend(stored.map(|(sequence, _)| write_key(id, *sequence)));
+        self.removed.extend(session.is_stored.then(|| session_key(id)));
+        self.ended.push(at.0, id);
+        if self.ended.oldest_first.len() > MAX_ENDED
+            && let Some((at, id)) = self.ended.oldest_first.pop_front()
+        {
+            self.ended.by_id.remove(&id);
+            self.removed.extend((Some(at) <= self.ended.stored_until).then(|| ended_key(at)));
+        }
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Sessions<T> {
+    /// Returns all pairs, in key order.
+    pub fn export(&self, prefix: u8) -> impl Iterator<Item = Pair> {
+        let heads = self.open.iter().map(|(id, session)| (session_key(*id), session.head()));
+        let writes = self.open.iter().flat_map(|(id, session)| {
+            session.replies.iter().map(|(number, reply)| (write_key(*id, *number), reply.encode()))
+        });
+        let ended = self.ended.oldest_first.iter().map(ended_pair);
+        heads.chain(writes).chain(ended).map(move |(key, value)| (with_prefix(prefix, &key), value))
+    }
+
+    /// Returns the pairs that have changed since the last call or import, which the caller must
+    /// store. Those without a value are removed.
+    pub fn drain_changed(&mut self, prefix: u8) -> BTreeMap<Bytes, Option<Bytes>> {
+        let mut changes = BTreeMap::new();
+        let mut change = |key: Vec<u8>, value| changes.insert(with_prefix(prefix, &key), value);
+        for key in self.removed.drain(..) {
+            change(key, None);
+        }
+        for id in std::mem::take(&mut self.changed) {
+            let Some(session) = self.open.get_mut(&id) else { continue };
+            session.is_stored = true;
+            change(session_key(id), Some(session.head()));
+            for (sequence, reply) in session.replies.iter_mut().filter(|(_, it)| !it.is_stored) {
+                reply.is_stored = true;
+                change(write_key(id, *sequence), Some(reply.encode()));
+            }
+        }
+        let EndedSessions { oldest_first, stored_until, .. } = &mut self.ended;
+        let unstored = oldest_first.iter().rev().take_while(|(at, _)| Some(*at) > *stored_until);
+        for (key, value) in unstored.map(ended_pair) {
+            change(key, Some(value));
+        }
+        *stored_until = oldest_first.back().map(|(at, _)| *at);
+        changes
+    }
+
+    /// Adds a pair that the store has. Pairs must come in key order.
+    ///
+    /// # Errors
+    /// Fails if the pair is malformed.
+    pub fn import(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        self.try_import(key, value).ok_or_else(|| StoreError::Corrupt {
+            place: "the table of client sessions".to_owned(),
+            what: format!("the pair \"{}\" cannot be read", key.escape_ascii()),
+        })
+    }
+
+    fn try_import(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_be_bytes);
+        let id = |bytes: &[u8]| bytes.try_into().ok().map(u128::from_be_bytes);
+        match key.get(1..)?.split_first()? {
+            (&SESSION, key) => {
+                let session = Session {
+                    last_used: number(value.get(..8)?)?,
+                    oldest_known: number(value.get(8..)?)?,
+                    replies: BTreeMap::new(),
+                    is_stored: true,
+                };
+                self.open.insert(id(key)?, session);
+            }
+            (&WRITE, key) => {
+                let (session, sequence) = key.split_at_checked(16)?;
+                let reply = Reply { value: postcard::from_bytes(value).ok()?, is_stored: true };
+                self.open.get_mut(&id(session)?)?.replies.insert(number(sequence)?, reply);
+            }
+            (&ENDED, key) => {
+                self.ended.push(number(key)?, id(value)?);
+                self.ended.stored_until = number(key);
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+impl<T> Session<T> {
+    fn head(&self) -> Bytes {
+        [self.last_used.to_be_bytes(), self.oldest_known.to_be_bytes()].concat().into()
+    }
+}
+
+impl<T: Serialize> Reply<T> {
+    fn encode(&self) -> Bytes {
+        // Results are numbers or bytes, which always have an encoding.
+        postcard::to_stdvec(&self.value).unwrap_or_default().into()
+    }
+}
+
+fn with_prefix(prefix: u8, key: &[u8]) -> Bytes {
+    [&[prefix], key].concat().into()
+}
+
+fn session_key(session: u128) -> Vec<u8> {
+    [&[SESSION][..], &session.to_be_bytes()].concat()
+}
+
+fn write_key(session: u128, sequence: u64) -> Vec<u8> {
+    [&[WRITE][..], &session.to_be_bytes(), &sequence.to_be_bytes()].concat()
+}
+
+fn ended_key(at: u64) -> Vec<u8> {
+    [&[ENDED][..], &at.to_be_bytes()].concat()
+}
+
+fn ended_pair(&(at, session): &(u64, u128)) -> (Vec<u8>, Bytes) {
+    (ended_key(at), Bytes::copy_from_slice(&session.to_be_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SMALL: SessionLimits = SessionLimits { writes_per_client: 2, clients: 2 };
+
+    const fn name(session: u128, sequence: u64) -> WriteName {
+        WriteName { session, sequence }
+    }
+
+    /// Returns the table after these writes. Each remembers its position, which begins at 1.
+    fn table(writes: impl IntoIterator<Item = WriteName>) -> Sessions<u64> {
+        let mut table = Sessions::default();
+        (1..).zip(writes).for_each(|(at, name)| table.insert(name, Lsn(at), at, SMALL));
+        table
+    }
+
+    #[test]
+    fn the_latest_writes_are_remembered_in_any_order_and_older_ones_are_not_new() {
+        let table = table([name(1, 2), name(1, 9), name(1, 7)]);
+        let known = [1, 2, 7, 8, 9].map(|sequence| table.find(name(1, sequence)));
+        let [seventh, ninth] = [&3, &2].map(Known::Decided);
+        assert_eq!(known, [Known::Forgotten, Known::Forgotten, seventh, Known::New, ninth]);
+    }
+
+    #[test]
+    fn the_session_that_has_not_written_for_longest_ends_and_stays_ended() {
+        let table = table([name(1, 1), name(2, 1), name(1, 2), name(3, 1), name(2, 2)]);
+        assert_eq!(table.find(name(1, 1)), Known::Decided(&1));
+        assert_eq!(table.find(name(2, 1)), Known::SessionEnded { at: Lsn(4) });
+        assert_eq!(table.find(name(2, 2)), Known::SessionEnded { at: Lsn(4) });
+        assert_eq!(table.find(name(4, 1)), Known::New);
+        assert!(!table.may_be_forgotten(name(4, 1)));
+    }
+
+    #[test]
+    fn a_write_of_a_session_whose_id_is_forgotten_is_not_certainly_new() {
+        let others = (2..).take(MAX_ENDED + 2).map(|session| name(session, 1));
+        let mut table = table([name(1, 5)].into_iter().chain(others));
+        assert!(table.find(name(1, 5)) == Known::New && table.may_be_forgotten(name(1, 5)));
+        table.insert(name(1, 6), Lsn(u64::MAX), 0, SMALL);
+        assert!(table.may_be_forgotten(name(1, 5)) && !table.may_be_forgotten(name(1, 7)));
+    }
+
+    #[test]
+    fn the_stored_changes_add_up_to_the_export_also_across_restarts() {
+        for interval in 1..20 {
+            let (mut table, mut stored) = (Sessions::default(), BTreeMap::new());
+            for at in 1..200_u64 {
+                table.insert(name((at / 9 + at % 2).into(), at), Lsn(at), at, SMALL);
+                if at % interval != 0 {
+                    continue;
+                }
+                for (key, value) in table.drain_changed(7) {
+                    match value {
+                        Some(value) => drop(stored.insert(key, value)),
+                        None => assert!(stored.remove(&key).is_some()),
+                    }
+                }
+                assert!(table.export(7).eq(stored.clone()), "{interval}, {at}");
+                if at % 3 == 0 {
+                    table = Sessions::default();
+                    stored.iter().for_each(|(key, value)| table.import(key, value).unwrap());
+                }
+                assert!(table.drain_changed(7).is_empty());
+            }
+        }
+    }
+
+    #[test]
+    fn truncated_pairs_are_refused() {
+        let mut table = table([name(1, 1), name(2, 1), name(3, 1)]);
+        for (key, value) in table.clone().export(0) {
+            assert!((0..key.len()).all(|len| table.import(&key[..len], &value).is_err()));
+            assert!((0..value.len()).all(|len| table.import(&key, &value[..len]).is_err()));
+        }
+    }
+}
