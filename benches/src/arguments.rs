@@ -324,7 +324,7 @@ impl Bench {
             }
             Self::Archive(options) => bench::archive(&options),
             Self::GroupNode(GroupNode { dir, at, peers, die_with }) => {
-                die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
+                die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
                 bench::group_node(&dir, at, &peers)
             }
             Self::Failover(Failover { dir, runs, writers, json }) => {
@@ -336,7 +336,7 @@ impl Bench {
 
 impl Stream {
     fn run(self) -> Result<Verdict, Error> {
-        self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
+        self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
         if let Some(address) = self.side.listen {
             return bench::listen(&address, self.dir.as_deref());
         }

@@ -96,9 +96,9 @@ def start_cluster(outrigger):
         data_dirs = ["{here}/{{host}}/primary"]
         mirror_data_dirs = ["{here}/{{host}}/mirror"]
         # A busy machine must not cause a failover.
-        fts_probe_timeout_ms = 10000
-        fts_mark_mirror_down_grace_period_ms = 10000
-        disk_probe_timeout_ms = 30000
+        fts_probe_timeout = "10000ms"
+        fts_mark_mirror_down_grace_period = "10000ms"
+        disk_probe_timeout = "30000ms"
     """ + "".join(f'[[host]]\nname = "{host}"\naddresses = ["{at}"]\nagent = "{at}:7070"\n'
                   for host, at in HOSTS.items()))
     run(outrigger, "cert", "tls", "--cluster", "cluster.toml", "--operator", "ann")

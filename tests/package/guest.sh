@@ -50,9 +50,9 @@ coordinator = { host = "sdw1", data_dir = "/var/lib/outrigger/coordinator" }
 data_dirs = ["/var/lib/outrigger/{host}/primary"]
 mirror_data_dirs = ["/var/lib/outrigger/{host}/mirror"]
 # A busy machine must not cause a failover.
-fts_probe_timeout_ms = 10000
-fts_mark_mirror_down_grace_period_ms = 10000
-disk_probe_timeout_ms = 30000
+fts_probe_timeout = "10000ms"
+fts_mark_mirror_down_grace_period = "10000ms"
+disk_probe_timeout = "30000ms"
 [[host]]
 name = "sdw1"
 addresses = ["127.0.0.1"]

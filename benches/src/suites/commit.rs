@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use outrigger_cluster::config::{self, InstanceConfig};
 use outrigger_kv::store::{ClientId, Op, Write};
-use outrigger_node::config::{self, InstanceConfig};
 use outrigger_node::process;
 use outrigger_replica::runtime::Replica;
 use outrigger_server::launcher::{ChildProcess, MemorySampler};
@@ -36,7 +36,7 @@ pub(crate) fn commit(options: &Options) -> Result<Verdict, Error> {
     let (mut coordinator, address) =
         runtime.block_on(start_process(home, "coordinator", "coordinator"))?;
     let config = instance_config(home, "primary", &address)?;
-    let primary = outrigger_node::instance::EmbeddedInstance::start(
+    let primary = outrigger_cluster::daemon::instance::EmbeddedInstance::start(
         &runtime,
         &config,
         &outrigger_kv::open_application,

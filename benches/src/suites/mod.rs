@@ -45,8 +45,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use outrigger_cluster::daemon::signals::Signals;
 use outrigger_node::process;
-use outrigger_node::signals::Signals;
 use outrigger_server::Error;
 
 pub(crate) use append::append;

@@ -1,35 +1,35 @@
-//! Control plane for many shards: who owns their configurations, and how those change.
+//! A cluster of many shards with the redundancy and failover of WarehousePG.
 //!
-//! The protocols have published relatives. The in-sync set and its configuration store follow
-//! Kafka's ISR and PacificA. The voters implement a Paxos register for the configuration of the
-//! catalog.
+//! A [`coordinator`] keeps the configuration of every shard in its [`catalog`], [`detect`]s failed
+//! instances and decides on their [`failover`]. An [`agent`] on each host starts and watches the
+//! instances that [`placement`] has put there. These modules are step functions without I/O, clock
+//! or randomness, and run under the simulator. [`daemon`] has the processes around them.
 //!
-//! # Layout
-//! - [`register`]: the compare-and-swap register of one shard; it holds every rule about changes
-//! - [`catalog`]: the registers of all shards, as a state store behind the coordinator's own log
-//! - [`coordinator`]: the step function that serves instances and administrators from the catalog
-//! - [`agent`]: the step function that starts, stops and watches the instances of one host
-//! - [`detect`]: failure detection from heartbeats, connections and agents
-//! - [`failover`]: the decision that follows for each shard
-//! - [`admin`]: requests of administrators and clients, and their answers
-//! - [`config_store`]: registers without a log: one for the catalog itself, one in memory for tests
-//! - [`local`]: one shard whose replicas run in this process
-//! - [`placement`]: the assignment of instances to hosts, and what the loss of hosts would cost
-//! - [`catalog_recovery`]: rebuilds a lost catalog from agents, instances and voters
-//! - [`authorization`]: which principal may send which request
-//! - [`settings`]: the cluster's settings, with defaults and ranges
-//! - [`voters`]: the majority that owns the configuration of the catalog
-//! - [`dual_slot_file`]: small files that are replaced atomically
+//! To serve the shards with your own state machine, see [`ClusterInstance`]. A server that also
+//! routes its clients and moves rows between shards builds on [`service`].
 //!
-//! Only [`local`] uses clocks, sockets and random numbers. Only [`dual_slot_file`] touches files.
+//! The in-sync set and its configuration store follow Kafka's ISR and PacificA.
 #![forbid(unsafe_code)]
 
 pub mod admin;
+pub mod admin_rpc;
 pub mod agent;
+pub mod agent_rpc;
+pub mod archive;
 pub mod catalog;
 pub mod catalog_recovery;
+pub mod config;
 pub mod coordinator;
+pub mod daemon;
 pub mod detect;
 pub mod failover;
+pub mod machine_rpc;
 pub mod placement;
+pub mod service;
 pub mod settings;
+
+pub use service::cluster_instance::ClusterInstance;
+
+/// The `tracing` target of the cluster's events: failovers, replicas that leave and return, and
+/// activations.
+pub const EVENT_TARGET: &str = "outrigger::event";

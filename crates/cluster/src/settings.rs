@@ -1,341 +1,258 @@
-//! The settings that a cluster keeps in its catalog: names, defaults and ranges.
-//!
-//! Times end in `_ms`, sizes in `_bytes`.
+//! The settings that a cluster keeps in its catalog: its own, and those of every replica.
 
-use outrigger_replica::runtime::SlotBudget;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use outrigger_node::setting_words;
+use outrigger_node::settings::{DAY, ReplicaSettings, Setting, SettingValue, Settings, millis};
 use outrigger_wal::ShardId;
 
 use crate::catalog::CatalogState;
 use crate::detect::DetectOptions;
 use crate::placement::{CATALOG, Mirroring};
 
-/// The value of `auto_rejoin_ms` that disables automatic rejoining: excluded replicas wait for
-/// `outrigger recover`.
-pub const MANUAL_REJOIN: u64 = u64::MAX;
-
-/// A setting.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Setting {
-    /// The name.
-    pub name: &'static str,
-    /// The value until an administrator sets another one.
-    pub default: u64,
-    /// The smallest and the largest allowed value.
-    pub range: (u64, u64),
-    /// Whether instances use it. They read it when they start.
-    pub applies_to_instances: bool,
-    /// A description for administrators.
-    pub meaning: &'static str,
-}
-
-const DAY_MS: u64 = 86_400_000;
-/// The setting that coordinators and standbys read when they start.
-pub(crate) const COORDINATOR_TAKEOVER: &str = "coordinator_takeover_ms";
-
 /// The number of shards that a restore has filled. They never start empty. Only `restore` sets it.
 pub const RESTORED_SHARDS: &str = "restored_contents";
 /// The coordinator epoch up to which the source of a restore has moved rows.
 pub const RESTORED_EPOCH: &str = "restored_epoch";
+/// The settings that describe how the cluster was laid out. A catalog that was rebuilt may lack
+/// them, and then their defaults say nothing about it.
+pub const LAYOUT: [&str; 3] = ["mirroring", "port_base", "mirror_port_base"];
 
-/// All settings, sorted by name.
-pub const SETTINGS: &[Setting] = &[
-    Setting {
-        name: "auto_rejoin_ms",
-        default: MANUAL_REJOIN,
-        range: (0, MANUAL_REJOIN),
-        applies_to_instances: false,
-        meaning: "how long a failed replica stays excluded before it may rejoin; the largest \
-                  value: until `outrigger recover`",
-    },
-    Setting {
-        name: "block_hosts",
-        default: 4,
-        range: (2, 1_000),
-        applies_to_instances: false,
-        meaning: "hosts per block, if mirrors are placed in blocks",
-    },
-    Setting {
-        name: "checkpoint_bytes",
-        default: 64 << 20,
-        range: (1 << 20, 64 << 30),
-        applies_to_instances: true,
-        meaning: "log space after which a store writes a checkpoint; a restart replays up to \
-                  twice as much",
-    },
-    Setting {
-        name: COORDINATOR_TAKEOVER,
-        default: 0,
-        range: (0, DAY_MS),
-        applies_to_instances: false,
-        meaning: "how long the coordinator may be silent before the standby takes over by itself; \
-                  0: only `outrigger activate-standby` makes it the coordinator; takes effect when \
-                  a coordinator or standby starts",
-    },
-    Setting {
-        name: "disk_probe_timeout_ms",
-        default: 2_000,
-        range: (100, DAY_MS),
-        applies_to_instances: false,
-        meaning: "how long a write to a disk may take before its instance counts as failed",
-    },
-    Setting {
-        name: "expand_rate_bytes",
-        default: 64 << 20,
-        range: (0, u64::MAX),
-        applies_to_instances: false,
-        meaning: "the most bytes of rows that an expansion copies per second; 0: no limit; takes \
-                  effect when a coordinator starts",
-    },
-    Setting {
-        name: "first_heartbeat_ms",
-        default: 2_000,
-        range: (100, DAY_MS),
-        applies_to_instances: false,
-        meaning: "how long an instance may take to start before it counts as failed",
-    },
-    Setting {
-        name: "fts_mark_mirror_down_grace_period_ms",
-        default: 500,
-        range: (10, DAY_MS),
-        applies_to_instances: false,
-        meaning: "how long a mirror may hear nothing from its primary before `state` shows it as \
-                  down",
-    },
-    Setting {
-        name: "fts_probe_interval_ms",
-        default: 100,
-        range: (10, 3_600_000),
-        applies_to_instances: false,
-        meaning: "how often each instance is probed",
-    },
-    Setting {
-        name: "fts_probe_retries",
-        default: 1,
-        range: (0, 100),
-        applies_to_instances: false,
-        meaning: "how many further refused probes it takes after the first before an instance \
-                  counts as dead",
-    },
-    Setting {
-        name: "fts_probe_timeout_ms",
-        default: 500,
-        range: (50, DAY_MS),
-        applies_to_instances: false,
-        meaning: "how long an instance may be silent before it counts as dead",
-    },
-    Setting {
-        name: "fts_replication_attempt_count",
-        default: 10,
-        range: (1, 1_000_000),
-        applies_to_instances: false,
-        meaning: "how often a mirror may connect without catching up before it is excluded",
-    },
-    Setting {
-        name: "max_connections",
-        default: 64,
-        range: (2, 65_536),
-        applies_to_instances: true,
-        meaning: "how many clients an instance accepts",
-    },
-    Setting {
-        name: "memtable_bytes",
-        default: 12 << 20,
-        range: (1 << 20, 256 << 20),
-        applies_to_instances: true,
-        meaning: "the size at which the store flushes its memtable",
-    },
-    Setting {
-        name: "mirror_port_base",
-        default: 0,
-        range: (0, 65_535),
-        applies_to_instances: false,
-        meaning: "the first port of mirrors on each host; 0: the ports after those in use",
-    },
-    Setting {
-        name: "mirroring",
-        default: 0,
-        range: (0, 5),
-        applies_to_instances: false,
-        meaning: "how mirrors are placed: 0 not recorded, 1 none, 2 group, 3 spread, 4 block, 5 \
-                  rack",
-    },
-    Setting {
-        name: "port_base",
-        default: 0,
-        range: (0, 65_535),
-        applies_to_instances: false,
-        meaning: "the first port of primaries on each host; 0: the lowest port of a primary",
-    },
-    Setting {
-        name: "recovery_stall_ms",
-        default: 2_000,
-        range: (100, DAY_MS),
-        applies_to_instances: false,
-        meaning: "how long the recovery of an instance may make no progress",
-    },
-    Setting {
-        name: "replica_grace_ms",
-        default: 200,
-        range: (10, 3_600_000),
-        applies_to_instances: true,
-        meaning: "how long commits wait for a mirror whose connection is lost \
-                  (gp_fts_mark_mirror_down_grace_period)",
-    },
-    Setting {
-        name: "retain_bytes",
-        default: 1 << 30,
-        range: (0, u64::MAX),
-        applies_to_instances: true,
-        meaning: "how many bytes of log space are retained that nobody needs",
-    },
-    Setting {
-        name: "serve_within_ms",
-        default: 10_000,
-        range: (1_000, DAY_MS),
-        applies_to_instances: false,
-        meaning: "how long a primary may answer without serving and without progress before its \
-                  mirror is promoted",
-    },
-    Setting {
-        name: "slot_at_limit",
-        default: 0,
-        range: (0, 1),
-        applies_to_instances: true,
-        meaning: "what happens at the limits below: 0, no log is retained for an absent mirror; \
-                  1, writes wait for it",
-    },
-    Setting {
-        name: "slot_max_age_ms",
-        default: 0,
-        range: (0, 3_650 * DAY_MS),
-        applies_to_instances: true,
-        meaning: "how long log is retained for an absent mirror; 0: no limit",
-    },
-    Setting {
-        name: "slot_max_bytes",
-        default: 64 << 30,
-        range: (1 << 20, 1 << 60),
-        applies_to_instances: true,
-        meaning: "how many bytes of log space are retained for an absent mirror",
-    },
-    Setting {
-        name: "slot_min_free_bytes",
-        default: 1 << 30,
-        range: (0, 1 << 60),
-        applies_to_instances: true,
-        meaning: "log is retained for an absent mirror while the primary's disk has this many \
-                  free bytes",
-    },
-    Setting {
-        name: "stuck_ms",
-        default: 3_000,
-        range: (1_000, DAY_MS),
-        applies_to_instances: false,
-        meaning: "how long the worker threads of a serving instance may make no progress while \
-                  it answers heartbeats",
-    },
-    Setting {
-        name: "switchover_ms",
-        default: 1_000,
-        range: (10, 60_000),
-        applies_to_instances: false,
-        meaning: "how long writes may wait for a switchover before it is abandoned",
-    },
-];
-
-/// Returns the mirroring policy for the values of the settings `mirroring` and `block_hosts`, or
-/// `None` if no policy is recorded.
-#[must_use]
-pub fn decode_mirroring(value: u64, block_hosts: u64) -> Option<Mirroring> {
-    Some(match value {
-        1 => Mirroring::None,
-        2 => Mirroring::Group,
-        3 => Mirroring::Spread,
-        4 => Mirroring::Block { hosts: usize::try_from(block_hosts).unwrap_or(usize::MAX) },
-        5 => Mirroring::Rack,
-        _ => return None,
-    })
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
 }
 
-/// Returns the value of the setting `mirroring` for this policy.
-#[must_use]
-pub const fn encode_mirroring(mirroring: Mirroring) -> u64 {
-    match mirroring {
-        Mirroring::None => 1,
-        Mirroring::Group => 2,
-        Mirroring::Spread => 3,
-        Mirroring::Block { .. } => 4,
-        Mirroring::Rack => 5,
+outrigger_node::settings! {
+    /// The settings that the coordinator and the commands use.
+    pub struct ClusterSettings {
+        /// When a failed replica rejoins: at `outrigger recover`, at once, or after some time.
+        auto_rejoin: AutoRejoin = AutoRejoin::Manual;
+        /// The number of hosts in a block, if mirrors are placed in blocks.
+        block_hosts: u16 = 4, in 2..=1_000;
+        /// Whether the standby waits for `outrigger activate-standby`, or takes over by itself.
+        /// It takes effect when a coordinator or standby starts.
+        coordinator_failover: CoordinatorFailover = CoordinatorFailover::Manual;
+        /// How long the coordinator may be silent before an automatic failover.
+        coordinator_takeover: Duration = ms(2_000), in ms(200)..=DAY;
+        /// The most bytes of rows that an expansion copies per second; 0 is no limit. It takes
+        /// effect when a coordinator starts.
+        expand_rate_bytes: u64 = 64 << 20;
+        /// How long an instance may take to start before it counts as failed.
+        first_heartbeat: Duration = ms(2_000), in ms(100)..=DAY;
+        /// How long a mirror may hear nothing from its primary before `state` shows it as down. It
+        /// counts as at least `fts_probe_timeout`.
+        fts_mark_mirror_down_grace_period: Duration = ms(500), in ms(10)..=DAY;
+        /// How often each instance is probed.
+        fts_probe_interval: Duration = ms(100), in ms(10)..=ms(3_600_000);
+        /// How many further refused probes it takes after the first before an instance counts as
+        /// dead.
+        fts_probe_retries: u32 = 1, in 0..=100;
+        /// How long an instance may be silent before it counts as dead.
+        fts_probe_timeout: Duration = ms(500), in ms(50)..=DAY;
+        /// How often a mirror may connect without catching up before it is excluded.
+        fts_replication_attempt_count: u32 = 10, in 1..=1_000_000;
+        /// The first port of mirrors on each host.
+        mirror_port_base: u16 = 8_000;
+        /// How mirrors are placed.
+        mirroring: MirroringPolicy = MirroringPolicy::Group;
+        /// The first port of primaries on each host.
+        port_base: u16 = 6_000;
+        /// How long the recovery of an instance may make no progress.
+        recovery_stall: Duration = ms(2_000), in ms(100)..=DAY;
+        /// How long a primary may answer without serving and without progress before its mirror
+        /// is promoted.
+        serve_within: Duration = ms(10_000), in ms(1_000)..=DAY;
+        /// How long the worker threads of a serving instance may make no progress while it answers
+        /// heartbeats.
+        stuck_after: Duration = ms(3_000), in ms(1_000)..=DAY;
+        /// How long writes may wait for a switchover before it is abandoned.
+        switchover_timeout: Duration = ms(1_000), in ms(10)..=ms(60_000);
     }
 }
 
-/// Returns the setting with this name.
-#[must_use]
-pub fn find(name: &str) -> Option<&'static Setting> {
-    SETTINGS.iter().find(|setting| setting.name == name)
+outrigger_node::settings! {
+    /// The settings of the store in each instance.
+    pub struct StoreSettings {
+        /// How much of the store's tables is cached in memory.
+        cache_bytes: u64 = 8 << 20, in 1 << 20..=64 << 30;
+        /// The size at which the store flushes its memtable. Up to three of them are in memory.
+        memtable_bytes: u64 = 12 << 20, in 1 << 20..=256 << 20;
+    }
 }
 
-/// Returns whether the processes of this shard read a setting from their configuration file.
+/// When a failed replica may rejoin by itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AutoRejoin {
+    /// Never: an administrator runs `outrigger recover`.
+    Manual,
+    /// After this time, which may be zero.
+    After(Duration),
+}
+
+impl AutoRejoin {
+    /// Returns the time in milliseconds, or `None` if replicas wait for an administrator.
+    #[must_use]
+    pub fn millis(self) -> Option<u64> {
+        match self {
+            Self::Manual => None,
+            Self::After(time) => Some(millis(time)),
+        }
+    }
+}
+
+impl SettingValue for AutoRejoin {
+    const UNIT: &'static str = "`manual`, `immediate` or `after 30s`";
+
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "manual" => Ok(Self::Manual),
+            "immediate" => Ok(Self::After(Duration::ZERO)),
+            _ => (text.strip_prefix("after ").and_then(|time| Duration::parse(time).ok()))
+                .filter(|time| *time <= DAY)
+                .map(Self::After)
+                .ok_or_else(|| format!("{text:?} is not {}, up to a day", Self::UNIT)),
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Manual => "manual".to_owned(),
+            Self::After(Duration::ZERO) => "immediate".to_owned(),
+            Self::After(time) => format!("after {}", time.text()),
+        }
+    }
+
+    fn to_number(&self) -> u64 {
+        self.millis().unwrap_or(u64::MAX)
+    }
+
+    fn from_number(number: u64) -> Option<Self> {
+        Some(if number == u64::MAX { Self::Manual } else { Self::After(ms(number)) })
+    }
+}
+
+/// Who makes the standby the coordinator.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CoordinatorFailover {
+    /// An administrator, as in WarehousePG.
+    Manual,
+    /// The standby itself, with the consent of the voters.
+    Automatic,
+}
+
+setting_words!(CoordinatorFailover { Manual = ("manual", 0), Automatic = ("automatic", 1) });
+
+/// [`Mirroring`] without the size of its blocks, which is a setting of its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[expect(missing_docs, reason = "`Mirroring` describes them")]
+pub enum MirroringPolicy {
+    None,
+    Group,
+    Spread,
+    Block,
+    Rack,
+}
+
+setting_words!(MirroringPolicy {
+    Group = ("group", 2),
+    Spread = ("spread", 3),
+    Block = ("block", 4),
+    Rack = ("rack", 5),
+    None = ("none", 1),
+});
+
+impl From<Mirroring> for MirroringPolicy {
+    fn from(mirroring: Mirroring) -> Self {
+        match mirroring {
+            Mirroring::None => Self::None,
+            Mirroring::Group => Self::Group,
+            Mirroring::Spread => Self::Spread,
+            Mirroring::Block { .. } => Self::Block,
+            Mirroring::Rack => Self::Rack,
+        }
+    }
+}
+
+impl ClusterSettings {
+    /// Returns how mirrors are placed.
+    #[must_use]
+    pub fn placement(&self) -> Mirroring {
+        match self.mirroring {
+            MirroringPolicy::None => Mirroring::None,
+            MirroringPolicy::Group => Mirroring::Group,
+            MirroringPolicy::Spread => Mirroring::Spread,
+            MirroringPolicy::Block => Mirroring::Block { hosts: self.block_hosts.into() },
+            MirroringPolicy::Rack => Mirroring::Rack,
+        }
+    }
+}
+
+/// Returns all settings of a cluster, sorted by name.
 #[must_use]
-pub fn is_process_setting(shard: ShardId, name: &str) -> bool {
+pub fn table() -> Vec<Setting> {
+    let mut all =
+        [ClusterSettings::table(), ReplicaSettings::table(), StoreSettings::table()].concat();
+    all.sort_by_key(|setting| setting.name);
+    all
+}
+
+/// Returns the settings that a catalog holds.
+#[must_use]
+pub fn of<S: Settings>(state: &CatalogState) -> S {
+    S::from_numbers(|name| state.settings.get(name).copied())
+}
+
+/// Returns the settings in a message.
+#[must_use]
+pub fn listed<S: Settings>(values: &[(String, u64)]) -> S {
+    S::from_numbers(|name| number(values, name))
+}
+
+/// Returns the value that a message has for a setting.
+#[must_use]
+pub fn number(values: &[(String, u64)], name: &str) -> Option<u64> {
+    values.iter().find(|(key, _)| key == name).map(|(_, number)| *number)
+}
+
+/// Returns a number that the coordinator has noted among the settings, or 0.
+pub(crate) fn mark(state: &CatalogState, name: &str) -> u64 {
+    state.settings.get(name).copied().unwrap_or(0)
+}
+
+/// Returns whether the processes of this shard read a setting when they start.
+pub(crate) fn is_process_setting(shard: ShardId, name: &str) -> bool {
+    static OF_INSTANCES: LazyLock<Vec<Setting>> =
+        LazyLock::new(|| [ReplicaSettings::table(), StoreSettings::table()].concat());
     if shard == CATALOG {
-        return name == COORDINATOR_TAKEOVER;
+        return ["coordinator_failover", "coordinator_takeover"].contains(&name);
     }
-    name == RESTORED_SHARDS || find(name).is_some_and(|setting| setting.applies_to_instances)
+    name == RESTORED_SHARDS || OF_INSTANCES.iter().any(|setting| setting.name == name)
 }
 
-/// Validates a value.
-///
-/// # Errors
-/// The name is unknown, or the value is out of range.
-pub fn check(name: &str, value: u64) -> Result<(), String> {
-    let Some(setting) = find(name) else {
-        let names: Vec<_> = SETTINGS.iter().map(|setting| setting.name).collect();
-        return Err(format!("there is no setting {name:?}; the settings are {}", names.join(", ")));
-    };
-    let (least, most) = setting.range;
-    if (least..=most).contains(&value) {
-        Ok(())
-    } else {
-        Err(format!("{name}: {value} is not between {least} and {most}"))
-    }
-}
-
-/// Returns the value of a setting in this catalog, or its default.
-#[must_use]
-pub fn value(state: &CatalogState, name: &str) -> u64 {
-    let set = state.settings.get(name).copied();
-    set.or_else(|| find(name).map(|setting| setting.default)).unwrap_or(0)
-}
-
-/// Returns the limit of an expansion in bytes of rows per second; 0 is no limit.
-#[must_use]
-pub fn expand_rate_bytes(state: &CatalogState) -> u64 {
-    value(state, "expand_rate_bytes")
-}
-
-/// Returns how much log primaries retain for absent mirrors.
-#[must_use]
-pub fn slot_budget(state: &CatalogState) -> SlotBudget {
-    SlotBudget { max_bytes: value(state, "slot_max_bytes"), ..SlotBudget::default() }
+/// Refuses an unknown name, and a value that is out of range.
+pub(crate) fn check(name: &str, number: u64) -> Result<(), String> {
+    Setting::find(table(), name)?.check(number).map_err(|cause| format!("{name}: {cause}"))
 }
 
 /// Returns the options for failure detection.
-#[must_use]
-pub fn detect_options(state: &CatalogState) -> DetectOptions {
-    let of = |name| value(state, name);
-    let count = |name| u32::try_from(of(name)).unwrap_or(u32::MAX);
+pub(crate) fn detect_options(
+    cluster: &ClusterSettings,
+    replica: &ReplicaSettings,
+) -> DetectOptions {
+    // A silent mirror is not shown as down before any other silent instance.
+    let mirror_down = cluster.fts_mark_mirror_down_grace_period.max(cluster.fts_probe_timeout);
     DetectOptions {
-        fts_probe_interval_millis: of("fts_probe_interval_ms"),
-        fts_probe_timeout_millis: of("fts_probe_timeout_ms"),
-        fts_probe_retries: count("fts_probe_retries"),
-        fts_mark_mirror_down_grace_period_millis: of("fts_mark_mirror_down_grace_period_ms"),
-        fts_replication_attempt_count: count("fts_replication_attempt_count"),
-        disk_probe_timeout_millis: of("disk_probe_timeout_ms"),
-        recovery_stall_millis: of("recovery_stall_ms"),
-        first_heartbeat_millis: of("first_heartbeat_ms"),
-        serve_within_millis: of("serve_within_ms"),
-        stuck_millis: of("stuck_ms"),
+        fts_probe_interval_millis: millis(cluster.fts_probe_interval),
+        fts_probe_timeout_millis: millis(cluster.fts_probe_timeout),
+        fts_probe_retries: cluster.fts_probe_retries,
+        fts_mark_mirror_down_grace_period_millis: millis(mirror_down),
+        fts_replication_attempt_count: cluster.fts_replication_attempt_count,
+        disk_probe_timeout_millis: millis(replica.disk_probe_timeout),
+        recovery_stall_millis: millis(cluster.recovery_stall),
+        first_heartbeat_millis: millis(cluster.first_heartbeat),
+        serve_within_millis: millis(cluster.serve_within),
+        stuck_millis: millis(cluster.stuck_after),
     }
 }
 
@@ -344,37 +261,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_in_range_and_names_are_sorted() {
-        assert!(SETTINGS.is_sorted_by_key(|setting| setting.name));
-        for setting in SETTINGS {
+    fn every_default_is_in_range_and_reads_back_from_its_text() {
+        for setting in table() {
+            assert_eq!(setting.parse(&setting.text(setting.default)), Ok(setting.default));
+        }
+        assert!(table().windows(2).all(|pair| pair[0].name < pair[1].name), "names are unique");
+    }
+
+    #[test]
+    fn every_setting_of_a_replica_reaches_the_instances() {
+        for setting in ReplicaSettings::table() {
             assert_eq!(check(setting.name, setting.default), Ok(()));
+            assert!(is_process_setting(ShardId(0), setting.name), "{}", setting.name);
         }
-    }
-
-    #[test]
-    fn unknown_names_and_values_out_of_range_are_refused() {
-        assert!(check("fts_probe_intervall_ms", 100).is_err());
-        assert!(check("fts_probe_interval_ms", 1).is_err());
-    }
-
-    #[test]
-    fn mirroring_policies_round_trip() {
-        let ways = [
-            Mirroring::None,
-            Mirroring::Group,
-            Mirroring::Spread,
-            Mirroring::Block { hosts: 4 },
-            Mirroring::Rack,
-        ];
-        for way in ways {
-            assert_eq!(check("mirroring", encode_mirroring(way)), Ok(()));
-            assert_eq!(decode_mirroring(encode_mirroring(way), 4), Some(way));
-        }
-        assert_eq!(decode_mirroring(0, 4), None);
-    }
-
-    #[test]
-    fn an_empty_catalog_has_the_default_detection_settings() {
-        assert_eq!(detect_options(&CatalogState::default()), DetectOptions::default());
     }
 }

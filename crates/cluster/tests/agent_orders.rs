@@ -39,7 +39,7 @@ fn order(wanted: DesiredState, run: u64) -> InstanceSpec {
         voters: Vec::new(),
         source: Vec::new(),
         max_rate_bytes: 0,
-        settings: vec![("replica_grace_ms".to_owned(), 500)],
+        settings: vec![("replica_grace".to_owned(), 500)],
         program: Vec::new(),
     }
 }

@@ -107,7 +107,7 @@ fn rows() -> CatalogState {
         state.instances.insert(dbid(primary), row(shard, primary, PreferredRole::Primary));
         state.instances.insert(dbid(mirror), row(shard, mirror, PreferredRole::Mirror));
     }
-    state.settings.insert("switchover_ms".to_owned(), 777);
+    state.settings.insert("switchover_timeout".to_owned(), 777);
     state.partition_map = Some(partition_map(&[ShardId(0), ShardId(1)]));
     state
 }
@@ -266,7 +266,7 @@ fn the_newest_configuration_that_a_replica_accepted_is_recorded_unchanged() {
     // The rows come from the backup, except for the coordinator's row and newer run numbers of
     // agents.
     assert_eq!(plan.state.hosts, rows().hosts);
-    assert_eq!(plan.state.settings["switchover_ms"], 777);
+    assert_eq!(plan.state.settings["switchover_timeout"], 777);
     assert_eq!(plan.state.instances[&Dbid(2)].run, 4);
     assert_eq!(plan.state.instances[&Dbid(1)].instance, FRESH);
     let expected = [
@@ -485,10 +485,10 @@ fn a_coordinator_unknown_to_the_voters_needs_force_and_a_higher_epoch() {
 fn the_newest_catalog_backup_is_used() {
     let mut apart = inventory();
     let mut newer = rows();
-    newer.settings.insert("switchover_ms".to_owned(), 888);
+    newer.settings.insert("switchover_timeout".to_owned(), 888);
     apart.hosts[1].backup = stored_backup(&newer, 5, 11);
     apart.hosts[2].backup = stored_backup(&rows(), 4, 900);
-    assert_eq!(planned(&apart).state.settings["switchover_ms"], 888);
+    assert_eq!(planned(&apart).state.settings["switchover_timeout"], 888);
 }
 
 #[test]

@@ -149,7 +149,7 @@ fn a_checkpoint_and_a_snapshot_hold_every_table() {
     log.change(3, create(pair()));
     log.change(4, Change::PutInstance { dbid: Dbid(2), row: row(A, "sdw1", 7001) });
     log.change(5, Change::PutInstance { dbid: Dbid(3), row: row(B, "sdw2", 7002) });
-    log.change(6, Change::Set { key: "fts_probe_interval_ms".to_owned(), value: 100 });
+    log.change(6, Change::Set { key: "fts_probe_interval".to_owned(), value: 100 });
     log.change(7, Change::SetRunState(ClusterRunState::Running));
     log.change(8, Change::Note { dbid: Dbid(2), text: "double fault".to_owned() });
     let (shards, moves) = ([SHARD].into(), Some(MoveProgress { moved: 1, planned: 2 }));

@@ -117,7 +117,7 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
     fleet.run(3_000);
     assert_eq!(told(&fleet), before, "confirmed orders are not sent again");
     fleet.unconfirming.insert("sdw1".to_owned());
-    fleet.done(&Request::Set { key: "replica_grace_ms".to_owned(), value: 700 });
+    fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 700 });
     fleet.run(3_500);
     assert_eq!(told(&fleet), before + 4, "at once, and then every second");
     let number = fleet.wants.iter().rev().find(|(host, _)| host == "sdw1").unwrap().1;
@@ -139,9 +139,9 @@ fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.unconfirming.insert("sdw1".to_owned());
     let last = |fleet: &Fleet| fleet.wants.iter().rev().find(|(host, _)| host == "sdw1").unwrap().1;
-    fleet.done(&Request::Set { key: "replica_grace_ms".to_owned(), value: 700 });
+    fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 700 });
     let older = last(&fleet);
-    fleet.done(&Request::Set { key: "replica_grace_ms".to_owned(), value: 800 });
+    fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 800 });
     let newer = last(&fleet);
     assert!(newer > older);
     let said = fleet.wants.len();

@@ -350,7 +350,7 @@ fn instances_stopped_on_purpose_are_not_failed_over() {
 fn a_changed_timeout_applies_immediately() {
     let mut fleet = pair();
     fleet.shrinks = false;
-    fleet.done(&Request::Set { key: "fts_probe_timeout_ms".to_owned(), value: 5_000 });
+    fleet.done(&Request::Set { key: "fts_probe_timeout".to_owned(), value: 5_000 });
     fleet.fake(0, true).stream_age = None;
     fleet.fake(0, false).silent = true;
     fleet.run(3_000);

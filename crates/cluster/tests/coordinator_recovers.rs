@@ -171,7 +171,7 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
     assert!(fleet.config(0).is_excluded(instance_of(0, true)));
     let starts = fleet.fake(0, true).starts;
     // Neither the rejoin policy nor a new coordinator restarts it.
-    fleet.done(&Request::Set { key: "auto_rejoin_ms".to_owned(), value: 0 });
+    fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
     fleet.restart(4, false);
     fleet.run(120_000);
     assert_eq!(fleet.fake(0, true).starts, starts);
@@ -273,7 +273,7 @@ fn a_replica_that_is_excluded_again_is_not_restarted() {
 fn the_rejoin_policy_readmits_replicas_at_once_or_after_a_delay() {
     for (millis, early) in [(0_u64, true), (30_000, false)] {
         let mut fleet = Fleet::with_cluster(1, 2, true);
-        fleet.done(&Request::Set { key: "auto_rejoin_ms".to_owned(), value: millis });
+        fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: millis });
         fleet.kill(dbid_of(0, true));
         fleet.run(5_000);
         assert_eq!(fleet.note(0) == "ok", early, "{millis}: {}", fleet.note(0));

@@ -229,7 +229,7 @@ fn a_host_is_stopped_after_its_primaries_were_switched_over() {
     assert_eq!(fleet.history("double fault"), 0);
     assert_eq!(fleet.world.coordinator.counters().promotions, 1, "by the switchover alone");
     // It stays down until an administrator recovers it.
-    fleet.done(&Request::Set { key: "auto_rejoin_ms".to_owned(), value: 0 });
+    fleet.done(&Request::Set { key: "auto_rejoin".to_owned(), value: 0 });
     fleet.run(3_000);
     assert!(!fleet.running(dbid_of(0, false)));
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outrigger::rpc::ConnectionId;
+use outrigger_net::transport::ConnectionId;
 use parking_lot::Mutex;
 
 /// LIMIT: per connection. A router keeps as many requests open on one.

@@ -28,10 +28,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::SyncLevel;
-use outrigger::replica::ReadToken;
-use outrigger::rpc::{PendingResponse, RpcConnection, RpcError, Service, Tls};
-use outrigger::wal::{Epoch, Lsn, record_frame_bytes};
+use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcError, Service};
+use outrigger_net::transport::tls::Tls;
+use outrigger_replica::runtime::{ReadToken, SyncLevel};
+use outrigger_wal::format::record_frame_bytes;
+use outrigger_wal::{Epoch, Lsn};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -182,9 +183,9 @@ impl Client {
     ///
     /// # Errors
     /// If the system has no random numbers.
-    pub fn new(options: ClientOptions) -> Result<Self, outrigger::cluster::Error> {
+    pub fn new(options: ClientOptions) -> Result<Self, outrigger_node::Error> {
         let client = random_id().map_err(|error| {
-            outrigger::cluster::Error::system(
+            outrigger_node::Error::system(
                 "cannot create a random client id",
                 std::io::Error::other(error.to_string()),
                 "check the system's random source",

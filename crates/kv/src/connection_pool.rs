@@ -8,9 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger::cluster::{PrimaryRoute, RoutingTable};
-use outrigger::rpc::{Role, RpcConnection, RpcError, RpcTarget, Tls, first_success};
-use outrigger::wal::{ClusterId, InstanceId, ShardId};
+use outrigger_cluster::service::routing_table::{PrimaryRoute, RoutingTable};
+use outrigger_net::message::Role;
+use outrigger_net::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_net::transport::first_success;
+use outrigger_net::transport::tls::Tls;
+use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 

@@ -7,10 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use outrigger::cluster::{ShardLocation, locate_shard};
-use outrigger::rpc::RpcClient;
-use outrigger::rpc::{Role, RpcConnection, RpcError, RpcTarget, Service, Tls, first_success};
-use outrigger::wal::{ClusterId, InstanceId, ShardId};
+use outrigger_cluster::admin::ShardLocation;
+use outrigger_cluster::admin_rpc::locate_shard;
+use outrigger_net::message::Role;
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget, Service};
+use outrigger_net::transport::first_success;
+use outrigger_net::transport::tls::Tls;
+use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 

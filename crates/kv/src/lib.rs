@@ -37,11 +37,12 @@ use std::sync::Arc;
 
 use lsm::{LsmOptions, LsmStore};
 use migration::Mover;
-use outrigger::StateStore;
-use outrigger::cluster::{
-    Application, ClientRouter, InstanceConfig, OpenStore, PartitionMapWriter, RoutingTable,
-};
-use outrigger::store::StoreError;
+use outrigger_cluster::config::InstanceConfig;
+use outrigger_cluster::service::application::{Application, ClientRouter};
+use outrigger_cluster::service::partition_map_writer::PartitionMapWriter;
+use outrigger_cluster::service::routing_table::RoutingTable;
+use outrigger_node::rebuild::OpenStore;
+use outrigger_replica::store::{StateStore, StoreError};
 use router::{Router, RouterOptions, RouterRequests};
 use routes::RouteReceiver;
 use service::Service;
@@ -50,8 +51,8 @@ use tokio::sync::watch;
 
 fn store_options(config: &InstanceConfig) -> LsmOptions {
     LsmOptions {
-        memtable_bytes: config.memtable_bytes,
-        cache_bytes: config.cache_bytes,
+        memtable_bytes: config.store.memtable_bytes,
+        cache_bytes: config.store.cache_bytes,
         ..LsmOptions::default()
     }
 }
@@ -86,7 +87,7 @@ pub fn open_store(folder: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
 pub fn start_router(
     tables: watch::Receiver<Arc<RoutingTable>>,
     map_writer: PartitionMapWriter,
-    tls: Option<outrigger::rpc::Tls>,
+    tls: Option<outrigger_net::transport::tls::Tls>,
 ) -> ClientRouter {
     let routes = RouteReceiver::new(tables);
     let mover = Mover::new(routes.clone(), map_writer, tls.clone());

@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
-use crate::buckets::Bucket;
 use bytes::Bytes;
-use outrigger::store::StoreError;
+use outrigger_replica::store::StoreError;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
 use super::protocol::{Answer, BucketSet, MAX_ROWS, PAGE_BYTES, next_key};
+use crate::buckets::Bucket;
 use crate::store::Rows;
 
 /// LIMIT: concurrent scans, and concurrent counts. Each holds some 5 MiB of rows, and commits need

@@ -18,11 +18,15 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::cluster::ApplicationRequests;
-use outrigger::replica::{ClientHandle, RequestHandler, Role, Status as ReplicaStatus};
-use outrigger::rpc::{Service as ServiceNumber, Services};
-use outrigger::wal::{Lsn, record_frame_bytes};
-use outrigger::{CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, SyncLevel};
+use outrigger_cluster::service::application::ApplicationRequests;
+use outrigger_net::rpc::{ClientHandle, RequestHandler, Service as ServiceNumber, Services};
+use outrigger_replica::core::Role;
+use outrigger_replica::runtime::{
+    CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, Status as ReplicaStatus,
+    SyncLevel,
+};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::record_frame_bytes;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, AdmissionPermit};
@@ -508,9 +512,9 @@ fn append(
     match replica.append_batch(&records) {
         Ok(pending) => Ok(AppendedWrite { pending, client, sequence, last_record_bytes }),
         Err(ReplicaError::NotPrimary) => Err(Answer::NotPrimary { hint: String::new() }),
-        Err(ReplicaError::Log(outrigger::wal::Error::Full { .. })) => Err(Answer::Busy),
+        Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => Err(Answer::Busy),
         Err(error @ ReplicaError::ReadOnly(_)) => Err(refused(error.to_string())),
-        Err(ReplicaError::Log(error @ outrigger::wal::Error::RecordTooLarge { .. })) => {
+        Err(ReplicaError::Log(error @ outrigger_wal::Error::RecordTooLarge { .. })) => {
             Err(refused(error.to_string()))
         }
         // The log has ended under the write; another primary will serve.
@@ -545,8 +549,9 @@ fn write_status_answer(replica: &Replica, write_status: WriteStatus) -> Answer {
 }
 
 fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
-    let too_long =
-        |error: outrigger::rpc::CodecError| Answer::Failed { text: error.to_string() }.encode();
+    let too_long = |error: outrigger_net::codec::CodecError| {
+        Answer::Failed { text: error.to_string() }.encode()
+    };
     if let Ok(body) = answer.encode().or_else(too_long) {
         caller.respond(op, body);
     }
@@ -554,11 +559,13 @@ fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
 
 #[cfg(test)]
 mod tests {
-    use outrigger::replica::ClientService;
-    use outrigger::rpc::{PendingResponse, RpcConnection, RpcTarget};
-    use outrigger::store::StoreError;
-    use outrigger::wal::{ClusterId, InstanceId, MIN_SEGMENT_BYTES, ShardId};
-    use outrigger::{LocalCluster, StateStore};
+    use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcTarget};
+    use outrigger_replica::config::LocalCluster;
+    use outrigger_replica::runtime::ClientService;
+    use outrigger_replica::store::StateStore;
+    use outrigger_replica::store::StoreError;
+    use outrigger_wal::format::MIN_SEGMENT_BYTES;
+    use outrigger_wal::{ClusterId, InstanceId, ShardId};
     use parking_lot::Mutex;
     use tempfile::TempDir;
 
@@ -633,7 +640,7 @@ mod tests {
                 cluster: ClusterId::default(),
                 shard: ShardId(0),
                 instance: InstanceId::default(),
-                role: outrigger::rpc::Role::Client,
+                role: outrigger_net::message::Role::Client,
             };
             self.runtime.block_on(RpcConnection::connect(&target, None)).unwrap()
         }

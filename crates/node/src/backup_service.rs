@@ -83,10 +83,9 @@ impl RequestDispatcher {
         self: &Arc<Self>,
         replica: &Replica,
         store: Arc<dyn StateStore>,
-        repairs: impl Into<Option<RepairQueue>>,
+        repairs: RepairQueue,
         bytes_per_second: u64,
     ) -> Result<BackupThread, Error> {
-        let repairs = repairs.into();
         let identity = replica.identity();
         let backup_source = ReplicaBackupSource::new(replica.clone(), store);
         let seed = crate::data_dir::random()?;
@@ -98,7 +97,7 @@ impl RequestDispatcher {
         let stopping = Arc::new(AtomicBool::new(false));
         let thread_stopping = Arc::clone(&stopping);
         let thread = crate::process::spawn_thread("backup", move || {
-            serve(source, backup_source, repairs.as_ref(), &queue, &thread_stopping)
+            serve(source, backup_source, &repairs, &queue, &thread_stopping)
         })?;
         *self.backup_queue.lock() = Some(questions);
         Ok(BackupThread { dispatcher: Arc::clone(self), stopping, thread: Some(thread) })
@@ -131,7 +130,7 @@ impl RequestHandler for RequestDispatcher {
 fn serve(
     mut source: BackupServer,
     mut backup_source: ReplicaBackupSource,
-    repairs: Option<&RepairQueue>,
+    repairs: &RepairQueue,
     queue: &Receiver<QueuedRequest>,
     stopping: &AtomicBool,
 ) {
@@ -150,12 +149,10 @@ fn serve(
                 let response = match compare::protocol::CompareRequest::decode(body) {
                     Ok(ask) => {
                         let response = compare_server.answer(now(), &mut backup_source, &ask);
-                        if let Some(repairs) = repairs {
-                            response
-                                .unreadable()
-                                .into_iter()
-                                .for_each(|bad| repairs.check_block(bad.at));
-                        }
+                        response
+                            .unreadable()
+                            .into_iter()
+                            .for_each(|bad| repairs.check_block(bad.at));
                         response
                     }
                     Err(error) => {

@@ -15,7 +15,6 @@ use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::disk::plain::{self, OpenFolder};
 
-use crate::config::IdentityConfig;
 use crate::error::Error;
 use crate::ownership::{self, INIT_MARKER, OWNER_MARKER};
 use crate::process::replica_error;
@@ -30,7 +29,7 @@ const PARTIAL_ENTRIES: [&str; 3] = ["wal", "store", "control-new"];
 ///
 /// # Errors
 /// The directory holds no instance, or another one, as after disks were mounted in the wrong order.
-pub(crate) fn read_identity(dir: &Path, assigned: IdentityConfig) -> Result<Identity, Error> {
+pub fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, Error> {
     let found = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
     if assigned.instance == found.instance {
         return Ok(found);
@@ -52,7 +51,7 @@ pub(crate) fn read_identity(dir: &Path, assigned: IdentityConfig) -> Result<Iden
 ///
 /// # Errors
 /// The directory holds other files, is in use, or cannot be created or read.
-pub(crate) fn create(dir: &Path, identity: Identity) -> Result<(), Error> {
+pub fn create(dir: &Path, identity: Identity) -> Result<(), Error> {
     if prepare(dir, identity.instance)? {
         Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
     }
@@ -115,7 +114,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
 ///
 /// # Errors
 /// The operating system's.
-pub(crate) fn create_dir(dir: &Path) -> Result<(), Error> {
+pub fn create_dir(dir: &Path) -> Result<(), Error> {
     plain::make_dir(dir).map_err(|fault| {
         Error::system(
             "the directory cannot be created",
@@ -130,7 +129,7 @@ pub(crate) fn create_dir(dir: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 /// The operating system's.
-pub(crate) fn finish(dir: &Path) -> Result<(), Error> {
+pub fn finish(dir: &Path) -> Result<(), Error> {
     if let Some(owner) = ownership::owner(dir)
         && ownership::read_marker(dir, OWNER_MARKER) != Some(owner)
         && let Err(error) = ownership::write_marker(dir, OWNER_MARKER, owner)
@@ -149,7 +148,7 @@ pub(crate) fn finish(dir: &Path) -> Result<(), Error> {
 
 /// Returns when the log of a running process has been deleted or hidden. Its open files would go on
 /// accepting writes that nobody can read again.
-pub(crate) async fn removed(dir: &Path) -> Error {
+pub async fn removed(dir: &Path) -> Error {
     let mut log = OpenFolder::open(&dir.join("wal")).ok();
     while let Some(folder) = log.take() {
         tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;

@@ -1,8 +1,8 @@
 //! The disk probe of a replica: whether its data directory and its log directory accept writes.
 //!
 //! It reports the time since a page was last written and synced in *both* directories. A write that
-//! fails or hangs lets this age grow and blocks nothing else. The coordinator's detector decides
-//! which age is too long.
+//! fails or hangs lets this age grow and blocks nothing else. A cluster's detector, or a node
+//! itself, decides which age is too long.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,14 +18,14 @@ use crate::error::Error;
 #[derive(Debug)]
 pub(crate) struct DiskProbe {
     age: ProbeAge,
-    interval: Duration,
     _ends: mpsc::Sender<()>,
 }
 
 /// The time since both directories last accepted a write.
 #[derive(Clone, Debug)]
-pub(crate) struct ProbeAge {
+pub struct ProbeAge {
     started: Instant,
+    interval: Duration,
     /// In microseconds since `started`.
     last_success: Arc<AtomicU64>,
 }
@@ -36,7 +36,11 @@ impl DiskProbe {
     /// # Errors
     /// No thread is available.
     pub(crate) fn start(dirs: Vec<PathBuf>, interval: Duration) -> Result<Self, Error> {
-        let age = ProbeAge { started: Instant::now(), last_success: Arc::new(AtomicU64::new(0)) };
+        let age = ProbeAge {
+            started: Instant::now(),
+            interval,
+            last_success: Arc::new(AtomicU64::new(0)),
+        };
         let (ends, ended) = mpsc::channel();
         let thread_age = age.clone();
         let mut prober = DirectoryProber { dirs, probes: Vec::new(), failing: false };
@@ -51,21 +55,21 @@ impl DiskProbe {
                 }
             }
         })?;
-        Ok(Self { age, interval, _ends: ends })
+        Ok(Self { age, _ends: ends })
     }
 
     /// Returns the age of the last success, which stays up to date.
     pub(crate) fn age(&self) -> ProbeAge {
         self.age.clone()
     }
-
-    /// Returns for how long the next success is overdue.
-    pub(crate) fn delay(&self) -> Duration {
-        Duration::from_micros(self.age.micros()).saturating_sub(self.interval)
-    }
 }
 
 impl ProbeAge {
+    /// Returns for how long the next success is overdue.
+    pub(crate) fn delay(&self) -> Duration {
+        Duration::from_micros(self.micros()).saturating_sub(self.interval)
+    }
+
     fn now(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
@@ -75,7 +79,7 @@ impl ProbeAge {
     }
 
     /// Returns the age in microseconds. Before the first success it counts from the start.
-    pub(crate) fn micros(&self) -> u64 {
+    pub fn micros(&self) -> u64 {
         let last = self.last_success.load(Ordering::Relaxed);
         self.now().saturating_sub(last)
     }
@@ -157,7 +161,11 @@ mod tests {
     #[test]
     fn the_age_grows_until_a_write_succeeds() {
         let born = Instant::now().checked_sub(Duration::from_secs(5)).unwrap();
-        let age = ProbeAge { started: born, last_success: Arc::new(AtomicU64::new(0)) };
+        let age = ProbeAge {
+            started: born,
+            interval: Duration::ZERO,
+            last_success: Arc::new(AtomicU64::new(0)),
+        };
         assert!(age.micros() >= 5_000_000);
         age.record_success();
         assert!(age.micros() < 5_000_000);

@@ -4,7 +4,6 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use outrigger_archive::ArchiveError;
 use outrigger_replica::config;
 use outrigger_replica::control::ControlError;
 use outrigger_replica::runtime::ReplicaError;
@@ -204,8 +203,9 @@ impl From<config::Error> for Error {
     }
 }
 
-impl From<ArchiveError> for Error {
-    fn from(error: ArchiveError) -> Self {
+#[cfg(feature = "archive")]
+impl From<outrigger_archive::ArchiveError> for Error {
+    fn from(error: outrigger_archive::ArchiveError) -> Self {
         Self::new(ErrorKind::Archive, error)
     }
 }

@@ -9,7 +9,6 @@ use std::fs::{self, DirEntry, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-use outrigger_archive::restore;
 use outrigger_replica::runtime::Replica;
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
@@ -20,11 +19,13 @@ use rustix::fs::CWD;
 
 use crate::error::Error;
 
+/// The directory in which a restore from an archive assembles a replica.
+pub(crate) const RESTORED_DIR: &str = "restore";
 /// Holds the instance id while `--init` is unfinished. The file is durable before the id is sent to
 /// anybody.
 pub(crate) const INIT_MARKER: &str = "newborn";
 /// Holds the instance id for as long as the directory has files of that instance.
-pub(crate) const OWNER_MARKER: &str = "owned-by";
+pub const OWNER_MARKER: &str = "owned-by";
 /// The size of the largest marker or lock file.
 const MAX_MARKER_BYTES: u64 = 64;
 /// What an instance keeps in its directory besides `wal/`, in the order of removal.
@@ -33,7 +34,7 @@ pub(crate) const ENTRIES: [&str; 17] = [
     "store",
     "rebuilding",
     "set-aside",
-    restore::STAGING_DIR,
+    RESTORED_DIR,
     "rebuild-new",
     "rebuild",
     "archive.new",
@@ -50,7 +51,7 @@ pub(crate) const ENTRIES: [&str; 17] = [
 ];
 
 /// Returns the instance that a directory belongs to, if anything proves that.
-pub(crate) fn owner(dir: &Path) -> Option<InstanceId> {
+pub fn owner(dir: &Path) -> Option<InstanceId> {
     // Reading a control file opens the log's disk, which is not done in any other directory.
     let has_control = (0..2).any(|slot| dir.join(FileId::Control(slot).name()).is_file());
     let identity = has_control.then(|| Replica::read_identity(dir).ok()).flatten();
@@ -66,7 +67,7 @@ pub(crate) fn read_marker(dir: &Path, name: &str) -> Option<InstanceId> {
 }
 
 /// Writes a marker durably.
-pub(crate) fn write_marker(dir: &Path, name: &str, instance: InstanceId) -> Result<(), Error> {
+pub fn write_marker(dir: &Path, name: &str, instance: InstanceId) -> Result<(), Error> {
     let path = dir.join(name);
     let write = || {
         let mut file = private::create(&path)?;
@@ -83,7 +84,7 @@ fn is_small_file(metadata: &fs::Metadata) -> bool {
 
 /// Returns whether an entry may be in a directory that counts as empty: `lost+found` of a mount
 /// point, or what an instance writes before it has any data.
-pub(crate) fn is_without_data(entry: &DirEntry) -> bool {
+pub fn is_without_data(entry: &DirEntry) -> bool {
     let name = entry.file_name();
     let is_marker = [LOCK_NAME, INIT_MARKER, OWNER_MARKER].iter().any(|marker| name == *marker);
     name == "lost+found" || (is_marker && entry.metadata().is_ok_and(|it| is_small_file(&it)))
@@ -94,7 +95,7 @@ pub(crate) fn is_without_data(entry: &DirEntry) -> bool {
 ///
 /// # Errors
 /// The directory holds anything else, or cannot be read.
-pub(crate) fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), Error> {
+pub fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), Error> {
     let owner = owner(dir);
     if owner.is_some() && owner == instance {
         return Ok(());
@@ -102,7 +103,7 @@ pub(crate) fn check_available(dir: &Path, instance: Option<InstanceId>) -> Resul
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
     for entry in entries(dir).map_err(unreadable)? {
         let name = entry.file_name();
-        let is_restore = name == restore::STAGING_DIR && restore::has_begun(&entry.path());
+        let is_restore = name == RESTORED_DIR && has_restore_begun(&entry.path());
         let is_being_created = name == INIT_MARKER && owner.is_some();
         if is_being_created || !(is_restore || is_without_data(&entry)) {
             let found = match owner {
@@ -120,7 +121,7 @@ pub(crate) fn check_available(dir: &Path, instance: Option<InstanceId>) -> Resul
 }
 
 /// Lists a directory; one that does not exist is empty.
-pub(crate) fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
+pub fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         listing => listing?.collect(),
@@ -129,7 +130,7 @@ pub(crate) fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
 
 /// What [`remove`] has found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Removal {
+pub enum Removal {
     /// The directory is gone, or has no data left.
     Complete,
     /// The directory has files that are not provably this instance's. They are untouched.
@@ -140,7 +141,7 @@ pub(crate) enum Removal {
 ///
 /// # Errors
 /// A process uses the directory, or a file cannot be removed. The call can be repeated.
-pub(crate) fn remove(dir: &Path, instance: InstanceId) -> Result<Removal, Error> {
+pub fn remove(dir: &Path, instance: InstanceId) -> Result<Removal, Error> {
     let failed = |cause| Error::file("cannot be removed", dir, cause);
     if owner(dir) == Some(instance) {
         let _lock = DirLock::acquire(dir)?;
@@ -202,6 +203,15 @@ pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+#[cfg(feature = "archive")]
+use outrigger_archive::restore::has_begun as has_restore_begun;
+
+/// A program that cannot restore treats what a restore has left as somebody else's files.
+#[cfg(not(feature = "archive"))]
+const fn has_restore_begun(_: &Path) -> bool {
+    false
 }
 
 #[cfg(test)]

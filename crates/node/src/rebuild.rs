@@ -16,20 +16,15 @@ use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{
     Mode, NextAction, Plan, RebuildError, Staging, StagingDir, Step, Target,
 };
+use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::disk::FileId;
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use crate::application::OpenStore;
-use crate::config::InstanceConfig;
 use crate::data_dir;
 use crate::error::Error;
-use crate::exit_report::is_child_of_agent;
-use crate::identity::{Certificates, ProcessKind};
 use crate::ownership::{self, OWNER_MARKER};
 use crate::repair_worker::{OfflineRepair, repair_offline};
-use crate::reserved_ports::ReservedPorts;
-use crate::signals::{Signals, Stop};
 
 /// Time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -56,6 +51,8 @@ pub struct Options {
     pub identity: Option<Identity>,
     /// Whether the old data is kept in `set-aside/`.
     pub keep_old: bool,
+    /// Whether the old data is kept there until the new replica is in sync.
+    pub keep_until_in_sync: bool,
     /// How long the source may refuse or be unreachable.
     pub source_timeout: Duration,
     /// Called when a step begins, and every 500 ms.
@@ -86,42 +83,25 @@ pub struct RebuildProgress<'a> {
     pub waits_for: Option<&'a str>,
 }
 
-/// Rebuilds the replica in the data directory of `config`. Returns when the instance can be
-/// started.
+/// Creates and locks the directory of a replica that is about to be rebuilt.
 ///
 /// # Errors
-/// The rebuild failed. The fetched data is kept, and the next attempt resumes.
-pub fn run(config: &InstanceConfig, options: &Options) -> Result<Stop, Error> {
-    let runtime = crate::process::runtime()?;
-    let _within = runtime.enter();
-    let mut signals = Signals::new()?;
-    let dir = &config.data_dir;
-    crate::known_addresses::inherit();
-    // Each attempt of a recovery would copy the data again, only to fail at the port.
-    let _ports = is_child_of_agent().then(|| ReservedPorts::reserve(&config.listen)).transpose()?;
+/// The directory is in use, holds files of somebody else, or was used by a newer release.
+pub fn claim_directory(dir: &Path, instance: InstanceId) -> Result<DirLock, Error> {
     // A rebuild replaces `wal/` and `store/`, so they must be this instance's.
-    let instance = options.identity.map(|identity| identity.instance).or(ownership::owner(dir));
-    ownership::check_available(dir, instance)?;
+    ownership::check_available(dir, Some(instance))?;
     data_dir::create_dir(dir)?;
-    let _lock = DirLock::acquire(dir)?;
+    let lock = DirLock::acquire(dir)?;
     crate::release::check(dir)?;
     // ORDER: the marker is durable before the rebuild writes anything that it must cover.
-    if let Some(instance) = instance.filter(|instance| ownership::owner(dir) != Some(*instance)) {
+    if ownership::owner(dir) != Some(instance) {
         ownership::write_marker(dir, OWNER_MARKER, instance)?;
     }
-    let own = ProcessKind::Instance(config.identity.instance);
-    let certificates = Certificates::load(config.tls.as_deref(), own)?;
-    runtime.block_on(async {
-        tokio::select! {
-            done = rebuild(dir, certificates.tls(), options) => done.map(|()| Stop::Terminated),
-            // An agent takes exit code 0 for a finished rebuild, whichever signal has stopped it.
-            _ = signals.next() => Ok(Stop::Interrupted),
-        }
-    })
+    Ok(lock)
 }
 
 /// Rebuilds the replica in a data directory. The caller must hold the lock of the directory.
-pub(crate) async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result<(), Error> {
+pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result<(), Error> {
     if options.repair && try_log_repair(dir, tls, options).await? {
         return Ok(());
     }
@@ -138,7 +118,7 @@ pub(crate) async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) ->
     let mut plan = Plan::new(identity);
     plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
-    plan.keep_old = options.keep_old || is_child_of_agent();
+    plan.keep_old = options.keep_old || options.keep_until_in_sync;
     plan.from_mirror = !options.primary.is_empty();
     let mut target = Target::open(&mut staging, plan).map_err(failed)?;
     let mut source = SourceClient::new(&client, &options.from, identity);
@@ -150,7 +130,7 @@ pub(crate) async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) ->
         reporter.report(&target);
         match target.next(now(), &mut staging).map_err(failed)? {
             NextAction::Ready => {
-                if is_child_of_agent() {
+                if options.keep_until_in_sync {
                     crate::set_aside::keep_until_in_sync(dir);
                 }
                 reporter.finish(&target);
@@ -182,7 +162,7 @@ pub(crate) async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) ->
 
 /// Finishes an interrupted rebuild without its source: it completes what was being placed, or else
 /// returns to the old files. The caller must hold the lock of the directory.
-pub(crate) fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error> {
+pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error> {
     if !dir.join(FileId::Rebuild.name()).exists() {
         return Ok(());
     }
@@ -417,3 +397,6 @@ fn rebuild_error(dir: &Path, error: &RebuildError) -> Error {
         "the old data is in place or in set-aside/; run the same command again to resume",
     )
 }
+
+/// Opens only the store in a folder.
+pub type OpenStore = Arc<dyn Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync>;

@@ -64,7 +64,7 @@ pub fn serve(services: Services) -> Services {
 }
 
 /// Refuses a directory that a newer release has used.
-pub(crate) fn check(dir: &Path) -> Result<(), Error> {
+pub fn check(dir: &Path) -> Result<(), Error> {
     let (own, last) = (Release::own().version, last_version(dir));
     if series(&last) <= series(&own) {
         return Ok(());
@@ -77,7 +77,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), Error> {
 }
 
 /// Records that this release uses a locked directory. On a full disk, the next start does that.
-pub(crate) fn record(dir: &Path) {
+pub fn record(dir: &Path) {
     let (own, new) = (Release::own().version, dir.join("release-new"));
     let write = || {
         let mut file = private::create(&new)?;

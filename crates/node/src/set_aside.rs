@@ -16,14 +16,14 @@ const MARKER: &str = "until-in-sync";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Marks the old data in a data directory for removal.
-pub(crate) fn keep_until_in_sync(dir: &Path) {
+pub fn keep_until_in_sync(dir: &Path) {
     // Without the marker the data stays for good.
     private::write(dir.join(FOLDER).join(MARKER), "").ok();
 }
 
 /// Renames old data that is not marked for removal to `set-aside.1` and so on, because rebuilds
 /// and removals empty `set-aside/`. During a rebuild, the directory belongs to that rebuild.
-pub(crate) fn preserve_kept(dir: &Path) -> Result<(), Error> {
+pub fn preserve_kept(dir: &Path) -> Result<(), Error> {
     let kept = dir.join(FOLDER);
     let is_empty = std::fs::read_dir(&kept).is_ok_and(|mut entries| entries.next().is_none());
     let is_rebuilding = dir.join(FileId::Rebuild.name()).exists();
@@ -37,7 +37,7 @@ pub(crate) fn preserve_kept(dir: &Path) -> Result<(), Error> {
 }
 
 /// Removes the marked data once the replica is in sync; never returns.
-pub(crate) async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
+pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
     let folder = dir.join(FOLDER);
     if folder.join(MARKER).exists() {
         let own = replica.identity().instance;

@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use outrigger_replica::control::ControlFile;
@@ -69,7 +70,16 @@ fn mark_corrupt(mark: &Path, error: &StoreError) -> String {
 /// The thread that verifies the store of a running replica. It stops when this is dropped.
 #[derive(Debug)]
 pub(crate) struct StoreCheck {
-    _ends: mpsc::Sender<()>,
+    ends: Option<mpsc::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drop for StoreCheck {
+    fn drop(&mut self) {
+        // The store can be opened again only after the thread has let go of it.
+        self.ends = None;
+        self.thread.take().map(JoinHandle::join);
+    }
 }
 
 impl StoreCheck {
@@ -102,8 +112,7 @@ impl StoreCheck {
                     let role = replica.status().role;
                     tracing::error!(
                         %error, ?role,
-                        "the store is corrupt or cannot be read; rebuild this replica with \
-                         `outrigger recover`"
+                        "the store is corrupt or cannot be read; this replica needs a rebuild"
                     );
                     let is_needed = !matches!(role, Role::Mirror | Role::Waiting);
                     if !is_needed && matches!(error, StoreError::Corrupt { .. }) {
@@ -116,8 +125,8 @@ impl StoreCheck {
                 }
             }
         };
-        crate::process::spawn_thread("store-check", check)?;
-        Ok(Self { _ends: ends })
+        let thread = crate::process::spawn_thread("store-check", check)?;
+        Ok(Self { ends: Some(ends), thread: Some(thread) })
     }
 }
 

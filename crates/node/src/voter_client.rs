@@ -37,7 +37,7 @@ const VOTE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const MAX_IDLE_MICROS: u64 = 500_000;
 
 /// What the process has to know of the voters.
-pub(crate) enum VoterEvent {
+pub enum VoterEvent {
     /// This value is recorded. The replica is told next.
     Recorded(RegisterValue),
     /// Another process has become the primary; the text says what to do for a coordinator.
@@ -50,14 +50,14 @@ pub(crate) enum VoterEvent {
 
 /// Measures how long a replica has not heard its primary.
 #[derive(Debug, Default)]
-pub(crate) struct PrimarySilence {
+pub struct PrimarySilence {
     /// Whether a primary has streamed to the replica since the process started.
     had_primary: bool,
 }
 
 impl PrimarySilence {
     /// Returns the silence in milliseconds; `None` if the replica `own` has no other primary.
-    pub(crate) fn measure(&mut self, status: &Status, own: InstanceId) -> Option<u32> {
+    pub fn measure(&mut self, status: &Status, own: InstanceId) -> Option<u32> {
         let micros = match status.primary_heard_micros {
             Some(heard) => {
                 self.had_primary = true;
@@ -73,13 +73,15 @@ impl PrimarySilence {
 }
 
 /// The voter of this process.
-pub(crate) struct OwnVoter {
-    pub(crate) id: VoterId,
-    pub(crate) host: Arc<Mutex<Option<VoterHost>>>,
+pub struct OwnVoter {
+    /// Its id among the voters.
+    pub id: VoterId,
+    /// `None` once the vote is closed.
+    pub host: Arc<Mutex<Option<VoterHost>>>,
 }
 
 /// The voters, as the configuration store of one process.
-pub(crate) struct VoterClient {
+pub struct VoterClient {
     identity: Identity,
     commands: UnboundedSender<TaskCommand>,
 }
@@ -103,7 +105,7 @@ enum TaskCommand {
 
 impl VoterClient {
     /// Starts the task on the current runtime. It asks nobody before [`VoterClient::begin`].
-    pub(crate) fn start(
+    pub fn start(
         identity: Identity,
         options: QuorumOptions,
         tls: Option<Tls>,
@@ -148,7 +150,7 @@ impl VoterClient {
 
     /// Begins to ask the voters. `own` is the one of this process, if it has one.
     /// `places` are other addresses at which voters were seen.
-    pub(crate) fn begin(
+    pub fn begin(
         &self,
         voters: VoterList,
         own: Option<OwnVoter>,
@@ -158,29 +160,29 @@ impl VoterClient {
     }
 
     /// Changes the list of voters, if this process's replica is the primary.
-    pub(crate) fn change_voters(&self, change: VoterChange) {
+    pub fn change_voters(&self, change: VoterChange) {
         self.send(TaskCommand::Input(Input::ChangeVoters(change)));
     }
 
     /// Ends the task and its connections, so that the voters no longer hear this process.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.send(TaskCommand::Stop);
     }
 
     /// Makes this process's replica the primary. Returns the result as text for people.
-    pub(crate) async fn activate(&self, force: bool) -> Result<String, Denial> {
+    pub async fn activate(&self, force: bool) -> Result<String, Denial> {
         let (answer, hear) = oneshot::channel();
         self.send(TaskCommand::Activate { force, answer });
         hear.await.unwrap_or_else(|_| Err("the process is ending".to_owned().into()))
     }
 
     /// Reports how long the replica has not heard its primary; `None` if it has no other primary.
-    pub(crate) fn report_primary_silence(&self, millis: Option<u32>) {
+    pub fn report_primary_silence(&self, millis: Option<u32>) {
         self.send(TaskCommand::Input(Input::PrimarySilence(millis)));
     }
 
     /// Proposes a configuration in the name of an operator.
-    pub(crate) fn swap_as_operator(&self, seen: ConfigVersion, new: ShardConfig) {
+    pub fn swap_as_operator(&self, seen: ConfigVersion, new: ShardConfig) {
         self.send(TaskCommand::Input(Input::Swap { seen, new, by: Initiator::Operator }));
     }
 }
@@ -431,7 +433,7 @@ impl VoterTask {
 }
 
 /// Connection to a voter in another process.
-pub(crate) struct VoterConnection {
+pub struct VoterConnection {
     identity: Identity,
     tls: Option<Tls>,
     addresses: Vec<String>,
@@ -440,7 +442,8 @@ pub(crate) struct VoterConnection {
 }
 
 impl VoterConnection {
-    pub(crate) fn new(identity: Identity, tls: Option<Tls>, addresses: Vec<String>) -> Self {
+    /// Returns the connection to the voter at these addresses, which opens when it is first used.
+    pub fn new(identity: Identity, tls: Option<Tls>, addresses: Vec<String>) -> Self {
         Self {
             identity,
             tls,

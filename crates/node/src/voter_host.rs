@@ -6,38 +6,42 @@ use outrigger_replica::config::Error;
 use outrigger_replica::config::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
 use outrigger_wal::Micros;
 
+/// A vote and its file.
 #[derive(Debug)]
-pub(crate) struct VoterHost {
+pub struct VoterHost {
     voter: Voter,
     started: Instant,
 }
 
 impl VoterHost {
-    pub(crate) fn new(file: VoterFile) -> Self {
+    /// Takes over an open file.
+    pub fn new(file: VoterFile) -> Self {
         Self { voter: Voter::new(file, Micros(0)), started: Instant::now() }
     }
 
-    pub(crate) const fn acceptor(&self) -> &Acceptor {
+    /// Returns the vote as it is on disk.
+    pub const fn acceptor(&self) -> &Acceptor {
         self.voter.acceptor()
     }
 
-    pub(crate) fn has_failed(&self) -> bool {
+    /// Returns whether the file could not be written, after which the voter stays silent.
+    pub fn has_failed(&self) -> bool {
         self.voter.has_failed()
     }
 
     /// Adopts what other voters have accepted and promised. Returns whether any of it was new.
-    pub(crate) fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
+    pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
         self.voter.catch_up(others)
     }
 
     /// Handles one request. What the reply promises or accepts is durable when this returns.
-    pub(crate) fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, Error> {
+    pub fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, Error> {
         let now = || Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX));
         self.voter.handle(now(), request, now)
     }
 
     /// Records that the primary's connection to this voter has closed.
-    pub(crate) const fn primary_disconnected(&mut self) {
+    pub const fn primary_disconnected(&mut self) {
         self.voter.primary_disconnected();
     }
 }

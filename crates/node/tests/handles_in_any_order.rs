@@ -42,7 +42,7 @@ impl Group<'_> {
     fn open(&self, at: usize) {
         let mut config =
             NodeConfig::new(self.dir.join(at.to_string()), &self.peers[at], &self.peers);
-        config.write_timeout_millis = 500;
+        config.write_timeout = Duration::from_millis(500);
         config.init = true;
         // A dropped node may still hold its files for a moment.
         let until = std::time::Instant::now() + TIMEOUT;

@@ -63,7 +63,7 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
         Ok(verdict) => verdict.exit_code(),
         Err(error) => {
             if let Error::Library(error) = &error
-                && let Some(report) = outrigger_node::exit_report::requested(error)
+                && let Some(report) = outrigger_cluster::daemon::exit_report::requested(error)
             {
                 // Without an agent that reads it, nobody misses it.
                 drop(output::print_json(&report));

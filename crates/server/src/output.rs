@@ -167,7 +167,7 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             for _ in 0..100 {
                 tracing::info!("refused");
-                tracing::warn!(target: outrigger_node::EVENT_TARGET, "failover");
+                tracing::warn!(target: outrigger_cluster::EVENT_TARGET, "failover");
             }
         });
         let text = std::fs::read_to_string(log.path()).unwrap();

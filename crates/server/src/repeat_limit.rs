@@ -30,7 +30,7 @@ impl<S> Filter<S> for RepeatLimit {
             );
         };
         *metadata.level() > Level::INFO
-            || [outrigger_node::EVENT_TARGET, module_path!()].contains(&module)
+            || [outrigger_cluster::EVENT_TARGET, module_path!()].contains(&module)
             || self.0.lock().entry(metadata.callsite()).or_default().admit(report)
     }
 }

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
 use outrigger_net::rpc::{Encoding, RpcClient};
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_wal::{Epoch, InstanceId};
 
 use crate::support::hosts::Hosts;
 use crate::support::{BINARY, wait_until};
 
-const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
+const PATIENT: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000";
 
 /// Sends a request to the agent of `sdw2`.
 fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {

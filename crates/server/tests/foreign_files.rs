@@ -3,7 +3,7 @@
 use crate::support::hosts::Hosts;
 use crate::support::{config, run};
 
-const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
+const PATIENT: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000";
 
 fn put_file(cluster: &Hosts, name: &str) {
     let path = cluster.path(name);

@@ -27,7 +27,10 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let peers = [1, 2, 3, 4].map(|node| format!("127.79.{high}.{low}:741{node}"));
     let open = |at: usize, known: &[String]| {
         let config = NodeConfig::new(dir.path().join(at.to_string()), &peers[at], known);
-        Node::<Counter>::open_blocking(config.with_takeover_millis(60_000)).unwrap()
+        Node::<Counter>::open_blocking(
+            config.with_takeover(std::time::Duration::from_millis(60_000)),
+        )
+        .unwrap()
     };
     // The witness names the other nodes.
     let group = |verb: &[&str]| run(&[&["group", "--peers", &peers[2]], verb].concat());

@@ -13,7 +13,8 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use crate::support::hosts::Hosts;
 use crate::support::{BINARY, wait_until};
 
-const KEYS: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000\nmirroring = \"group\"";
+const KEYS: &str =
+    "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000\nmirroring = \"group\"";
 /// The mirror of content 0 in a cluster of two hosts; its dbid is 4.
 const MIRROR: &str = "data/sdw2/mirror/gpseg0";
 const REBUILD: &str =

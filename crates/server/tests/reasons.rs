@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::support::hosts::Hosts;
 use crate::support::wait_until;
 
-const KEYS: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000\n\
+const KEYS: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000\n\
                     standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
 const COORDINATOR_LOG: &str = "data/sdw1/agent/instances/1.log";
 
@@ -115,7 +115,7 @@ fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
 fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
     let mut cluster = Hosts::cluster((3, 3), KEYS);
     cluster.kill_host(2);
-    cluster.ask("config --set fts_probe_interval_ms=90 --timeout 60").ok();
+    cluster.ask("config --set fts_probe_interval=90ms --timeout 60").ok();
     cluster.kill_host(1);
     cluster.start_agent(2);
     let activate = cluster.localize("activate-standby --standby sdw2:7000");

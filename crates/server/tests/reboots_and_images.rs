@@ -3,7 +3,7 @@
 use crate::support::hosts::Hosts;
 use crate::support::wait_until;
 
-const KEYS: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000\n\
+const KEYS: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000\n\
                     standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
 const COORDINATOR: u16 = 1;
 const STANDBY: u16 = 8;
@@ -32,7 +32,7 @@ fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vo
     let mut cluster = Hosts::cluster((3, 3), KEYS);
     // The catalog has recycled the start of its log, as it does after minutes under load.
     wait_until(|| {
-        cluster.ask(&format!("config {}", "--set switchover_ms=1000 ".repeat(50))).ok();
+        cluster.ask(&format!("config {}", "--set switchover_timeout=1000ms ".repeat(50))).ok();
         !cluster.path("data/sdw1/coordinator/wal/0000000000000000.seg").exists()
     });
     cluster.kill_host(2);
@@ -129,7 +129,7 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     // The first save of the voter may still hold a commit LSN that the image reaches.
     for millis in [1001, 1002] {
         cluster.shell("cp data/sdw3/agent/voter-0 seen").ok();
-        cluster.ask(&format!("config --set switchover_ms={millis}")).ok();
+        cluster.ask(&format!("config --set switchover_timeout={millis}ms")).ok();
         wait_until(|| cluster.shell("cmp seen data/sdw3/agent/voter-0").code == Some(1));
     }
     cluster.kill_host(1);

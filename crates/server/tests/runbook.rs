@@ -10,7 +10,7 @@ use crate::support::runbook::{page, situation, situations};
 use crate::support::wait_until;
 
 /// A killed instance is still detected at once, while a busy machine causes no false suspicion.
-const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
+const PATIENT: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000";
 
 fn mirrored() -> String {
     format!(
@@ -142,19 +142,19 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
         ("catalog gp_configuration_history", "description"),
         ("catalog gp_stat_replication", "streaming"),
         ("catalog gp_replication_slots", "internal_wal_replication_slot"),
-        ("config", "fts_probe_interval_ms"),
+        ("config", "fts_probe_interval"),
         ("kv count", "200"),
     ] {
         let shown = look.run(&mut cluster, letter);
         assert!(shown.contains(says), "{letter}: {shown}");
     }
     let mut set = situation("Change a setting");
-    set.run(&mut cluster, "config --set fts_probe_interval_ms=50");
-    set.run(&mut cluster, "config --set fts_probe_interval_ms=1");
+    set.run(&mut cluster, "config --set fts_probe_interval=50ms");
+    set.run(&mut cluster, "config --set fts_probe_interval=1ms");
     let shown = set.run(&mut cluster, "config");
-    let row = shown.lines().find(|line| line.contains("fts_probe_interval_ms")).unwrap();
+    let row = shown.lines().find(|line| line.contains("fts_probe_interval")).unwrap();
     assert!(row.split_whitespace().any(|word| word == "50"), "{row}");
-    cluster.ask("config --set fts_probe_interval_ms=100").ok();
+    cluster.ask("config --set fts_probe_interval=100ms").ok();
 
     let mut work = situation("Maintain a host");
     cluster.expect_refusal("stop --host sdw1 -a", "has the coordinator or its standby");

@@ -64,9 +64,9 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
     // A client may read and write rows, but not administer the cluster.
     asker.ask(app, "kv put a 1").ok();
     assert_eq!(asker.ask(app, "kv get a").ok(), "1\n");
-    let refused = asker.ask(app, "config --set fts_probe_timeout_ms=900").error(2);
+    let refused = asker.ask(app, "config --set fts_probe_timeout=900ms").error(2);
     assert!(refused.contains("client app is not permitted to do this"), "{refused}");
-    asker.ask(ann, "config --set fts_probe_timeout_ms=900").ok();
+    asker.ask(ann, "config --set fts_probe_timeout=900ms").ok();
 
     // A client without a certificate, or with one of another authority, may do nothing.
     let refused = asker.ask(None, "state").error(2);

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_archive::{Archive, Location, Target, Time, restore, verify};
+use outrigger_archive::{Archive, Location, Target, Time, detached, restore, verify};
 use outrigger_cluster::admin::{Answer, Request};
+use outrigger_cluster::admin_rpc;
+use outrigger_cluster::archive::{ArchiveReport, ArchiveSettings};
 use outrigger_cluster::placement::Role;
 use outrigger_kv::open_store;
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::admin_rpc;
-use outrigger_node::archive::{ArchiveReport, ArchiveSettings, detached};
 use outrigger_server::Error;
 use outrigger_wal::ShardId;
 

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
+use outrigger_cluster::admin_rpc;
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::admin_rpc;
 use outrigger_replica::config::Denial;
 use outrigger_server::Error;
 use outrigger_wal::ShardId;

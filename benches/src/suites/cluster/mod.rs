@@ -13,12 +13,12 @@ use std::time::Duration;
 use outrigger_cluster::admin::{
     Answer, ClusterState, InstanceState, RecoverMode, ReplicaRole, Request, ShardState,
 };
+use outrigger_cluster::admin_rpc;
 use outrigger_cluster::agent::{AgentRequest, ProcessState};
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_cluster::placement::Layout;
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::admin_rpc;
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_replica::config::Denial;
 use outrigger_server::Error;
 use outrigger_server::launcher::{

@@ -11,12 +11,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use outrigger_cluster::config::InstanceConfig;
+use outrigger_cluster::daemon::instance::EmbeddedInstance;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_node::application::OpenStore;
-use outrigger_node::config::InstanceConfig;
-use outrigger_node::instance::EmbeddedInstance;
 use outrigger_node::process;
-use outrigger_node::rebuild::{self, Options, RebuildProgress};
+use outrigger_node::rebuild::{self, OpenStore, Options, RebuildProgress};
 use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{Mode, Step};
 use outrigger_replica::runtime::{PendingCommit, Replica};
@@ -204,6 +203,7 @@ fn rebuild_replica(
         repair: false,
         identity: Some(Identity { instance: InstanceId(0xB0), ..primary.identity() }),
         keep_old: false,
+        keep_until_in_sync: false,
         source_timeout: MAX_WAIT,
         on_progress: Arc::new(move |progress: &RebuildProgress<'_>| {
             let mut steps = seen.lock();

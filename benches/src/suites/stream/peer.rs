@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use outrigger_cluster::daemon::signals::Signals;
 use outrigger_node::process;
-use outrigger_node::signals::Signals;
 use outrigger_server::launcher::MemorySampler;
 use outrigger_server::{Error, Verdict, output};
 use parking_lot::{Mutex, RwLock};

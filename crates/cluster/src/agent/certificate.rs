@@ -1,5 +1,8 @@
 //! The end of a host's certificate, as its agent reports it.
 
+use std::time::{Duration, UNIX_EPOCH};
+
+use outrigger_node::identity::Expiry;
 use serde::{Deserialize, Serialize};
 
 /// The last second of the year 9999. Later times have no date.
@@ -19,4 +22,16 @@ pub struct CertificateEnd {
 pub(crate) fn utc_seconds<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     let seconds = Some(u64::deserialize(from)?).filter(|seconds| *seconds <= MAX_UTC_SECONDS);
     seconds.ok_or_else(|| serde::de::Error::custom("a time after the year 9999"))
+}
+
+impl From<Expiry> for CertificateEnd {
+    fn from(Expiry { at, name }: Expiry) -> Self {
+        Self { at_seconds: at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(), name }
+    }
+}
+
+impl From<CertificateEnd> for Expiry {
+    fn from(CertificateEnd { at_seconds, name }: CertificateEnd) -> Self {
+        Self { at: UNIX_EPOCH + Duration::from_secs(at_seconds), name }
+    }
 }

@@ -459,7 +459,7 @@ impl CatalogRecoveryPlan {
             .retain(|key, _| key != VERIFIED_EPOCH && !key.starts_with(LOSS_ACCEPTED_PREFIX));
         state.settings.insert(UNVERIFIED_EPOCH.to_owned(), epoch.max(1));
         let epoch =
-            epoch.saturating_add(crate::settings::value(&state, crate::settings::RESTORED_EPOCH));
+            epoch.saturating_add(crate::settings::mark(&state, crate::settings::RESTORED_EPOCH));
         if let Some(map) = &mut state.partition_map {
             // Exceed every map version that a shard may have seen. Earlier epochs used lower ones.
             let map = Arc::make_mut(map);

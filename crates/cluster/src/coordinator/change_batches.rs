@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     fn batch(order: BatchOrder) -> (ChangeBatches, u64) {
-        let change = |value| Change::Set { key: "switchover_ms".to_owned(), value };
+        let change = |value| Change::Set { key: "switchover_timeout".to_owned(), value };
         let requester = Requester { link: LinkId(1), op: 7 };
         let mut batches = ChangeBatches::default();
         let changes = vec![change(1), change(2)];

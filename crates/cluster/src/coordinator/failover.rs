@@ -12,6 +12,7 @@ use outrigger_net::heartbeat::InstancePhase;
 use outrigger_net::message::Message;
 use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_node::settings::millis;
 use outrigger_replica::config::register::{Conflict, Initiator};
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -36,7 +37,9 @@ impl Coordinator {
         }
         let changed = self.primary_changes.observe(&self.catalog);
         if changed {
-            self.detection.set_options(self.catalog.read(settings::detect_options));
+            self.detection.set_options(self.catalog.read(|state| {
+                settings::detect_options(&settings::of(state), &settings::of(state))
+            }));
             self.detection.watch(&self.connections, (&self.catalog, self.now), out);
         }
         self.detect(detect::Input::Tick, out);
@@ -255,7 +258,7 @@ impl Coordinator {
     ) {
         let link = self.connections.to(shard, through).next();
         let (Some(link), Some(config)) = (link, self.catalog.config(shard)) else { return };
-        let timeout_millis = self.catalog.setting("switchover_ms");
+        let timeout_millis = millis(self.catalog.settings().switchover_timeout);
         let answer = SwitchoverAnswer::Awaited;
         let change = PrimaryChange::Switchover { to, since: self.now, answer };
         self.primary_changes.start(shard, config.epoch, change);

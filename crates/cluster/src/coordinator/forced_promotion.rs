@@ -11,6 +11,7 @@
 
 use outrigger_net::message::Message;
 use outrigger_net::shard_config::ShardConfig;
+use outrigger_node::settings::millis;
 use outrigger_replica::config::register::{Initiator, Register};
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::recover::DurableMark;
@@ -167,7 +168,7 @@ impl Coordinator {
         let link = self.connections.to(shard, primary).next();
         let link = link.filter(|_| self.is_reachable(shard, primary));
         let Some(link) = link else { return Err(self.not_stepped_down(primary).into()) };
-        let timeout_millis = self.catalog.setting("switchover_ms");
+        let timeout_millis = millis(self.catalog.settings().switchover_timeout);
         let deadline = self.now.plus(timeout_millis.saturating_mul(2000));
         let request =
             StepDownRequest { requester, primary, epoch, deadline, stepped_down_at: None };

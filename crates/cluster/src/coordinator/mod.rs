@@ -327,7 +327,8 @@ impl Coordinator {
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
         let now = self.now;
-        let rejoin_micros = self.catalog.setting("auto_rejoin_ms").saturating_mul(1000);
+        let rejoin_micros =
+            self.catalog.settings().auto_rejoin.millis().unwrap_or(u64::MAX).saturating_mul(1000);
         let deadlines = [
             self.connections.deadline(),
             self.reports.deadline(),
@@ -381,7 +382,9 @@ impl Coordinator {
         self.start_check = None;
         self.is_stopping_cluster = false;
         let cluster = self.catalog.identity().cluster;
-        let options = self.catalog.read(settings::detect_options);
+        let options = self
+            .catalog
+            .read(|state| settings::detect_options(&settings::of(state), &settings::of(state)));
         self.detection = Detection::new(cluster, options, self.now);
         self.catalog.serve(epoch, self.now);
         let Some(epoch) = epoch else {

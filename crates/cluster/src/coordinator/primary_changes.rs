@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::shard_config::ConfigVersion;
+use outrigger_node::settings::millis;
 use outrigger_wal::{Epoch, Micros, ShardId};
 
 use super::served_catalog::{Revision, ServedCatalog};
@@ -104,7 +105,7 @@ impl PrimaryChanges {
 
     /// Forgets a change of an earlier epoch, and a switchover that took too long.
     pub(super) fn expire(&mut self, shard: ShardId, catalog: &ServedCatalog, now: Micros) {
-        let limit = catalog.setting("switchover_ms").saturating_mul(1000);
+        let limit = millis(catalog.settings().switchover_timeout).saturating_mul(1000);
         let limit = limit.saturating_mul(SWITCHOVER_TIMEOUT_FACTOR);
         let epoch = catalog.config(shard).map(|config| config.epoch);
         let is_over = |(started_in, change): &(Epoch, PrimaryChange)| {

@@ -1,7 +1,7 @@
 //! Recovery of excluded replicas, by the cheapest method that works.
 //!
 //! The register excludes a failed replica until an administrator readmits it, or automatically
-//! after `auto_rejoin_ms`. [`super::recovery_schedule`] has the escalation that follows.
+//! after `auto_rejoin`. [`super::recovery_schedule`] has the escalation that follows.
 //!
 //! # Guarantees
 //! - Neither the primary nor an in-sync replica is ever rebuilt.
@@ -27,7 +27,6 @@ use crate::admin::{CaveatKind, RecoverMode};
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
-use crate::settings;
 
 impl Coordinator {
     /// Readmits the replicas of these shards, or of all if there are none.
@@ -152,7 +151,7 @@ impl Coordinator {
             return;
         }
         let mut changes = self.escalations(out);
-        let limit = self.catalog.setting("auto_rejoin_ms");
+        let limit = self.catalog.settings().auto_rejoin.millis().unwrap_or(u64::MAX);
         let excluded = self.catalog.read(|state| rejoining_replicas(state, limit));
         let by_policy =
             self.recovery.due_for_rejoin(excluded, limit.saturating_mul(1000), self.now);
@@ -226,7 +225,7 @@ impl Coordinator {
 
 /// Returns the excluded replicas that rejoin after `limit_millis`.
 fn rejoining_replicas(state: &CatalogState, limit_millis: u64) -> Vec<(InstanceId, ShardId)> {
-    if limit_millis == settings::MANUAL_REJOIN {
+    if limit_millis == u64::MAX {
         return Vec::new();
     }
     let mut excluded = Vec::new();

@@ -12,7 +12,7 @@ use super::{CATALOG, CoordinatorIdentity};
 use crate::admin::ShardLocation;
 use crate::catalog::tables::Dbid;
 use crate::catalog::{Catalog, CatalogState, ChangeOutcome};
-use crate::settings;
+use crate::settings::{self, ClusterSettings};
 
 /// A position in the history of the catalog: the applied LSN, and the version of its configuration.
 pub(super) type Revision = (Lsn, Option<ConfigVersion>);
@@ -108,8 +108,8 @@ impl ServedCatalog {
         self.read(|state| state.run_state.is_running())
     }
 
-    pub(super) fn setting(&self, name: &str) -> u64 {
-        self.read(|state| settings::value(state, name))
+    pub(super) fn settings(&self) -> ClusterSettings {
+        self.read(settings::of)
     }
 
     /// Returns the applied configuration of a shard; for the catalog, the one that its voters

@@ -188,7 +188,7 @@ impl Coordinator {
                 .unwrap_or_default()
         };
         let newest = durable_of(config.primary);
-        let budget = settings::slot_budget(state);
+        let budget = settings::of::<outrigger_node::settings::ReplicaSettings>(state).slot_budget();
         let rate = self.reports.log_growth(shard);
         let beat =
             self.detection.observation(config.primary).and_then(|known| known.last_heartbeat);

@@ -79,7 +79,7 @@ impl Verification {
             }
         } else if self.is_contradicted {
             let value = catalog.epoch()?.number;
-            if catalog.read(|state| settings::value(state, VERIFIED_EPOCH)) >= value {
+            if catalog.read(|state| settings::mark(state, VERIFIED_EPOCH)) >= value {
                 return None;
             }
             VerificationRecord {
@@ -157,7 +157,7 @@ fn unrecorded_forced_epoch(catalog: &ServedCatalog) -> Option<Option<u64>> {
     if catalog.epoch().is_some_and(|serving| own.epoch.number != serving.number) {
         return None;
     }
-    let noted = catalog.read(|state| settings::value(state, UNVERIFIED_EPOCH));
+    let noted = catalog.read(|state| settings::mark(state, UNVERIFIED_EPOCH));
     Some(own.accepted_loss.map(|loss| loss.epoch).filter(|forced| *forced > noted))
 }
 

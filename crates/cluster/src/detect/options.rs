@@ -1,5 +1,9 @@
 //! The options of failure detection, under WarehousePG's names where it has one.
 
+use outrigger_node::settings::ReplicaSettings;
+
+use crate::settings::{ClusterSettings, detect_options};
+
 /// Options of failure detection. Times are in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -13,7 +17,7 @@ pub struct DetectOptions {
     /// is needed if the connection to the coordinator was lost too. Default 1.
     pub fts_probe_retries: u32,
     /// How long a mirror may hear nothing from its primary before `state` shows it as down. How
-    /// long commits wait for it is a setting of the primary, `replica_grace_ms`. Default 500.
+    /// long commits wait for it is a setting of the primary, `replica_grace`. Default 500.
     pub fts_mark_mirror_down_grace_period_millis: u64,
     /// How often a mirror may connect without catching up before it is excluded. Default 10.
     pub fts_replication_attempt_count: u32,
@@ -35,18 +39,7 @@ pub struct DetectOptions {
 
 impl Default for DetectOptions {
     fn default() -> Self {
-        Self {
-            fts_probe_interval_millis: 100,
-            fts_probe_timeout_millis: 500,
-            fts_probe_retries: 1,
-            fts_mark_mirror_down_grace_period_millis: 500,
-            fts_replication_attempt_count: 10,
-            disk_probe_timeout_millis: 2_000,
-            recovery_stall_millis: 2_000,
-            first_heartbeat_millis: 2_000,
-            serve_within_millis: 10_000,
-            stuck_millis: 3_000,
-        }
+        detect_options(&ClusterSettings::default(), &ReplicaSettings::default())
     }
 }
 

@@ -12,8 +12,8 @@
 //! Decoding is total and accepts only states that a bucket can reach.
 
 use bytes::Bytes;
-use outrigger::cluster::{MoveProgress, PartitionMap};
-use outrigger::rpc::{CodecError, FieldReader, FieldWriter};
+use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
+use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 
 use super::{BUCKETS, BucketAssignment, Buckets, MapVersion, MoveState};
 

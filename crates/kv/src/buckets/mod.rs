@@ -21,7 +21,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use outrigger::wal::ShardId;
+use outrigger_wal::ShardId;
 
 pub use codec::MAX_PAST;
 

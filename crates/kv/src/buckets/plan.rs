@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger::wal::ShardId;
+use outrigger_wal::ShardId;
 
 use super::{BUCKETS, BucketMove, Buckets, BucketsError};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger::wal::ShardId;
+use outrigger_wal::ShardId;
 use proptest::prelude::*;
 
 use super::{BUCKETS, Bucket, BucketMove, Buckets, BucketsError, MapVersion, MoveState, bucket_of};

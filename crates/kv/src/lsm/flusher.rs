@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use outrigger::store::StoreError;
-use outrigger::wal::Lsn;
+use outrigger_replica::store::StoreError;
+use outrigger_wal::Lsn;
 use parking_lot::{Condvar, Mutex};
 
 use super::Shared;

@@ -6,8 +6,8 @@
 use std::path::Path;
 
 use bytes::Buf;
-use outrigger::store::StoreError;
-use outrigger::wal::Lsn;
+use outrigger_replica::store::StoreError;
+use outrigger_wal::Lsn;
 
 use super::tree::Tree;
 

@@ -29,11 +29,13 @@ use bytes::Bytes;
 use compactor::Compactor;
 use flusher::Flusher;
 use meta::{META_KEY, Meta};
-use outrigger::StateStore;
-use outrigger::store::{
-    KeyRange, Pair, Snapshot, StoreError, StoreFiles, free_bytes, parallel_apply, run,
+use outrigger_replica::store::files::StoreFiles;
+use outrigger_replica::store::{
+    KeyRange, Pair, Snapshot, StateStore, StoreError, parallel_apply, run,
 };
-use outrigger::wal::{Lsn, Record};
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::plain::free_bytes;
+use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use tree::{FIRST_SEQNO, Tree, seqno};
 
@@ -414,7 +416,7 @@ impl StateStore for LsmStore {
         let mut writer = shared.writer.lock();
         store::check_empty(shared.tree.visible(), shared.tree.is_empty())?;
         if at > run::MAX_LSN {
-            let fault = outrigger::store::RunError::LsnTooLarge;
+            let fault = outrigger_replica::store::RunError::LsnTooLarge;
             return Err(StoreError::InvalidRun { lsn: at, fault });
         }
         if let Err(error) = writer.restore(shared, at, pairs) {
@@ -470,7 +472,7 @@ impl std::fmt::Debug for LsmStore {
 #[cfg(test)]
 mod tests {
     use crate::store::{Op, Write};
-    use outrigger::wal::RecordFlag;
+    use outrigger_wal::format::RecordFlag;
 
     use super::*;
 

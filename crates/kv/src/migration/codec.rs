@@ -1,12 +1,12 @@
 //! Encoding of migration requests and replies.
 //!
-//! They are bodies of [`Request`](outrigger::rpc::Message::Request) and
-//! [`Response`](outrigger::rpc::Message::Response): `M`, version `u8` (1), kind `u8`, then
+//! They are bodies of [`Request`](outrigger_net::message::Message::Request) and
+//! [`Response`](outrigger_net::message::Message::Response): `M`, version `u8` (1), kind `u8`, then
 //! the fields in little-endian order. Buckets are `u16`; byte strings follow their length. Decoding
 //! is total and allocates nothing for a length that it has not checked.
 
 use bytes::Bytes;
-use outrigger::rpc::{CodecError, FieldReader, FieldWriter};
+use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 
 use super::{Changes, MigrationReply, MigrationRequest};
 use crate::buckets::{BUCKETS, Bucket};

@@ -11,9 +11,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger::replica::ClientHandle;
-use outrigger::wal::Lsn;
-use outrigger::{PendingCommit, Replica};
+use outrigger_net::rpc::ClientHandle;
+use outrigger_replica::runtime::{PendingCommit, Replica};
+use outrigger_wal::Lsn;
 
 use super::{Changes, MigrationReply, MigrationRequest};
 use crate::buckets::Bucket;
@@ -62,7 +62,7 @@ pub(crate) fn handle(
 }
 
 fn respond(caller: &ClientHandle, op: u64, reply: &MigrationReply) {
-    let too_long = |error: outrigger::rpc::CodecError| {
+    let too_long = |error: outrigger_net::codec::CodecError| {
         MigrationReply::Failed { text: error.to_string() }.encode()
     };
     if let Ok(body) = reply.encode().or_else(too_long) {

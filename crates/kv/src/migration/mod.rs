@@ -46,7 +46,7 @@ mod mover;
 mod tests;
 
 use bytes::Bytes;
-use outrigger::wal::{Micros, ShardId};
+use outrigger_wal::{Micros, ShardId};
 
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
 use crate::store::{MoveToken, OwnershipChange};

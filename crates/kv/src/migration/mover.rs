@@ -6,9 +6,12 @@
 
 use std::time::Duration;
 
-use outrigger::cluster::{MoveConditions, PartitionMap, PartitionMapWriter};
-use outrigger::rpc::{RpcError, Service, Tls};
-use outrigger::wal::{Micros, ShardId};
+use outrigger_cluster::catalog::PartitionMap;
+use outrigger_cluster::service::partition_map_writer::PartitionMapWriter;
+use outrigger_cluster::service::routing_table::MoveConditions;
+use outrigger_net::rpc::{RpcError, Service};
+use outrigger_net::transport::tls::Tls;
+use outrigger_wal::{Micros, ShardId};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest};

@@ -1,7 +1,7 @@
 //! Encoding of fields that several messages of the key-value protocol share.
 
 use bytes::Bytes;
-use outrigger::rpc::{CodecError, FieldReader, FieldWriter};
+use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
 
 use super::{
     BucketSet, Change, CommitPosition, MAX_KEY_BYTES, MAX_ROWS, MAX_VALUE_BYTES, ReplicaJoin,

@@ -3,10 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use outrigger::replica::ReadToken;
-use outrigger::rpc::{CodecError, FieldReader, FieldWriter};
-use outrigger::wal::Lsn;
-use outrigger::{ReadLevel, SyncLevel};
+use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_replica::runtime::{ReadLevel, ReadToken, SyncLevel};
+use outrigger_wal::Lsn;
 
 /// Identifies a write of one shard, so that later reads can ask for it. Its text is
 /// `SHARD:EPOCH.NONCE.LSN`.

@@ -1,6 +1,6 @@
 //! Key-value protocol: what clients ask a router or an instance, and the answers. These are the
-//! bodies of [`Request`](outrigger::rpc::Message::Request) and
-//! [`Response`](outrigger::rpc::Message::Response).
+//! bodies of [`Request`](outrigger_net::message::Message::Request) and
+//! [`Response`](outrigger_net::message::Message::Response).
 //!
 //! # Encoding
 //! Version `u8` (2), kind `u8`, then the fields in order. Integers are
@@ -28,7 +28,6 @@ mod levels;
 #[cfg(test)]
 mod tests;
 
-use crate::buckets::{BUCKETS, Bucket, Buckets, bucket_of};
 use bytes::Bytes;
 use codec::{
     NO_SHARD, put_buckets, put_changes, put_key, put_position, put_rows, put_status, put_text,
@@ -36,8 +35,10 @@ use codec::{
     take_status, take_text, take_value, take_write_id,
 };
 use levels::{put_consistency, put_sync_level, take_consistency, take_sync_level};
-use outrigger::SyncLevel;
-use outrigger::rpc::{CodecError, FieldReader, FieldWriter};
+use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_replica::runtime::SyncLevel;
+
+use crate::buckets::{BUCKETS, Bucket, Buckets, bucket_of};
 
 pub use levels::{ReadConsistency, Token};
 

@@ -1,7 +1,7 @@
 //! Tests of the key-value protocol's encoding.
 
-use outrigger::replica::ReadToken;
-use outrigger::wal::{Epoch, Lsn};
+use outrigger_replica::runtime::ReadToken;
+use outrigger_wal::{Epoch, Lsn};
 
 use super::*;
 

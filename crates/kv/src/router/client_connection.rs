@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use outrigger::replica::ClientHandle;
-use outrigger::wal::ShardId;
+use outrigger_net::rpc::ClientHandle;
+use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -85,8 +85,9 @@ impl ClientConnection {
     }
 
     pub(super) fn answer(&self, op: u64, answer: &Answer) {
-        let too_long =
-            |error: outrigger::rpc::CodecError| Answer::Failed { text: error.to_string() }.encode();
+        let too_long = |error: outrigger_net::codec::CodecError| {
+            Answer::Failed { text: error.to_string() }.encode()
+        };
         if let Ok(body) = answer.encode().or_else(too_long) {
             self.connection.respond(op, body);
         }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::rpc::{RpcConnection, RpcError, Service};
-use outrigger::wal::ShardId;
+use outrigger_net::rpc::{RpcConnection, RpcError, Service};
+use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::super::connection_pool::Purpose;
@@ -211,7 +211,7 @@ impl Router {
                 .into_iter()
                 .map(|(shard, buckets)| Ok((shard, request_for(buckets).encode()?)));
             let requests = requests
-                .collect::<Result<Vec<_>, outrigger::rpc::CodecError>>()
+                .collect::<Result<Vec<_>, outrigger_net::codec::CodecError>>()
                 .map_err(|error| Answer::Failed { text: error.to_string() })?;
             if !requests.is_empty() {
                 let answers = self.ask_shards(requests, deadline).await;

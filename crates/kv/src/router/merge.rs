@@ -6,12 +6,12 @@
 
 use std::collections::VecDeque;
 
-use crate::buckets::{MoveState, bucket_of};
 use bytes::Bytes;
-use outrigger::wal::ShardId;
+use outrigger_wal::ShardId;
 
 use super::super::protocol::{Answer, PAGE_BYTES};
 use super::super::routes::Routes;
+use crate::buckets::{MoveState, bucket_of};
 
 /// Returns the shard that serves a row, or `None` while its bucket is being handed to another
 /// shard.

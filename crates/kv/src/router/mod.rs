@@ -29,10 +29,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client_connection::{ClientConnection, SMALL_BYTES};
-use outrigger::cluster::RoutedRequests;
-use outrigger::replica::{ClientHandle, RequestHandler};
-use outrigger::rpc::{ConnectionId, Tls};
-use outrigger::wal::ShardId;
+use outrigger_cluster::service::client_port::RoutedRequests;
+use outrigger_net::rpc::{ClientHandle, RequestHandler};
+use outrigger_net::transport::ConnectionId;
+use outrigger_net::transport::tls::Tls;
+use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;

@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger::rpc::{PendingResponse, Service};
-use outrigger::wal::ShardId;
+use outrigger_net::rpc::{PendingResponse, Service};
+use outrigger_wal::ShardId;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};

@@ -9,6 +9,7 @@ use std::os::fd::AsFd;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
@@ -27,7 +28,8 @@ const PROBES: u32 = 3;
 ///
 /// The defaults are for 10 Gbit/s within one data centre. `docs/operations.md` explains them, and
 /// has values for other links.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct TcpOptions {
     /// Size of the kernel's send buffer in bytes. If it exceeds `net.core.wmem_max`, or with
     /// `multipath`, the kernel chooses the size itself. Default 2 MiB.
@@ -38,12 +40,14 @@ pub struct TcpOptions {
     /// Largest number of bytes in the send buffer that were not sent yet; urgent frames wait only
     /// for these. Default 512 KiB.
     pub unsent_bytes: u32,
-    /// Time in milliseconds after which the connection ends if the peer's kernel acknowledges
-    /// nothing or keeps its window closed. Default 30,000.
-    pub user_timeout_millis: u32,
-    /// Idle time in milliseconds after which the kernel probes the peer, rounded down to whole
-    /// seconds. Default 10,000.
-    pub keepalive_millis: u32,
+    /// Time after which the connection ends if the peer's kernel acknowledges
+    /// nothing or keeps its window closed. It counts as at least 1 s. Default 30 s.
+    #[serde(with = "humantime_serde")]
+    pub user_timeout: Duration,
+    /// Idle time after which the kernel probes the peer, rounded down to whole
+    /// seconds. Default 10 s.
+    #[serde(with = "humantime_serde")]
+    pub keepalive: Duration,
     /// Whether one connection uses several networks at once (MPTCP), if both kernels support it.
     /// Default false.
     pub multipath: bool,
@@ -55,8 +59,8 @@ impl Default for TcpOptions {
             send_buffer_bytes: 2 << 20,
             receive_buffer_bytes: 2 << 20,
             unsent_bytes: 512 << 10,
-            user_timeout_millis: 30_000,
-            keepalive_millis: 10_000,
+            user_timeout: Duration::from_secs(30),
+            keepalive: Duration::from_secs(10),
             multipath: false,
         }
     }
@@ -110,7 +114,6 @@ impl TcpOptions {
                                                without it");
             }
         };
-        let millis = |millis: u32| Duration::from_millis(u64::from(millis));
         let size = |bytes: u32| usize::try_from(bytes).unwrap_or(usize::MAX);
         // With fixed buffer sizes, an MPTCP connection stalls for seconds: the kernel must size the
         // buffers of its subflows.
@@ -125,12 +128,12 @@ impl TcpOptions {
         if self.unsent_bytes > 0 {
             note("not-sent-low-water", socket.set_tcp_notsent_lowat(self.unsent_bytes));
         }
-        if self.user_timeout_millis > 0 {
-            let timeout = Some(millis(self.user_timeout_millis));
+        if !self.user_timeout.is_zero() {
+            let timeout = Some(self.user_timeout.max(Duration::from_secs(1)));
             note("user timeout", socket.set_tcp_user_timeout(timeout));
         }
-        if self.keepalive_millis > 0 {
-            let idle = millis(self.keepalive_millis).max(Duration::from_secs(1));
+        if !self.keepalive.is_zero() {
+            let idle = self.keepalive.max(Duration::from_secs(1));
             let between = (idle / PROBES).max(Duration::from_secs(1));
             let probes = TcpKeepalive::new().with_time(idle).with_interval(between);
             note("keepalive", socket.set_tcp_keepalive(&probes.with_retries(PROBES)));

@@ -55,7 +55,7 @@ pub struct NodeReport {
 impl NodeReport {
     pub(super) fn of(local: &LocalNode) -> Self {
         let (node, config) = (local.status.borrow().clone(), local.shard_config());
-        let replica = local.member().map(|member| member.replica.status());
+        let replica = local.member().map(|member| member.replica().status());
         let replicas = config.iter().flat_map(|config| &config.replicas);
         let replicas = replicas.filter_map(|it| Some((it.addresses.first()?.clone(), it.in_sync)));
         // The status of the node follows that of its replica a moment later.

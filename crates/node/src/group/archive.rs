@@ -3,21 +3,25 @@
 //! Only the first peer restores, and only when it founds the group. It is the first primary, and
 //! the others get a base backup from it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use outrigger_archive::restore::{self, STAGING_DIR, create_replica, is_staged};
-use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Inventory, Location};
+use outrigger_archive::{
+    Archive, ArchiveError, ArchiveOptions, ArchiveStatus, Inventory, Location, Target,
+};
 use outrigger_replica::control::Identity;
 use outrigger_wal::disk::plain::{move_to, remove_all};
+use serde::Deserialize;
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::config::{NodeConfig, Restore};
-use crate::application::OpenStore;
-use crate::config::archive::options;
+use super::Node;
+use super::config::NodeConfig;
+use super::directory::FOUNDING_DIR;
 use crate::error::Error;
-
-/// The directory in which the first state waits for the founding. Until then the node is empty, and
-/// may still join a group instead.
-pub(super) const FOUNDING_DIR: &str = "founding";
+use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use crate::rebuild::OpenStore;
+use crate::settings::archive::options;
+use crate::state_machine::ReplicatedState;
 
 /// Returns the archive that a node writes, with its options.
 pub(super) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOptions)>, Error> {
@@ -75,4 +79,77 @@ pub(super) fn create_restored_replica(dir: &Path, identity: Identity) -> Result<
     remove_all(&staging).map_err(failed)?;
     create_replica(dir, identity)?;
     Ok(true)
+}
+
+/// A state in the archive of another group.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Restore {
+    /// The URL of the archive.
+    pub from: String,
+    /// Default `"latest"`.
+    #[serde(default)]
+    pub to: Target,
+    /// The file with its key. Default: none.
+    pub key_file: Option<PathBuf>,
+}
+
+impl Restore {
+    /// Names a state in the archive at this location.
+    #[must_use]
+    pub fn new(Location { url, key_file }: Location, to: Target) -> Self {
+        Self { from: url, to, key_file }
+    }
+}
+
+/// Returns what the founders compare to be sure that they name the same first state.
+pub(super) fn restore_hash(config: &NodeConfig) -> Option<u64> {
+    let Restore { from, to, .. } = config.restore.as_ref()?;
+    Some(xxh3_64(format!("{from} {to}").as_bytes()))
+}
+
+/// Opens the replica, and starts its archiver if the group has an archive.
+pub(super) fn open_host(
+    config: &NodeConfig,
+    locked: LockedReplica,
+    mut parts: ReplicaParts,
+) -> Result<ReplicaHost, Error> {
+    let archive = open(config)?;
+    parts.options.is_archived = archive.is_some();
+    let host = locked.open(parts)?;
+    if let Some((archive, options)) = archive {
+        host.start_archiver(archive, options, true)?;
+    }
+    Ok(host)
+}
+
+impl<S: ReplicatedState> Node<S> {
+    /// Returns the lag, the newest restorable moment and the last error of the group's archive.
+    /// `None` without an archive, and on a node without the data.
+    #[must_use]
+    pub fn archive_status(&self) -> Option<ArchiveStatus> {
+        let member = self.shared.local.member()?;
+        let archiver = member.host.archiver();
+        archiver.filter(|_| member.holds_data()).map(|archiver| archiver.status())
+    }
+
+    /// Names the present state in the archive, and returns when it can be restored.
+    ///
+    /// # Errors
+    /// This node is not the primary, the name is taken, or the archive lags for longer than a write
+    /// may take.
+    pub async fn create_restore_point(&self, name: impl Into<String>) -> Result<(), Error> {
+        let archiver = self.shared.local.member().and_then(|it| it.host.archiver());
+        let archiver =
+            archiver.ok_or_else(|| ArchiveError::Config("the node has no archive".to_owned()))?;
+        let (name, max_wait) = (name.into(), self.shared.local.config.write_timeout);
+        Ok(outrigger_archive::detached(move || archiver.create_restore_point(&name, max_wait))
+            .await?)
+    }
+
+    /// As [`Node::create_restore_point`].
+    pub fn create_restore_point_blocking(&self, name: impl Into<String>) -> Result<(), Error> {
+        self.block_on(self.create_restore_point(name))
+    }
 }

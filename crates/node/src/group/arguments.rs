@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
-use outrigger_archive::{Location, Target};
 
-use super::{NodeConfig, Restore};
+use super::NodeConfig;
 
 /// One node of a group that fails over by itself
 #[derive(Parser)]
@@ -36,13 +35,16 @@ struct Arguments {
     plaintext: bool,
     /// The archive that gets the log and the state, such as file:///backups/prod
     #[arg(long, value_name = "URL")]
+    #[cfg(feature = "archive")]
     archive: Option<String>,
     /// The archive of another group, from which a new group takes its first state
     #[arg(long, value_name = "URL")]
+    #[cfg(feature = "archive")]
     restore_from: Option<String>,
     /// The state to restore
     #[arg(long, value_name = "NAME|TIME|latest", default_value_t, requires = "restore_from")]
-    restore_to: Target,
+    #[cfg(feature = "archive")]
+    restore_to: outrigger_archive::Target,
 }
 
 impl NodeConfig {
@@ -65,29 +67,22 @@ impl NodeConfig {
              their group,\nso leave it out after the first start:\n{starts} --init"
         );
         let matches = Arguments::command().after_help(help).get_matches();
-        let Arguments {
-            dir,
-            address,
-            peers,
-            init,
-            clients,
-            replicas,
-            tls,
-            plaintext,
-            archive,
-            restore_from,
-            restore_to,
-        } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-        let restore = restore_from.map(|url| Restore::new(Location::new(url), restore_to));
+        let given = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         Self {
-            init,
-            client_address: clients,
-            archive,
-            restore,
-            replicas,
-            tls,
-            plaintext,
-            ..Self::new(dir, address, peers)
+            init: given.init,
+            client_address: given.clients,
+            #[cfg(feature = "archive")]
+            archive: given.archive,
+            #[cfg(feature = "archive")]
+            restore: given.restore_from.map(|from| super::Restore {
+                from,
+                to: given.restore_to,
+                key_file: None,
+            }),
+            replicas: given.replicas,
+            tls: given.tls,
+            plaintext: given.plaintext,
+            ..Self::new(given.dir, given.address, given.peers)
         }
     }
 }

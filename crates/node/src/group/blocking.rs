@@ -1,9 +1,8 @@
 //! The methods of a node for threads without an async runtime.
 
-use outrigger_archive::ArchiveError;
-use outrigger_replica::runtime::{ReadLevel, ReplicaError};
+use outrigger_replica::runtime::ReadLevel;
 
-use super::{InitError, Node, WriteError};
+use super::{Node, WriteError};
 use crate::error::Error;
 use crate::state_machine::ReplicatedState;
 
@@ -13,7 +12,7 @@ use crate::state_machine::ReplicatedState;
 /// If it is called in an async task.
 impl<S: ReplicatedState> Node<S> {
     /// As [`Node::init`].
-    pub fn init_blocking(&self) -> Result<(), InitError> {
+    pub fn init_blocking(&self) -> Result<(), Error> {
         self.block_on(self.init())
     }
 
@@ -37,7 +36,7 @@ impl<S: ReplicatedState> Node<S> {
         &self,
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
-    ) -> Result<T, ReplicaError> {
+    ) -> Result<T, Error> {
         self.block_on(self.read(level, look))
     }
 
@@ -56,21 +55,13 @@ impl<S: ReplicatedState> Node<S> {
     }
 
     /// As [`Node::force_primary`].
-    pub fn force_primary_blocking(&self) -> Result<String, String> {
+    pub fn force_primary_blocking(&self) -> Result<String, Error> {
         self.block_on(self.force_primary())
     }
 
     /// As [`Node::take_snapshot`].
-    pub fn take_snapshot_blocking(&self) -> Result<(), ReplicaError> {
+    pub fn take_snapshot_blocking(&self) -> Result<(), Error> {
         self.block_on(self.take_snapshot())
-    }
-
-    /// As [`Node::create_restore_point`].
-    pub fn create_restore_point_blocking(
-        &self,
-        name: impl Into<String>,
-    ) -> Result<(), ArchiveError> {
-        self.block_on(self.create_restore_point(name))
     }
 
     /// As [`Node::failed`].
@@ -84,7 +75,7 @@ impl<S: ReplicatedState> Node<S> {
         self.block_on(self.clone().shutdown())
     }
 
-    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.shared.control.handle().block_on(future)
     }
 }

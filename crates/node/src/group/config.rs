@@ -3,17 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_archive::{Location, Target};
 use outrigger_net::transport::TcpOptions;
-use outrigger_replica::runtime::{SlotBudget, SyncLevel};
-use outrigger_wal::Compress;
-use serde::Deserialize;
-use xxhash_rust::xxh3::xxh3_64;
+use outrigger_replica::runtime::SyncLevel;
+use serde::{Deserialize, Deserializer};
 
 use super::protocol::FoundingTerms;
-use super::tuning;
-use crate::config::archive;
 use crate::error::Error;
+use crate::settings::{ReplicaSettings, Settings};
 
 /// Configuration of a node. All nodes of a new group need the same `peers` and `replicas`.
 ///
@@ -27,7 +23,6 @@ use crate::error::Error;
 /// It can also be read from TOML, or from any other format of serde. With the feature `clap`,
 /// `NodeConfig::from_args` reads it from the command line.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NodeConfig {
     /// The folder of all files of this node.
@@ -57,18 +52,16 @@ pub struct NodeConfig {
     /// Every write waits until it is durable on all of them that are in sync. Default 2.
     #[serde(default = "replicas")]
     pub replicas: usize,
-    /// How long a primary may be silent before another node takes over, in milliseconds. A process
-    /// that has ended is noticed at once. Default 1,000.
-    #[serde(default = "takeover_millis")]
-    pub takeover_millis: u32,
-    /// How long a write, a read or a change of the members may take, in milliseconds. Default
-    /// 10,000.
-    #[serde(default = "write_timeout_millis")]
-    pub write_timeout_millis: u64,
-    /// Log that is kept although every replica has it, in bytes. While the whole log is shorter, a
-    /// node without files needs no snapshot. Default 1 GiB.
-    #[serde(default = "retain_bytes")]
-    pub retain_bytes: u64,
+    /// How long a primary may be silent before another node takes over. A process that has exited is
+    /// noticed at once. Default 1 s.
+    #[serde(default = "takeover", with = "humantime_serde")]
+    pub takeover: Duration,
+    /// How long a write, a read or a change of the members may take. Default 10 s.
+    #[serde(default = "write_timeout", with = "humantime_serde")]
+    pub write_timeout: Duration,
+    /// The settings of its replica. In a file, their keys stand beside the others.
+    #[serde(flatten, deserialize_with = "crate::settings::deserialize")]
+    pub settings: ReplicaSettings,
     /// The address at which this node serves clients. The others learn it, so that they can
     /// redirect clients to the primary ([`NodeStatus::primary_client_address`](super::NodeStatus)).
     /// Default: none.
@@ -84,72 +77,57 @@ pub struct NodeConfig {
     pub plaintext: bool,
     /// The progress that a write waits for: `"durable"` (default), or `"applied"` on every replica
     /// in sync. Lower levels are refused, because only a committed command has a reply.
-    #[serde(default, deserialize_with = "tuning::sync_level")]
+    #[serde(default, deserialize_with = "sync_level")]
     pub sync_level: SyncLevel,
-    /// Whether blocks of the log are compressed: `"off"` (default), `"on"` or `"auto"`.
-    #[serde(default, deserialize_with = "tuning::compress")]
-    pub compress: Compress,
-    /// The limits of the log that is retained for an absent replica.
-    #[serde(default, with = "tuning::Slots")]
-    pub slots: SlotBudget,
     /// The options of the sockets that carry the log.
-    #[serde(default, deserialize_with = "tuning::tcp")]
+    #[serde(default)]
     pub tcp: TcpOptions,
     /// The URL of the group's archive, the same on each node. Object stores need the feature
     /// `cloud`. Default: none.
+    #[cfg(feature = "archive")]
     pub archive: Option<String>,
     /// The file with the key that encrypts it. Default: none.
+    #[cfg(feature = "archive")]
     pub archive_key_file: Option<PathBuf>,
     /// The pause between two uploads of log. Default `"5s"`.
-    #[serde(default = "archive::interval", deserialize_with = "archive::duration")]
+    #[serde(default = "crate::settings::archive::interval", with = "humantime_serde")]
+    #[cfg(feature = "archive")]
     pub archive_interval: Duration,
     /// How far back any moment can be restored. Default `"14d"`.
-    #[serde(default = "archive::keep", deserialize_with = "archive::retention")]
+    #[serde(
+        default = "crate::settings::archive::keep",
+        deserialize_with = "crate::settings::archive::retention"
+    )]
+    #[cfg(feature = "archive")]
     pub archive_keep: Duration,
     /// The number of snapshots that stay, however old they are. Default 2.
-    #[serde(default = "archive::keep_snapshots")]
+    #[serde(default = "crate::settings::archive::keep_snapshots")]
+    #[cfg(feature = "archive")]
     pub archive_keep_snapshots: usize,
     /// The first state of a new group, the same on each node. It is read when the group is
     /// founded, and ignored from then on. Default: the empty state.
-    pub restore: Option<Restore>,
-}
-
-/// A state in the archive of another group.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct Restore {
-    /// The URL of the archive.
-    pub from: String,
-    /// Default `"latest"`.
-    #[serde(default)]
-    pub to: Target,
-    /// The file with its key. Default: none.
-    pub key_file: Option<PathBuf>,
-}
-
-impl Restore {
-    /// Names a state in the archive at this location.
-    #[must_use]
-    pub fn new(Location { url, key_file }: Location, to: Target) -> Self {
-        Self { from: url, to, key_file }
-    }
+    #[cfg(feature = "archive")]
+    pub restore: Option<super::Restore>,
 }
 
 const fn replicas() -> usize {
     2
 }
 
-const fn takeover_millis() -> u32 {
-    1_000
+const fn takeover() -> Duration {
+    Duration::from_secs(1)
 }
 
-const fn retain_bytes() -> u64 {
-    1 << 30
+const fn write_timeout() -> Duration {
+    Duration::from_secs(10)
 }
 
-const fn write_timeout_millis() -> u64 {
-    10_000
+fn sync_level<'de, D: Deserializer<'de>>(input: D) -> Result<SyncLevel, D::Error> {
+    match String::deserialize(input)?.as_str() {
+        "durable" => Ok(SyncLevel::Durable),
+        "applied" => Ok(SyncLevel::Applied),
+        other => Err(serde::de::Error::unknown_variant(other, &["durable", "applied"])),
+    }
 }
 
 /// Defines builder methods, each of which sets one field.
@@ -179,21 +157,25 @@ impl NodeConfig {
             init: false,
             listen: None,
             replicas: replicas(),
-            takeover_millis: takeover_millis(),
-            write_timeout_millis: write_timeout_millis(),
-            retain_bytes: retain_bytes(),
+            takeover: takeover(),
+            write_timeout: write_timeout(),
+            settings: ReplicaSettings::default(),
             client_address: None,
             tls: None,
             plaintext: false,
             sync_level: SyncLevel::Durable,
-            compress: Compress::Off,
-            slots: SlotBudget::default(),
             tcp: TcpOptions::default(),
+            #[cfg(feature = "archive")]
             archive: None,
+            #[cfg(feature = "archive")]
             archive_key_file: None,
-            archive_interval: archive::interval(),
-            archive_keep: archive::keep(),
-            archive_keep_snapshots: archive::keep_snapshots(),
+            #[cfg(feature = "archive")]
+            archive_interval: crate::settings::archive::interval(),
+            #[cfg(feature = "archive")]
+            archive_keep: crate::settings::archive::keep(),
+            #[cfg(feature = "archive")]
+            archive_keep_snapshots: crate::settings::archive::keep_snapshots(),
+            #[cfg(feature = "archive")]
             restore: None,
         }
     }
@@ -206,24 +188,27 @@ impl NodeConfig {
         with_tls(tls: impl Into<PathBuf>) => Some(tls.into());
         with_plaintext(plaintext: bool) => plaintext;
         with_replicas(replicas: usize) => replicas;
-        with_takeover_millis(takeover_millis: u32) => takeover_millis;
-        with_write_timeout_millis(write_timeout_millis: u64) => write_timeout_millis;
-        with_retain_bytes(retain_bytes: u64) => retain_bytes;
+        with_takeover(takeover: Duration) => takeover;
+        with_write_timeout(write_timeout: Duration) => write_timeout;
+        with_settings(settings: ReplicaSettings) => settings;
         with_sync_level(sync_level: SyncLevel) => sync_level;
-        with_compress(compress: Compress) => compress;
-        with_slots(slots: SlotBudget) => slots;
         with_tcp(tcp: TcpOptions) => tcp;
+    }
+
+    #[cfg(feature = "archive")]
+    builders! {
         with_archive(archive: impl Into<String>) => Some(archive.into());
         with_archive_key_file(archive_key_file: impl Into<PathBuf>) => Some(archive_key_file.into());
         with_archive_interval(archive_interval: Duration) => archive_interval;
         with_archive_keep(archive_keep: Duration) => archive_keep;
         with_archive_keep_snapshots(archive_keep_snapshots: usize) => archive_keep_snapshots;
-        with_restore(restore: Restore) => Some(restore);
+        with_restore(restore: super::Restore) => Some(restore);
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
         let invalid = |cause: String| {
-            Error::path(&self.data_dir, cause, "correct the configuration of the node")
+            Error::config(&self.data_dir, 0, cause)
+                .with_advice("correct the configuration of the node")
         };
         if !self.peers.contains(&self.address) {
             return Err(invalid(format!("{} is not one of the peers", self.address)));
@@ -247,7 +232,9 @@ impl NodeConfig {
         }
         let listen = [self.listen_address().to_owned()];
         crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
-        super::archive::open(self).map(drop)
+        #[cfg(feature = "archive")]
+        super::archive::open(self)?;
+        self.settings.check().map_err(invalid)
     }
 
     pub(super) fn listen_address(&self) -> &str {
@@ -255,12 +242,7 @@ impl NodeConfig {
     }
 
     pub(super) fn founding_terms(&self) -> FoundingTerms {
-        let hash = |it: &Restore| xxh3_64(format!("{} {}", it.from, it.to).as_bytes());
-        let restore = self.restore.as_ref().map(hash);
+        let restore = super::archive::restore_hash(self);
         FoundingTerms { peers: self.peers.clone(), replicas: self.replicas, restore }
-    }
-
-    pub(super) const fn write_timeout(&self) -> Duration {
-        Duration::from_millis(self.write_timeout_millis)
     }
 }

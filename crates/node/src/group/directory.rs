@@ -17,16 +17,18 @@ use outrigger_wal::disk::{plain, private};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
-use super::archive::FOUNDING_DIR;
 use super::config::NodeConfig;
 use super::protocol::SHARD;
-use crate::application::OpenStore;
 use crate::error::Error;
 use crate::process::replica_error;
+use crate::rebuild::{self, OpenStore};
 use crate::voter_host::VoterHost;
-use crate::{data_dir, ownership, rebuild, release};
+use crate::{data_dir, ownership, release};
 
 const VOTE_DIR: &str = "vote";
+/// The directory in which a restored first state waits for the founding. Until then the node is
+/// empty, and may still join a group instead.
+pub(super) const FOUNDING_DIR: &str = "founding";
 /// The file in [`VOTE_DIR`] with the instance id and the address of a node that has no replica yet.
 /// A founding names the id, so it has to survive a restart.
 const INSTANCE_FILE: &str = "instance";

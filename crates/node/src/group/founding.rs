@@ -21,25 +21,6 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId};
 
 use super::protocol::{Description, Survey};
 
-/// Why a group was not founded.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum InitError {
-    /// These nodes cannot found a group as they are, for example because one of them is not empty.
-    #[error("no group was founded: {reason}")]
-    Refused {
-        /// What prevents the founding.
-        reason: String,
-    },
-    /// The founding did not finish in time, usually because a peer does not answer. It is safe to
-    /// ask again.
-    #[error("the founding has not finished: {reason}")]
-    Unfinished {
-        /// What the node is waiting for.
-        reason: String,
-    },
-}
-
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum EntryStep {
     /// Ask again later.

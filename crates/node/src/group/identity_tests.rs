@@ -8,7 +8,7 @@ use outrigger_wal::{ClusterId, InstanceId};
 use super::admin::GroupState;
 use super::protocol::{MemberChange, NodeRequest, ask, target};
 use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync, wait_for_role};
-use super::{InitError, Node, NodeConfig, NodeRole, NodeStatus, WriteError, directory, lifecycle};
+use super::{Node, NodeConfig, NodeRole, NodeStatus, WriteError, directory, lifecycle};
 use crate::state_machine::write::encode_command;
 
 /// Opens a node that does not ask for a founding.
@@ -56,11 +56,15 @@ async fn empty_nodes_wait_until_they_are_asked_and_found_one_group_however_many_
 async fn a_founding_that_lacks_a_peer_names_it_and_does_not_happen_later() {
     let group = Group::new(2);
     let config = NodeConfig::new(group.dir.path().join("0"), &group.peers[0], &group.peers);
-    let first = Node::<Counters>::open(config.with_write_timeout_millis(100)).await.unwrap();
+    let first = Node::<Counters>::open(config.with_write_timeout(Duration::from_millis(100)))
+        .await
+        .unwrap();
     wait_until_waiting(&first, &group.peers[1]).await;
     let failed = first.init().await;
     let names_peer = |reason: &str| reason.contains(&group.peers[1]);
-    assert!(matches!(&failed, Err(InitError::Unfinished { reason }) if names_peer(reason)));
+    assert!(failed.is_err_and(
+        |error| error.kind() == crate::ErrorKind::Timeout && names_peer(&error.to_string())
+    ));
     let _second = open(&group, 1, &group.peers).await;
     wait_until_waiting(&first, "its peers are empty").await;
 }
@@ -89,7 +93,9 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
 async fn a_forwarded_write_is_refused_by_another_group_at_the_address_of_the_primary() {
     let group = Group::new(3);
     let witness = founding_config(group.dir.path().join("2"), &group.peers[2], &group.peers);
-    let witness = Node::<Counters>::open(witness.with_write_timeout_millis(500)).await.unwrap();
+    let witness = Node::<Counters>::open(witness.with_write_timeout(Duration::from_millis(500)))
+        .await
+        .unwrap();
     let (first, second) = tokio::join!(group.open(0), group.open(1));
     wait_for_role(&witness, NodeRole::Witness).await;
     second.shutdown().await.unwrap();

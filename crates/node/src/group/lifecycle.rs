@@ -21,15 +21,14 @@ use outrigger_wal::{ClusterId, InstanceId};
 use tokio::time::{sleep, timeout};
 
 use super::founding::{EntryStep, entry_step, first_voter};
-use super::member::{PollPause, RebuildDemand};
+use super::member::{PollPause, RebuildDemand, Reopen};
 use super::requests::NodeRequests;
 use super::running::Running;
 use super::{Shared, blocking_task, directory};
-use crate::application::OpenStore;
 use crate::data_dir;
 use crate::error::Error;
 use crate::process::{replica_error, runtime};
-use crate::rebuild::{self, RebuildProgress};
+use crate::rebuild::{self, OpenStore, RebuildProgress};
 use crate::state_machine::ReplicatedState;
 
 /// Pause after the replica could not be opened.
@@ -38,14 +37,14 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// How long a primary may refuse or be unreachable before the rebuild fails.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a node checks whether the last reader has left its old store.
+/// Interval at which a node checks whether its disk is back, or its old store has no reader left.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Takes the node into a group, and then rebuilds its replica whenever that is needed.
 pub(super) async fn supervise<S: ReplicatedState>(weak: Weak<Shared<S>>) {
     loop {
         let Some(shared) = weak.upgrade() else { return };
-        let demands = shared.running().map(|running| running.member.rebuild.subscribe());
+        let demands = shared.running().map(|running| running.member.reopen.subscribe());
         // Only the embedder's handles keep a working node alive.
         drop(shared);
         let demand = match demands {
@@ -58,7 +57,8 @@ pub(super) async fn supervise<S: ReplicatedState>(weak: Weak<Shared<S>>) {
         let replacing = shared.replacing.lock().await;
         let outcome = match demand {
             _ if shared.is_closing() => return,
-            Some(demand) => shared.rebuild(demand).await,
+            Some(Reopen::Rebuilt(demand)) => shared.rebuild(demand).await,
+            Some(Reopen::WhenDiskReturns) => shared.await_disk().await.map(|()| Duration::ZERO),
             None => shared.enter_group().await.map(|()| Duration::ZERO),
         };
         let pause = match outcome {
@@ -171,7 +171,7 @@ impl<S: ReplicatedState> Shared<S> {
 
     async fn prepare_first_state(&self) -> Result<(), Error> {
         let (local, config) = (&self.local, self.local.config.clone());
-        if config.restore.is_some() {
+        if config.founding_terms().restore.is_some() {
             local.set_waiting(Some("this node restores the first state of its group".to_owned()));
             local.founding.send_modify(|founding| founding.is_restoring = true);
         }
@@ -218,13 +218,35 @@ impl<S: ReplicatedState> Shared<S> {
                 FAILURE_PAUSE
             }
         };
+        self.keep_reopening().await;
+        Ok(pause)
+    }
+
+    /// Opens the replica again once its disk accepts writes.
+    async fn await_disk(self: &Arc<Self>) -> Result<(), Error> {
+        let Some(running) = self.running() else { return Ok(()) };
+        let member = Arc::clone(&running.member);
+        drop(running);
+        while !member.host.probe_delay().is_zero() {
+            if self.unless_closed(sleep(RELEASE_INTERVAL)).await.is_none() {
+                return Ok(());
+            }
+        }
+        drop(member);
+        let shared = Arc::clone(self);
+        let store = blocking_task(move || shared.close_replica()).await?;
+        self.unless_closed(release(store)).await;
+        self.keep_reopening().await;
+        Ok(())
+    }
+
+    async fn keep_reopening(self: &Arc<Self>) {
         while !self.is_closing() {
             let shared = Arc::clone(self);
             let Err(error) = blocking_task(move || shared.reopen_replica()).await else { break };
             self.local.set_waiting(Some(format!("its replica cannot be opened: {error}")));
             self.unless_closed(sleep(REOPEN_INTERVAL)).await;
         }
-        Ok(pause)
     }
 
     /// Closes the replica, and listens in its place. Returns its store, which readers may still
@@ -262,6 +284,7 @@ impl<S: ReplicatedState> Shared<S> {
             repair: false,
             identity: local.group().map(|group| directory::identity(group, local.instance)),
             keep_old: risk != RebuildRisk::None,
+            keep_until_in_sync: false,
             source_timeout: SOURCE_TIMEOUT,
             on_progress: Arc::new(log_progress),
             open_store: store_opener::<S>(),

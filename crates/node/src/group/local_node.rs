@@ -18,14 +18,13 @@ use tokio::time::{Instant, sleep};
 
 use super::config::NodeConfig;
 use super::directory::NodeFiles;
-use super::founding::InitError;
 use super::member::Member;
 use super::protocol::{self, Description, Survey, VoteState, describe_all};
 use super::{NodeStatus, blocking_task};
-use crate::data_dir;
 use crate::error::Error;
 use crate::identity::Certificates;
 use crate::voter_host::VoterHost;
+use crate::{ErrorKind, data_dir};
 
 /// Interval at which a caller of `init` checks the progress of the founding.
 const INIT_INTERVAL: Duration = Duration::from_millis(10);
@@ -157,7 +156,7 @@ impl LocalNode {
     /// its vote, which may not be recorded and so only tells whom to ask.
     pub(super) fn shard_config(&self) -> Option<Arc<ShardConfig>> {
         match self.member() {
-            Some(member) => member.replica.status().config,
+            Some(member) => member.replica().status().config,
             None => self.acceptor().map(|vote| Arc::new(vote.accepted().config.clone())),
         }
     }
@@ -216,9 +215,9 @@ impl LocalNode {
     }
 
     /// Asks for the founding of a group, and waits until this node is a member of one.
-    pub(super) async fn init(&self) -> Result<(), InitError> {
+    pub(super) async fn init(&self) -> Result<(), Error> {
         let _caller = InitCaller::register(self);
-        let mut deadline = Instant::now() + self.config.write_timeout();
+        let mut deadline = Instant::now() + self.config.write_timeout;
         loop {
             let has_started = self.acceptor().is_some_and(|vote| vote.promised().number > 0);
             if has_started || self.member().is_some_and(|member| member.is_member()) {
@@ -230,13 +229,19 @@ impl LocalNode {
             };
             let NodeStatus { failed, waiting, .. } = self.status.borrow().clone();
             if let Some(reason) = failed.or(obstacle) {
-                return Err(InitError::Refused { reason });
+                return Err(Error::new(
+                    ErrorKind::Refused,
+                    format!("no group was founded: {reason}"),
+                ));
             }
             if is_restoring && self.lock.lock().is_some() {
-                deadline = Instant::now() + self.config.write_timeout();
+                deadline = Instant::now() + self.config.write_timeout;
             } else if Instant::now() >= deadline {
                 let reason = waiting.unwrap_or_else(|| "the nodes are still starting".to_owned());
-                return Err(InitError::Unfinished { reason });
+                return Err(Error::new(
+                    ErrorKind::Timeout,
+                    format!("the founding has not finished: {reason}"),
+                ));
             }
             sleep(INIT_INTERVAL).await;
         }

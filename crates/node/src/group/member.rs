@@ -1,21 +1,18 @@
 //! The open replica of a node, with the tasks that connect it to its group.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_archive::Archiver;
 use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
 use outrigger_replica::config::Denial;
 use outrigger_replica::config::voters::membership::{self, MemberStep, NodeIdentity};
 use outrigger_replica::config::voters::{QuorumOptions, RegisterValue, VoterList};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
-use outrigger_replica::runtime::{
-    BaseBackupNeed, ClientService, ConfigStore, Replica, ReplicaOptions, Status,
-};
+use outrigger_replica::runtime::{BaseBackupNeed, ConfigStore, Replica, Status};
 use outrigger_replica::store::StateStore;
 use outrigger_wal::InstanceId;
-use outrigger_wal::disk::lock::DirLock;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -29,11 +26,10 @@ use super::protocol::{
 };
 use super::requests::NodeRequests;
 use super::{NodeRole, blocking_task, directory};
-use crate::backup_service::{BackupThread, RequestDispatcher};
 use crate::data_dir;
 use crate::error::Error;
-use crate::process::{close_replica, replica_error};
-use crate::repair_worker::RepairWorker;
+use crate::host::{LockedReplica, ReplicaHost, ReplicaParts, UNWATCHED_STALL_MILLIS};
+use crate::settings::millis;
 use crate::voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterEvent};
 
 /// Interval at which the replica's view of its primary is reported to the voters' client.
@@ -42,12 +38,10 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 const ALIVE_MILLIS: u64 = 100;
 /// Pause before a question to another node is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Rate at which old log is checked, in bytes per second.
-const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
 
 pub(super) struct Member {
     pub(super) local: Arc<LocalNode>,
-    pub(super) replica: Replica,
+    pub(super) host: ReplicaHost,
     voters: Arc<VoterClient>,
     /// The latest value that the voters have recorded, as far as this node knows.
     value: Arc<watch::Sender<Option<RegisterValue>>>,
@@ -59,10 +53,16 @@ pub(super) struct Member {
     membership: Mutex<Option<Membership>>,
     /// The addresses of the nodes that are being added.
     invited: Mutex<Vec<String>>,
-    pub(super) rebuild: watch::Sender<Option<RebuildDemand>>,
-    /// These threads exit when this is dropped.
-    threads: Mutex<Option<(RepairWorker, BackupThread)>>,
-    pub(super) archiver: Mutex<Option<Arc<Archiver>>>,
+    /// Says why the replica has to be closed and opened again.
+    pub(super) reopen: watch::Sender<Option<Reopen>>,
+    is_closed: AtomicBool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Reopen {
+    Rebuilt(RebuildDemand),
+    /// The replica was taken down, so that another node would take over from it.
+    WhenDiskReturns,
 }
 
 /// Says that the replica cannot follow the recorded primary.
@@ -76,52 +76,39 @@ impl Member {
     /// Opens the replica, and starts its tasks on the current runtime.
     pub(super) fn open(
         local: Arc<LocalNode>,
-        lock: DirLock,
+        locked: LockedReplica,
         store: Arc<dyn StateStore>,
         requests: Arc<NodeRequests>,
     ) -> Result<Arc<Self>, Error> {
-        let (config, dir) = (&local.config, &local.config.data_dir);
-        let failed = |error| replica_error(dir, error);
-        let archive = super::archive::open(config)?;
-        let identity = Replica::read_identity(dir).map_err(failed)?;
+        let config = &local.config;
         let value = Arc::new(watch::Sender::new(None));
         let rollback = Arc::default();
-        let voters = voter_client(&local, identity, Arc::clone(&value), Arc::clone(&rollback))?;
-        let dispatcher = Arc::new(RequestDispatcher::default());
-        let mut options = ReplicaOptions::new(dir, config.listen_address());
-        options.core.replica_stall_millis = crate::process::UNWATCHED_STALL_MILLIS;
+        let voters =
+            voter_client(&local, locked.identity(), Arc::clone(&value), Arc::clone(&rollback))?;
+        let listen = [config.listen_address().to_owned()];
+        let mut options = locked.options(&listen, local.tls(), config.tcp);
+        options.core.replica_stall_millis = UNWATCHED_STALL_MILLIS;
         // A primary that has just taken over must not wait long for the one that it replaces.
         options.core.startup_grace_millis = options.core.replica_grace_millis;
-        options.core.retain_bytes = config.retain_bytes;
-        options.core.slots = config.slots;
-        options.core.log.compress = config.compress;
-        options.net.tcp = config.tcp;
-        options.is_archived = archive.is_some();
-        options.net.tls = local.tls().cloned();
-        let replica = Replica::open_locked(
-            lock,
+        let parts = ReplicaParts {
             options,
-            Arc::clone(&store),
-            Arc::clone(&voters) as Arc<_>,
-            ClientService::Requests(dispatcher.add_to(requests.services())),
-        )
-        .map_err(failed)?;
-        let repairs = RepairWorker::start(&replica, SCRUB_BYTES_PER_SECOND, local.tls())?;
-        let backups = dispatcher.start_backups(&replica, Arc::clone(&store), repairs.queue(), 0)?;
-        let archiver =
-            archive.map(|(archive, options)| Archiver::start(&replica, store, archive, options));
+            store,
+            config_store: Arc::clone(&voters) as _,
+            services: requests.services(),
+            connections: None,
+        };
+        let host = super::archive::open_host(config, locked, parts)?;
         let member = Arc::new(Self {
             local,
-            replica,
+            host,
             voters,
             value,
             rollback,
             client_address: Mutex::default(),
             membership: Mutex::default(),
             invited: Mutex::default(),
-            rebuild: watch::Sender::new(None),
-            threads: Mutex::new(Some((repairs, backups))),
-            archiver: Mutex::new(archiver.transpose()?.map(Arc::new)),
+            reopen: watch::Sender::new(None),
+            is_closed: AtomicBool::new(false),
         });
         member.local.set_member(Arc::downgrade(&member));
         tokio::spawn(form_group(Arc::downgrade(&member)));
@@ -129,8 +116,12 @@ impl Member {
         Ok(member)
     }
 
+    pub(super) const fn replica(&self) -> &Replica {
+        self.host.replica()
+    }
+
     pub(super) fn is_serving(&self) -> bool {
-        self.replica.status().serving_epoch.is_some()
+        self.replica().status().serving_epoch.is_some()
     }
 
     /// Returns whether the voters have recorded this node.
@@ -160,8 +151,8 @@ impl Member {
 
     /// Returns whether this node holds the data, as far as it knows.
     pub(super) fn holds_data(&self) -> bool {
-        let status = self.replica.status();
-        let has_place = |config: &ShardConfig| config.replica(self.replica.instance()).is_some();
+        let status = self.replica().status();
+        let has_place = |config: &ShardConfig| config.replica(self.replica().instance()).is_some();
         // A replica that was just accepted may serve or follow before the voters tell this node.
         status.serving_epoch.is_some()
             || status.primary_heard_micros.is_some()
@@ -175,11 +166,11 @@ impl Member {
             MemberChange::Add { address, .. } => Some(Invitation::new(self, address)),
             _ => None,
         };
-        let deadline = Instant::now() + self.local.config.write_timeout();
+        let deadline = Instant::now() + self.local.config.write_timeout;
         let mut is_proposed = false;
         loop {
             let value = self.value.borrow().clone();
-            let (Some(value), Some(_)) = (value, self.replica.status().serving_epoch) else {
+            let (Some(value), Some(_)) = (value, self.replica().status().serving_epoch) else {
                 return NodeResponse::NotWritten("this node is not the primary".to_owned());
             };
             let reason = match self.member_step(&value, change).await {
@@ -282,7 +273,7 @@ impl Member {
             let mut group = others.iter().filter(|(_, node)| node.group() == self.local.group());
             let (address, primary) = group.find(|(_, node)| node.is_serving)?;
             let (primary, request) = (primary.target(address)?, NodeRequest::Change(change));
-            timeout(self.local.config.write_timeout(), ask(self.local.tls(), &primary, &request))
+            timeout(self.local.config.write_timeout, ask(self.local.tls(), &primary, &request))
                 .await
                 .ok()?
                 .ok()?
@@ -353,6 +344,18 @@ impl Member {
         *self.membership.lock() = Some(membership);
     }
 
+    /// Falls silent, so that a mirror takes over. A primary whose disk hangs cannot step down
+    /// durably, so it announces nothing, and the next epoch fences it.
+    fn give_way(&self) {
+        let reason = "the disk of this node accepts no writes";
+        tracing::error!("{reason}, so a mirror takes over");
+        self.replica().fail(reason.to_owned());
+        self.voters.stop();
+        self.local.status.send_modify(|status| status.role = NodeRole::Starting);
+        self.local.set_waiting(Some(reason.to_owned()));
+        self.reopen.send_replace(Some(Reopen::WhenDiskReturns));
+    }
+
     fn show_rollback(&self, status: &Status) {
         let mut rollback = self.rollback.lock();
         if rollback.is_some() {
@@ -369,22 +372,21 @@ impl Member {
     }
 
     fn is_closed(&self) -> bool {
-        self.threads.lock().is_none()
+        self.is_closed.load(Ordering::Acquire)
     }
 
     /// Closes the replica: what is pending becomes durable, and the state is saved. The node's vote
     /// stays open.
     pub(super) fn close(&self) -> Result<(), Error> {
-        let Some(threads) = self.threads.lock().take() else { return Ok(()) };
+        if self.is_closed.swap(true, Ordering::AcqRel) {
+            return Ok(());
+        }
         self.local.set_member(Weak::new());
         self.local.status.send_modify(|status| status.role = NodeRole::Starting);
         // ORDER: the voters see at once that this node has gone. Another one takes over while the
         // state is saved.
         self.voters.stop();
-        // ORDER: the threads that still read the log exit before the log is closed.
-        let archiver = self.archiver.lock().take();
-        drop((threads, archiver));
-        close_replica(&self.local.config.data_dir, &self.replica)
+        self.host.close()
     }
 }
 
@@ -434,7 +436,7 @@ fn voter_client(
 ) -> Result<Arc<VoterClient>, Error> {
     let options = QuorumOptions {
         watch_millis: ALIVE_MILLIS,
-        takeover_millis: Some(local.config.takeover_millis),
+        takeover_millis: Some(u32::try_from(millis(local.config.takeover)).unwrap_or(u32::MAX)),
         ..QuorumOptions::default()
     };
     let on_event = Box::new(move |event| match event {
@@ -489,17 +491,23 @@ async fn learn_client_address(member: Arc<Member>, primary: Option<String>) {
 /// embedder.
 async fn watch_replica(weak: Weak<Member>) {
     let mut silence = PrimarySilence::default();
-    let mut asked = None;
+    let (mut asked, mut disk_wait) = (None, Duration::ZERO);
     while let Some(member) = weak.upgrade().filter(|member| !member.is_closed()) {
-        let status = member.replica.status();
-        let me = member.replica.instance();
+        let status = member.replica().status();
+        let me = member.replica().instance();
         member.voters.report_primary_silence(silence.measure(&status, me));
+        // The time is counted in rounds, so that a pause of the whole process is no disk failure.
+        let is_overdue = !member.host.probe_delay().is_zero();
+        disk_wait = if is_overdue { disk_wait + WATCH_INTERVAL } else { Duration::ZERO };
+        if disk_wait > member.local.config.settings.disk_probe_timeout && has_successor(&status) {
+            return member.give_way();
+        }
         if status.failed.is_some() {
             // Without this, the voters would still hear a primary that does not serve.
             member.voters.stop();
         }
         if let Some(demand) = rebuild_demand(&status, me) {
-            member.rebuild.send_replace(Some(demand));
+            member.reopen.send_replace(Some(Reopen::Rebuilt(demand)));
         }
         member.show_rollback(&status);
         let role = role(&status, me, member.is_member());
@@ -542,4 +550,10 @@ fn role(status: &Status, me: InstanceId, is_member: bool) -> NodeRole {
         Role::Waiting if is_member && has_no_data => NodeRole::Witness,
         _ => NodeRole::Starting,
     }
+}
+
+/// Returns whether this replica is the primary, and a mirror could take over from it.
+fn has_successor(status: &Status) -> bool {
+    let in_sync = status.config.as_ref().map_or(0, |config| config.in_sync_set().count());
+    status.serving_epoch.is_some() && in_sync > 1
 }

@@ -10,20 +10,9 @@
 //! - At most one primary answers. An old one that was cut off can commit nothing.
 //! - A group is founded only on request, and has a random id. Nodes of other groups change nothing.
 //! - A primary that has exited, or that a majority does not hear, is replaced by a replica in sync.
-//!
-//! # Layout
-//! - [`NodeConfig`]: its configuration; `arguments` and `tuning` parse it
-//! - `archive`: the group's archive, and the restore from one
-//! - `blocking`: the methods for threads without a runtime
-//! - `local_node`: the identity, vote and status of a node; `directory`: their files
-//! - `running`, `member`: its open replica, and the writes to it
-//! - `founding`: how an empty node enters a group; `formation`: how a member finds its group again
-//! - `lifecycle`: the node before it has a replica, and while it is rebuilt
-//! - `requests`, `protocol`: what the nodes ask each other; `forwarding`: what they pass on
-//! - `switchover`: a planned change of the primary; [`admin`]: what administrators ask
-//! - `control_thread`: runs the node's tasks
 
 pub mod admin;
+#[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
 mod archive;
 #[cfg(feature = "clap")]
 mod arguments;
@@ -49,12 +38,10 @@ mod running;
 mod switchover;
 #[cfg(test)]
 mod tests;
-mod tuning;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_archive::{ArchiveError, ArchiveStatus};
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::runtime::{ReadLevel, ReplicaError, RequestPort};
 use outrigger_wal::ClusterId;
@@ -69,13 +56,15 @@ use self::forwarding::Forwarder;
 use self::local_node::LocalNode;
 use self::protocol::{MemberChange, NodeRequest, NodeResponse};
 use self::running::Running;
+use crate::ErrorKind;
 use crate::error::Error;
 use crate::state_machine::encoding::decode_message;
 use crate::state_machine::write::{Attempt, encode_command};
 use crate::state_machine::{ReplicatedState, WriteName};
 
-pub use self::config::{NodeConfig, Restore};
-pub use self::founding::InitError;
+#[cfg(feature = "archive")]
+pub use self::archive::Restore;
+pub use self::config::NodeConfig;
 pub use crate::state_machine::write::WriteError;
 
 /// Pause before a write is tried again.
@@ -119,12 +108,12 @@ pub struct NodeStatus {
     pub epoch: u64,
     /// The number of replicas in sync, the primary included.
     pub in_sync: usize,
-    /// Why the log cannot grow, as text for people. Writes wait until the disk has space again.
+    /// Why the log cannot grow. Writes wait until the disk has space again.
     pub disk_full: Option<String>,
     /// Why the node's latest snapshot could not be read back. The node keeps serving, but
     /// its log grows until a snapshot succeeds.
     pub snapshot_refused: Option<String>,
-    /// Why this node has failed, as text for people.
+    /// Why this node has failed.
     pub failed: Option<String>,
 }
 
@@ -254,15 +243,16 @@ impl<S: ReplicatedState> Node<S> {
     /// ones, so they would found a second, empty group beside the survivors of the first.
     ///
     /// # Errors
-    /// A peer is not empty or has other settings, or it has not answered within
-    /// [`NodeConfig::write_timeout_millis`]. The time of a restore does not count.
+    /// [`ErrorKind::Refused`] if a peer is not empty or has other settings, and
+    /// [`ErrorKind::Timeout`], after which it is safe to ask again, if it has not answered within
+    /// [`NodeConfig::write_timeout`]. The time of a restore does not count.
     ///
     /// # Durability
     /// Every peer has durably accepted this founding, and will accept no other.
     ///
     /// # Cancel safety
     /// If the future is dropped, a founding that has begun goes on.
-    pub async fn init(&self) -> Result<(), InitError> {
+    pub async fn init(&self) -> Result<(), Error> {
         self.shared.local.init().await
     }
 
@@ -303,16 +293,17 @@ impl<S: ReplicatedState> Node<S> {
     /// Waits until this node's state is as recent as `level` requires, and calls `look` with it.
     ///
     /// # Errors
-    /// As [`Replica::readable`](outrigger_replica::runtime::Replica::readable). A linearizable read
-    /// works on the primary only. A node without the data answers every read with `NotPrimary`.
+    /// [`ErrorKind::NotPrimary`] from a node without the data, and for a linearizable read from any
+    /// node but the primary. [`ErrorKind::Timeout`] if the state is not recent enough within
+    /// [`NodeConfig::write_timeout`], and [`ErrorKind::Refused`] if the write of a token was lost.
     pub async fn read<T>(
         &self,
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
-    ) -> Result<T, ReplicaError> {
+    ) -> Result<T, Error> {
         let running = self.shared.running().filter(|running| running.member.holds_data());
         let running = running.ok_or(ReplicaError::NotPrimary)?;
-        running.member.replica.readable(level, self.shared.local.config.write_timeout()).await?;
+        running.member.replica().readable(level, self.shared.local.config.write_timeout).await?;
         Ok(S::read(&running.store, look)?)
     }
 
@@ -336,13 +327,13 @@ impl<S: ReplicatedState> Node<S> {
     /// can then join again.
     ///
     /// By this call an administrator guarantees that no other node serves, and accepts the loss of
-    /// what this node lacks. Returns what could not be proved, as text for people.
+    /// what this node lacks. Returns a description of what could not be proved.
     ///
     /// # Errors
-    /// The reason, as text for people.
-    pub async fn force_primary(&self) -> Result<String, String> {
-        let member = self.shared.local.member().ok_or("this node has no open replica")?;
-        member.force_primary().await.map_err(|denial| denial.text)
+    /// The node has no open replica, or the voters that answer refuse.
+    pub async fn force_primary(&self) -> Result<String, Error> {
+        let member = self.shared.local.member().ok_or_else(no_replica)?;
+        member.force_primary().await.map_err(|denial| Error::refused(denial.text))
     }
 
     /// Removes a node that was shut down. The others need a majority without it.
@@ -358,33 +349,10 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// # Errors
     /// The state machine has failed, or the snapshot cannot be written or read back.
-    pub async fn take_snapshot(&self) -> Result<(), ReplicaError> {
-        let closed = || ReplicaError::Down("this node has no open replica".to_owned());
-        let running = self.shared.running().ok_or_else(closed)?;
-        blocking_task(move || running.member.replica.checkpoint(&*running.store)).await?;
+    pub async fn take_snapshot(&self) -> Result<(), Error> {
+        let running = self.shared.running().ok_or_else(no_replica)?;
+        blocking_task(move || running.member.replica().checkpoint(&*running.store)).await?;
         Ok(())
-    }
-
-    /// Returns the lag, the newest restorable moment and the last error of the group's archive.
-    /// `None` without an archive, and on a node without the data.
-    #[must_use]
-    pub fn archive_status(&self) -> Option<ArchiveStatus> {
-        let member = self.shared.local.member()?;
-        let archiver = member.archiver.lock().clone();
-        archiver.filter(|_| member.holds_data()).map(|archiver| archiver.status())
-    }
-
-    /// Names the present state in the archive, and returns when it can be restored.
-    ///
-    /// # Errors
-    /// This node is not the primary, the name is taken, or the archive lags for longer than a write
-    /// may take.
-    pub async fn create_restore_point(&self, name: impl Into<String>) -> Result<(), ArchiveError> {
-        let archiver = self.shared.local.member().and_then(|it| it.archiver.lock().clone());
-        let archiver =
-            archiver.ok_or_else(|| ArchiveError::Config("the node has no archive".to_owned()))?;
-        let (name, max_wait) = (name.into(), self.shared.local.config.write_timeout());
-        crate::archive::detached(move || archiver.create_restore_point(&name, max_wait)).await
     }
 
     /// Returns the status of this node, and notifies of its changes.
@@ -426,6 +394,10 @@ impl<S: ReplicatedState> Node<S> {
     }
 }
 
+fn no_replica() -> Error {
+    Error::new(ErrorKind::Closed, "this node has no open replica")
+}
+
 /// Runs blocking work on a thread for it, and passes on its panic.
 async fn blocking_task<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
@@ -452,7 +424,7 @@ impl<S: ReplicatedState> Shared<S> {
         command: &S::Command,
     ) -> Result<S::Reply, WriteError> {
         let command = encode_command(command)?;
-        let deadline = Instant::now() + self.local.config.write_timeout();
+        let deadline = Instant::now() + self.local.config.write_timeout;
         let mut may_be_written = false;
         loop {
             let reason = match self.attempt(name, &command, deadline).await {
@@ -507,7 +479,7 @@ impl<S: ReplicatedState> Shared<S> {
 
     /// Changes the members here if this node is the primary, or else at the primary.
     async fn change(&self, change: MemberChange) -> Result<(), WriteError> {
-        let deadline = Instant::now() + self.local.config.write_timeout();
+        let deadline = Instant::now() + self.local.config.write_timeout;
         loop {
             let response = if let Some(running) = self.serving() {
                 running.member.change_members(&change).await

@@ -57,7 +57,7 @@ async fn a_rolled_back_mirror_does_not_serve_and_says_why_until_its_primary_retu
     let second = group.open(1).await;
     wait_for_in_sync(&first, 2).await;
     assert_eq!(first.write(add("a")).await, Ok(2));
-    let commit = first.shared.local.member().unwrap().replica.status().commit;
+    let commit = first.shared.local.member().unwrap().replica().status().commit;
     while third.shared.local.acceptor().unwrap().commit().lsn < commit {
         tokio::task::yield_now().await;
     }
@@ -118,7 +118,8 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     // A restored group has no log before its first state, so its mirrors have to be rebuilt.
     let url = format!("file://{}", path("archive").display());
     let source = founding_config(path("source"), &group.peers[0], &group.peers[..1]);
-    let source = source.with_archive(&url).with_write_timeout_millis(60_000);
+    let source =
+        source.with_archive(&url).with_write_timeout(std::time::Duration::from_millis(60_000));
     let source = Node::<Gated>::open(source).await.unwrap();
     assert_eq!(source.write(Command::Add(1, 5)).await, Ok(5));
     source.create_restore_point("five").await.unwrap();
@@ -129,9 +130,11 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     let open = async |at: usize, name: &str| {
         let config = founding_config(path(name), &group.peers[at], &group.peers);
         let config = config.with_restore(Restore::new(Location::new(&url), Target::Latest));
-        Node::<Gated>::open(config.with_replicas(3).with_write_timeout_millis(60_000))
-            .await
-            .unwrap()
+        Node::<Gated>::open(
+            config.with_replicas(3).with_write_timeout(std::time::Duration::from_millis(60_000)),
+        )
+        .await
+        .unwrap()
     };
     let (first, second, third) = tokio::join!(open(0, "first"), open(1, "second"), open(2, "held"));
     AT_GATE.notified().await;

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::admin::NodeReport;
-use super::founding::InitError;
 use super::local_node::LocalNode;
 use super::protocol::{NodeRequest, NodeResponse, describe};
 use super::switchover::take_over;
+use crate::ErrorKind;
 use crate::state_machine::WriteName;
 
 /// The part of a node that knows its state machine.
@@ -106,8 +106,10 @@ impl NodeRequests {
             NodeRequest::Init => self.respond_later(reply, async move {
                 match local.init().await {
                     Ok(()) => NodeResponse::Changed,
-                    Err(InitError::Refused { reason }) => NodeResponse::Refused(reason),
-                    Err(InitError::Unfinished { reason }) => NodeResponse::InDoubt(reason),
+                    Err(error) if error.kind() == ErrorKind::Refused => {
+                        NodeResponse::Refused(error.to_string())
+                    }
+                    Err(error) => NodeResponse::InDoubt(error.to_string()),
                 }
             }),
             NodeRequest::Write { name, command } => {

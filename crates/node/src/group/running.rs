@@ -13,6 +13,7 @@ use super::member::Member;
 use super::protocol::NodeResponse;
 use super::requests::{NodeRequests, NodeService};
 use crate::error::Error;
+use crate::host::LockedReplica;
 use crate::state_machine::encoding::encode_message;
 use crate::state_machine::write::{Attempt, MAX_MESSAGE_BYTES, write};
 use crate::state_machine::{ReplicatedState, WriteName};
@@ -31,12 +32,12 @@ impl<S: ReplicatedState> Running<S> {
         before_listening: impl FnOnce(),
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
-        let lock = crate::process::lock_replica(&local.config.data_dir)?;
-        let dir = local.config.data_dir.join("store");
+        let locked = LockedReplica::lock(&local.config.data_dir, local.config.settings)?;
+        let dir = locked.store_dir();
         let store = Arc::new(S::open_store(&dir).map_err(|error| Error::at(dir, error))?);
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
         before_listening();
-        let member = Member::open(local, lock, Arc::clone(&store) as _, Arc::clone(&requests))?;
+        let member = Member::open(local, locked, Arc::clone(&store) as _, Arc::clone(&requests))?;
         let running = Arc::new(Self { member, store });
         let service = Arc::downgrade(&running);
         requests.set_service(service);
@@ -51,7 +52,7 @@ impl<S: ReplicatedState> Running<S> {
         deadline: Instant,
     ) -> Attempt<S::Reply> {
         let level = self.member.local.config.sync_level;
-        write::<S>(&self.member.replica, &self.store, name, command, level, deadline).await
+        write::<S>(self.member.replica(), &self.store, name, command, level, deadline).await
     }
 }
 
@@ -62,7 +63,7 @@ impl<S: ReplicatedState> NodeService for Running<S> {
         command: bytes::Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
         Box::pin(async move {
-            let deadline = Instant::now() + self.member.local.config.write_timeout();
+            let deadline = Instant::now() + self.member.local.config.write_timeout;
             match self.write(name, &command, deadline).await {
                 Attempt::Replied(reply) => match encode_message(&reply) {
                     Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {

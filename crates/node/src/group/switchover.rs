@@ -21,7 +21,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Makes this node the primary.
 pub(super) async fn take_over(member: &Member) -> NodeResponse {
-    let replica = &member.replica;
+    let replica = member.replica();
     let serving = async {
         replica.until(|status| status.serving_epoch.is_some()).await?;
         // A primary that is cut off may have been replaced without knowing it.
@@ -39,7 +39,7 @@ pub(super) async fn take_over(member: &Member) -> NodeResponse {
 
 /// Repeats the request, because messages may be lost. Returns when the switchover has failed.
 async fn request(member: &Member) -> NodeResponse {
-    let (replica, began) = (&member.replica, Instant::now());
+    let (replica, began) = (member.replica(), Instant::now());
     let me = replica.instance();
     let mut is_requested = replica.status().role == Role::Primary;
     // The primary may abandon the switchover after `MAX_PAUSE`. No request may arrive then, because
@@ -62,11 +62,11 @@ async fn request(member: &Member) -> NodeResponse {
 
 /// Makes a mirror the primary, if this node is the primary and about to close.
 pub(super) async fn leave(member: &Member) {
-    let status = member.replica.status();
+    let status = member.replica().status();
     let (Some(_), Some(config)) = (status.serving_epoch, status.config) else { return };
     let mirrors = config.replicas.iter().filter(|it| it.in_sync && it.instance != config.primary);
     for mirror in mirrors {
-        let group = member.replica.identity().cluster;
+        let group = member.replica().identity().cluster;
         let successor = target(mirror.addresses.clone(), group, mirror.instance);
         match timeout(TIMEOUT, ask(member.local.tls(), &successor, &NodeRequest::Succeed)).await {
             Ok(Ok(NodeResponse::Changed)) => {

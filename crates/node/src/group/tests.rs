@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::admin::GroupState;
-use super::{InitError, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
+use super::{Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 use crate::state_machine::StateMachine;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -109,7 +109,9 @@ async fn no_write_fails_in_a_switchover_or_when_the_primary_shuts_down() {
     let open = async |at: usize| {
         let dir = group.dir.path().join(at.to_string());
         let config = founding_config(dir, &group.peers[at], &group.peers);
-        let config = config.with_takeover_millis(600_000).with_write_timeout_millis(60_000);
+        let config = config
+            .with_takeover(Duration::from_millis(600_000))
+            .with_write_timeout(Duration::from_millis(60_000));
         Node::<Counters>::open(config).await.unwrap()
     };
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
@@ -331,7 +333,10 @@ async fn a_node_that_nobody_added_is_no_member() {
     assert_eq!(first.write(add("a")).await, Ok(1));
     let stranger = group.open(3).await;
     let refused = stranger.init().await;
-    assert!(matches!(refused, Err(InitError::Refused { .. })), "{refused:?}");
+    assert!(
+        refused.as_ref().is_err_and(|error| error.kind() == crate::ErrorKind::Refused),
+        "{refused:?}"
+    );
     let status = stranger.status().borrow().clone();
     assert_eq!((status.role, status.group), (NodeRole::Starting, None));
 }
@@ -341,7 +346,7 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
     let group = Group::new(4);
     let old = &group.peers[..3];
     let mut config = founding_config(group.dir.path().join("0"), &old[0], old);
-    config.retain_bytes = 0;
+    config.settings.retain_bytes = 0;
     let (first, second, _third) = tokio::join!(
         Node::<Counters>::open(config),
         group.open_with(1, old),
@@ -350,7 +355,7 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
     let first = first.unwrap();
     wait_for_in_sync(&first, 2).await;
     let name = "x".repeat(900_000);
-    let replica = first.shared.running().unwrap().member.replica.clone();
+    let replica = first.shared.running().unwrap().member.replica().clone();
     while replica.log_start() == Lsn::ZERO {
         first.write((name.clone(), 1)).await.unwrap();
     }
@@ -371,7 +376,7 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
 async fn a_write_on_a_primary_without_the_others_ends_in_time() {
     let group = Group::new(3);
     let mut config = founding_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
-    config.write_timeout_millis = 300;
+    config.write_timeout = Duration::from_millis(300);
     let (first, second, third) =
         tokio::join!(Node::<Counters>::open(config), group.open(1), group.open(2));
     let first = first.unwrap();
@@ -557,22 +562,26 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
         let text = format!(
             "data_dir = {:?}\naddress = {:?}\npeers = {:?}\nsync_level = 'applied'\n\
              compress = 'on'\nslots = {{ at_limit = 'pause_writes', min_free_bytes = 0 }}\n\
-             tcp = {{ keepalive_ms = 7000 }}",
+             tcp = {{ keepalive = \"7000ms\" }}",
             group.dir.path().join(at.to_string()),
             group.peers[at],
             group.peers
         );
         let config: NodeConfig = toml::from_str(&text).unwrap();
-        assert_eq!((config.slots.max_bytes, config.tcp.keepalive_millis), (64 << 30, 7_000));
+        assert_eq!(
+            (config.settings.slot_max_bytes, config.tcp.keepalive.as_millis()),
+            (64 << 30, 7_000)
+        );
         let weak = config.clone().with_sync_level(outrigger_replica::runtime::SyncLevel::Local);
         assert!(Node::<Counters>::open_blocking(weak).is_err());
-        Node::<Counters>::open_blocking(config.with_takeover_millis(60_000)).unwrap()
+        Node::<Counters>::open_blocking(config.with_takeover(Duration::from_millis(60_000)))
+            .unwrap()
     };
     let nodes = [0, 1, 2].map(open);
     nodes[1].init_blocking().unwrap();
     nodes[0].write_blocking(add("b")).unwrap();
     let name = "a".repeat(20_000);
-    let primary = &nodes[0].shared.running().unwrap().member.replica.clone();
+    let primary = &nodes[0].shared.running().unwrap().member.replica().clone();
     let pair = || primary.status().config.filter(|config| config.in_sync_set().count() == 2);
     let (mut total, mut checked) = (0, 0);
     while checked < 50 {
@@ -605,7 +614,9 @@ async fn a_new_group_restores_itself_from_the_archive_of_a_lost_one() {
                 &group.peers,
             );
             Node::<Counters>::open(change(
-                config.with_write_timeout_millis(60_000).with_takeover_millis(10_000),
+                config
+                    .with_write_timeout(Duration::from_millis(60_000))
+                    .with_takeover(Duration::from_millis(10_000)),
             ))
         };
         let nodes = <[_; 3]>::from(tokio::try_join!(open(0), open(1), open(2)).unwrap());

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use outrigger_cluster::admin::CertificateEnd;
 use rustls::pki_types::CertificateDer;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{BERReader, parse_der};
@@ -45,18 +44,6 @@ impl Expiry {
     fn party(&self) -> Option<(&str, &str)> {
         let party = self.name.strip_prefix("outrigger:")?.split_once(':');
         party.filter(|(kind, _)| *kind != "authority")
-    }
-}
-
-impl From<Expiry> for CertificateEnd {
-    fn from(Expiry { at, name }: Expiry) -> Self {
-        Self { at_seconds: at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(), name }
-    }
-}
-
-impl From<CertificateEnd> for Expiry {
-    fn from(CertificateEnd { at_seconds, name }: CertificateEnd) -> Self {
-        Self { at: UNIX_EPOCH + Duration::from_secs(at_seconds), name }
     }
 }
 

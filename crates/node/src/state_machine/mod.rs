@@ -33,12 +33,13 @@ use outrigger_replica::store::{StateStore, StoreError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub(crate) use crate::sessions::WriteName;
+pub use crate::sessions::WriteName;
 pub use encoding::copy_through_snapshot;
 pub use on_disk::{OnDisk, OnDiskStateMachine, OnDiskStore, Pairs};
 pub use replies::Replies;
 pub(crate) use replies::WriteReply;
 pub use store::MachineStore;
+pub use write::write_locally;
 
 /// A state in memory that changes only by commands.
 ///

@@ -112,3 +112,26 @@ pub(crate) async fn write<S: ReplicatedState>(
         None => Attempt::InDoubt("the state machine gave no reply".to_owned()),
     }
 }
+
+/// Writes a command to a replica, once and without forwarding it.
+///
+/// # Errors
+/// [`WriteError::NotWritten`] if the replica is not the primary.
+pub async fn write_locally<S: ReplicatedState>(
+    replica: &Replica,
+    store: &S::Store,
+    name: Option<WriteName>,
+    command: &S::Command,
+    deadline: Instant,
+) -> Result<S::Reply, WriteError> {
+    let command = encode_command(command)?;
+    match write::<S>(replica, store, name, &command, SyncLevel::Durable, deadline).await {
+        Attempt::Replied(reply) => Ok(reply),
+        Attempt::SessionEnded => Err(WriteError::SessionEnded),
+        Attempt::InvalidCommand(reason) => Err(WriteError::InvalidCommand { reason }),
+        Attempt::NotWritten(reason) => Err(WriteError::NotWritten { reason }),
+        Attempt::InDoubt(reason) | Attempt::ReplyLost(reason) => {
+            Err(WriteError::InDoubt { reason })
+        }
+    }
+}

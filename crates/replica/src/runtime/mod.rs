@@ -557,6 +557,11 @@ impl Replica {
         Ok(())
     }
 
+    /// Takes the replica down at once and without any write, as if its store had failed.
+    pub fn fail(&self, reason: String) {
+        self.shared.fail(reason);
+    }
+
     /// Marks the store as corrupt from now on. [`ReplicaOptions::store_corruption`] describes the
     /// effect.
     pub fn mark_store_corrupt(&self, text: String) {

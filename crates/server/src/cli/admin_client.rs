@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request};
+use outrigger_cluster::admin_rpc::ask;
 use outrigger_cluster::catalog::tables::HistoryEntry;
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::admin_rpc::ask;
 use outrigger_node::identity::{Certificates, ProcessKind};
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::ShardId;

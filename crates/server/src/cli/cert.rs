@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, value_parser};
-use outrigger_node::config::{self, ClusterConfig};
+use outrigger_cluster::config::{self, ClusterConfig};
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
 
 use crate::output::print_line;

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::catalog::tables::{self, Dbid};
+use outrigger_cluster::config::{self, ClusterConfig};
+use outrigger_cluster::machine_rpc::{MachineRequest, PROBE_TIMEOUT, ask_machine};
 use outrigger_cluster::placement::HostSpec;
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::config::{self, ClusterConfig};
-use outrigger_node::machine_rpc::{MachineRequest, PROBE_TIMEOUT, ask_machine};
 use outrigger_replica::config::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 use comfy_table::{Table, presets};
 use outrigger_archive::{Location, Plan, Target};
+use outrigger_cluster::archive::restore::RestoreRequest;
 use outrigger_cluster::placement::{
     CATALOG, FailureImpact, HostLoss, Layout, PlacedInstance, Role, failure_impact,
 };
-use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_wal::{Lsn, ShardId};
 use serde::Serialize;
 

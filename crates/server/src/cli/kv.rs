@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
+use outrigger_cluster::daemon::signals::Signals;
 use outrigger_kv::client::{Client, ClientError, ClientOptions};
 use outrigger_kv::connector::Route;
 use outrigger_kv::protocol::{Answer, Change, MAX_ROWS, ReadConsistency, Request};
 use outrigger_node::process;
-use outrigger_node::signals::Signals;
 use outrigger_replica::runtime::SyncLevel;
 use outrigger_wal::ShardId;
 

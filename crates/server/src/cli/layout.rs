@@ -19,11 +19,12 @@ use outrigger_cluster::placement::{
     Directories, HOST_PLACEHOLDER, HostSpec, InstanceLocation, Layout, Mirroring, PlacedInstance,
     Ports, Role,
 };
+use outrigger_cluster::settings;
 use outrigger_net::transport::join_address;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
-use super::state::tables::{mirroring, setting};
+use super::state::tables::mirroring;
 use crate::Error;
 
 /// Returns the layout of the cluster.
@@ -43,10 +44,11 @@ pub(super) fn existing_layout(state: &ClusterState) -> Layout {
     let data = || instances.iter().filter(|placed| placed.shard != CATALOG);
     let lowest = data().filter(|placed| placed.role == Role::Primary);
     let lowest = lowest.map(|placed| placed.location.port).min().unwrap_or(0);
-    let port = |name, other| match u16::try_from(setting(state, name)) {
-        Ok(port) if port > 0 => port,
-        _ => other,
-    };
+    let port =
+        |name, other| match u16::try_from(settings::number(&state.settings, name).unwrap_or(0)) {
+            Ok(port) if port > 0 => port,
+            _ => other,
+        };
     let behind = free_port_base(&hosts, &instances, primaries_per_host);
     Layout {
         mirroring: mirroring(state).unwrap_or(Mirroring::Group),

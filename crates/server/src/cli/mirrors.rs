@@ -15,8 +15,9 @@ use outrigger_cluster::placement::{
     InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role, add_mirrors,
     move_mirrors,
 };
-use outrigger_cluster::settings::encode_mirroring;
+use outrigger_cluster::settings::MirroringPolicy;
 use outrigger_node::process;
+use outrigger_node::settings::SettingValue;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::admin_client::{AdminClient, Confirm};
@@ -124,7 +125,7 @@ impl AddMirrors {
         claim_agents(client, &state, &hosts).await?;
         let ids: Vec<_> = rows.iter().map(|(_, row)| (row.instance, FULL)).collect();
         client.execute(&Request::AddReplicas { hosts, rows }).await?;
-        let mut settings = vec![("mirroring", encode_mirroring(mirroring))];
+        let mut settings = vec![("mirroring", MirroringPolicy::from(mirroring).to_number())];
         if let Mirroring::Block { hosts } = mirroring {
             settings.push(("block_hosts", hosts as u64));
         }

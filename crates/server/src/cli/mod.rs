@@ -43,9 +43,7 @@ mod wal;
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
-use outrigger_node::config::{
-    AgentConfig, ClusterConfig, ConfigFile, CoordinatorConfig, InstanceConfig, key_help,
-};
+use outrigger_cluster::config::{AgentConfig, ClusterConfig, ConfigFile, key_help};
 
 use self::admin_client::{CoordinatorAddress, Timeouts};
 use crate::{Error, Verdict};
@@ -73,15 +71,15 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Verb {
     /// Run the agent of a host, which starts and watches the host's instances
-    #[command(after_long_help = key_help(AgentConfig::KEYS))]
+    #[command(after_long_help = key_help(&AgentConfig::keys()))]
     Agent(process::Agent),
     /// Create a cluster from its file; --dry-run only shows the plan
-    #[command(after_long_help = key_help(ClusterConfig::KEYS))]
+    #[command(after_long_help = key_help(&ClusterConfig::keys()))]
     Init(init::Init),
     /// Create a new cluster from an archive; repeat the command after an interruption
     Restore(init::Restore),
     /// Restore one data directory for an agent
-    #[command(hide = true, name = outrigger_node::archive::restore::COMMAND)]
+    #[command(hide = true, name = outrigger_cluster::archive::restore::COMMAND)]
     RestoreContent(process::Process),
     /// Configure, list, verify and read the archive; name restore points; promote a second site
     #[command(subcommand)]
@@ -97,10 +95,8 @@ enum Verb {
     /// Show the release of every process, and the protocols that it speaks
     Version(version::Version),
     /// Run a coordinator
-    #[command(after_long_help = key_help(CoordinatorConfig::KEYS))]
     Coordinator(process::Process),
     /// Run an instance: the primary or a mirror of one content
-    #[command(after_long_help = key_help(InstanceConfig::KEYS))]
     Instance(process::Process),
     /// Rebuild a stopped instance from its primary
     #[command(hide = true)]
@@ -236,7 +232,7 @@ mod tests {
             "outrigger backup configure --keep 1m -a",
             "outrigger start --agent a:1 --cluster c.toml",
             "outrigger catalog pg_class",
-            "outrigger config --set fts_probe_interval_ms",
+            "outrigger config --set fts_probe_interval",
             "outrigger activate-standby",
         ] {
             assert!(parse(line).is_err(), "{line}");

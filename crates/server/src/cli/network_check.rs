@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, NetworkView};
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::catalog::tables::Host;
 use outrigger_net::rpc::RpcClient;
 use outrigger_net::transport::split_address;
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_wal::ClusterId;
 
 use crate::Error;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_node::config::{self, AgentConfig, CoordinatorConfig, InstanceConfig};
-use outrigger_node::process::StartMode;
-use outrigger_node::signals::Stop;
+use outrigger_cluster::config::{self, AgentConfig, InstanceConfig};
+use outrigger_cluster::daemon::StartMode;
+use outrigger_cluster::daemon::signals::Stop;
 
 use super::monitoring::pages::{self, PageOptions};
 use crate::output::{self, announce};
@@ -13,11 +13,11 @@ use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Process {
-    /// Configuration file (TOML)
+    /// The file that the agent has written for this process
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// Create the data directory first; it must be empty or missing
-    #[arg(long, env = outrigger_node::process::INIT_VARIABLE, hide_env = true)]
+    #[arg(long, env = outrigger_cluster::daemon::INIT_VARIABLE, hide_env = true)]
     init: bool,
     /// Kill this process when its parent, which has this process id, ends
     #[arg(long, value_name = "PID", hide = true)]
@@ -41,19 +41,11 @@ impl Agent {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config: AgentConfig = config::read(&self.config)?;
         super::data_owner::become_owner(&config.data_dir)?;
-        self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
+        self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
         output::log_to_stderr(&config.log)?;
-        pages::serve(&PageOptions {
-            listen: &config.listen,
-            port_offset: config.metrics_port_offset,
-            names: &config.metrics_hosts,
-            advertise: &[],
-            certificate: config.metrics_tls.as_deref(),
-            is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
-            has_status_page: false,
-        });
+        pages::serve(&page_options(&config));
         verdict(
-            outrigger_node::agent::run(&config, self.die_with.is_some(), announce)?,
+            outrigger_cluster::daemon::agent::run(&config, self.die_with.is_some(), announce)?,
             "the process was shut down cleanly",
         )
     }
@@ -61,47 +53,44 @@ impl Agent {
 
 impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
-        let config: CoordinatorConfig = config::read(&self.config)?;
+        let config = InstanceConfig::read(&self.config)?;
         super::data_owner::become_owner(&config.data_dir)?;
-        self.prepare(&config.log)?;
+        self.prepare(&config.agent.log)?;
         pages::serve(&PageOptions {
             listen: &config.listen,
-            port_offset: config.metrics_port_offset,
-            names: &config.metrics_hosts,
             advertise: &config.advertise,
-            certificate: config.metrics_tls.as_deref(),
-            is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
             has_status_page: true,
+            ..page_options(&config.agent)
         });
         verdict(
-            outrigger_node::coordinator::run(
+            outrigger_cluster::daemon::coordinator::run(
                 &config,
                 self.start_mode(),
-                (outrigger_kv::start_router, announce),
+                outrigger_kv::start_router,
+                announce,
             )?,
             "the process was shut down cleanly",
         )
     }
 
     pub(super) fn instance(self) -> Result<Verdict, Error> {
-        let config: InstanceConfig = config::read(&self.config)?;
+        let config = InstanceConfig::read(&self.config)?;
         super::data_owner::become_owner(&config.data_dir)?;
-        self.prepare(&config.log)?;
+        self.prepare(&config.agent.log)?;
         pages::serve(&PageOptions {
             listen: &config.listen,
-            port_offset: config.metrics_port_offset,
-            names: &config.metrics_hosts,
             advertise: &config.advertise,
-            certificate: config.metrics_tls.as_deref(),
-            is_plaintext_allowed: config.plaintext || config.metrics_plaintext,
             has_status_page: false,
+            ..page_options(&config.agent)
         });
         verdict(
-            outrigger_node::instance::run(
-                (&config, &self.config),
+            outrigger_cluster::daemon::instance::run(
+                &config,
+                &self.config,
                 self.start_mode(),
                 self.incarnation,
-                (&outrigger_kv::open_application, announce),
+                &outrigger_kv::open_application,
+                announce,
             )?,
             "the process was shut down cleanly",
         )
@@ -109,7 +98,7 @@ impl Process {
 
     pub(super) fn restore(self) -> Result<Verdict, Error> {
         self.prepare("warn")?;
-        outrigger_node::archive::restore::run(
+        outrigger_cluster::archive::restore::run(
             &self.config,
             &outrigger_kv::open_store,
             Some(outrigger_kv::store::FOLLOW_MARKS),
@@ -122,7 +111,7 @@ impl Process {
     }
 
     fn prepare(&self, log: &str) -> Result<(), Error> {
-        self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
+        self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
         output::log_to_stderr(log)
     }
 }
@@ -132,5 +121,17 @@ pub(super) fn verdict(stop: Stop, left: &str) -> Result<Verdict, Error> {
     match stop {
         Stop::Terminated => Ok(Verdict::Good),
         Stop::Interrupted => Err(Error::Interrupted { left: left.to_owned() }),
+    }
+}
+
+fn page_options(agent: &AgentConfig) -> PageOptions<'_> {
+    PageOptions {
+        listen: &agent.listen,
+        port_offset: agent.metrics_port_offset,
+        names: &agent.metrics_hosts,
+        advertise: &[],
+        certificate: agent.metrics_tls.as_deref(),
+        is_plaintext_allowed: agent.plaintext || agent.metrics_plaintext,
+        has_status_page: false,
     }
 }

@@ -13,17 +13,17 @@ use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{
     AgentRequest, AgentResponse, InstanceSpec, ProcessState, StoredCatalogBackup,
 };
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
+use outrigger_cluster::archive::ArchiveSettings;
 use outrigger_cluster::catalog::addresses::{addresses_in_use, readdressed};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Host, Instance};
 use outrigger_cluster::catalog::{CatalogBackup, CatalogState};
 use outrigger_cluster::coordinator::CATALOG;
-use outrigger_net::message::Role;
-use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::archive::ArchiveSettings;
-use outrigger_node::machine_rpc::{
+use outrigger_cluster::machine_rpc::{
     MachineReport, MachineRequest, PROBE_TIMEOUT, ask_machine, find_neighbours,
 };
+use outrigger_net::message::Role;
+use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
 use outrigger_replica::config::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use outrigger_node::config::{self, InstanceConfig};
-use outrigger_node::exit_report::is_child_of_agent;
-use outrigger_node::rebuild::{Options, RebuildProgress, run};
+use outrigger_cluster::config::{self, InstanceConfig};
+use outrigger_cluster::daemon::exit_report::is_child_of_agent;
+use outrigger_cluster::daemon::rebuild::run;
+use outrigger_node::rebuild::{Options, RebuildProgress};
 use outrigger_replica::rebuild::Mode;
 use serde::Serialize;
 
@@ -70,12 +71,12 @@ enum ProgressArg {
 
 impl Rebuild {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let config: InstanceConfig = config::read(&self.config)?;
+        let config = InstanceConfig::read(&self.config)?;
         // A directory that was lost belongs to the owner of its parent.
         let existing = config.data_dir.ancestors().take(2).find(|dir| dir.exists());
         existing.map_or(Ok(()), super::data_owner::become_owner)?;
-        self.die_with.map_or(Ok(()), outrigger_node::signals::die_with)?;
-        output::log_to_stderr(&config.log)?;
+        self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+        output::log_to_stderr(&config.agent.log)?;
         let dir = &config.data_dir;
         // What an agent runs was confirmed with `outrigger recover`, or chosen by `auto_rejoin`.
         if !self.keep_old && !is_child_of_agent() && dir.join("wal").exists() {
@@ -98,9 +99,10 @@ impl Rebuild {
                 ModeArg::Full => Some(Mode::Full),
             },
             bytes_per_second: self.max_rate,
-            identity: Some(config.replica_identity()),
+            identity: Some(config.identity),
             repair: self.repair,
             keep_old: self.keep_old,
+            keep_until_in_sync: is_child_of_agent(),
             source_timeout: self.patience.response(),
             on_progress: Arc::new(match self.progress {
                 ProgressArg::None => |_: &RebuildProgress<'_>| (),

@@ -4,13 +4,12 @@
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterState, Request};
-use outrigger_cluster::settings::{MANUAL_REJOIN, SETTINGS, Setting, check, find};
-use outrigger_node::config::closest;
+use outrigger_cluster::settings;
 use outrigger_node::process;
+use outrigger_node::settings::Setting;
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row};
-use super::state::tables::setting;
 use crate::{Error, Verdict};
 
 const COLUMNS: &[Label] =
@@ -18,7 +17,7 @@ const COLUMNS: &[Label] =
 
 #[derive(Debug, Args)]
 pub(super) struct Settings {
-    /// Change a setting, then show all of them; `manual` stands for the highest value
+    /// Change a setting, then show all of them. Instances read theirs when they start
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_assignment)]
     set: Vec<(String, u64)>,
     #[command(flatten)]
@@ -28,17 +27,7 @@ pub(super) struct Settings {
 fn parse_assignment(text: &str) -> Result<(String, u64), String> {
     let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
     let (name, value) = (name.trim(), value.trim());
-    if find(name).is_none() {
-        let names = SETTINGS.iter().map(|setting| setting.name);
-        let hint =
-            closest(name, names).map_or(String::new(), |one| format!("; did you mean {one}?"));
-        return Err(format!("there is no setting {name:?}{hint}"));
-    }
-    let value = match value {
-        "manual" => MANUAL_REJOIN,
-        number => number.parse().map_err(|_| format!("{number:?} is not a whole number"))?,
-    };
-    check(name, value)?;
+    let value = Setting::find(settings::table(), name)?.parse(value)?;
     Ok((name.to_owned(), value))
 }
 
@@ -57,20 +46,24 @@ impl Settings {
 }
 
 fn page(state: &ClusterState) -> Page {
-    let value = |value: u64| match value {
-        MANUAL_REJOIN => Cell::from("manual"),
-        value => value.into(),
+    let cell = |setting: &Setting, number| {
+        let text = setting.text(number);
+        text.parse::<u64>().map_or_else(|_| Cell::from(text), Cell::from)
     };
-    let row = |one: &Setting| {
+    let row = |setting: &Setting| {
+        let value = match settings::number(&state.settings, setting.name) {
+            None if settings::LAYOUT.contains(&setting.name) => "not recorded".into(),
+            number => cell(setting, number.unwrap_or(setting.default)),
+        };
         Row::new([
-            one.name.into(),
-            value(setting(state, one.name)),
-            value(one.default),
-            one.meaning.split_whitespace().collect::<Vec<_>>().join(" ").into(),
+            setting.name.into(),
+            value,
+            cell(setting, setting.default),
+            setting.meaning.into(),
         ])
     };
     let mut page = Page::default();
-    page.rows("settings", "", COLUMNS, SETTINGS.iter().map(row).collect());
+    page.rows("settings", "", COLUMNS, settings::table().iter().map(row).collect());
     page
 }
 
@@ -80,18 +73,20 @@ mod tests {
 
     #[test]
     fn an_unknown_setting_suggests_the_closest_name() {
-        let error = parse_assignment("fts_probe_intervall_ms=5").unwrap_err();
-        assert!(error.contains("did you mean fts_probe_interval_ms?"), "{error}");
-        assert!(parse_assignment("fts_probe_interval_ms").is_err());
-        assert!(parse_assignment("fts_probe_interval_ms=soon").is_err());
-        assert!(parse_assignment("fts_probe_interval_ms=1").is_err(), "out of its range");
+        let error = parse_assignment("fts_probe_intervall=5ms").unwrap_err();
+        assert!(error.contains("did you mean fts_probe_interval?"), "{error}");
+        assert!(parse_assignment("fts_probe_interval").is_err());
+        assert!(parse_assignment("fts_probe_interval=soon").is_err());
+        assert!(parse_assignment("fts_probe_interval=1ms").is_err(), "out of its range");
     }
 
     #[test]
-    fn manual_stands_for_the_maximum() {
+    fn values_are_words_and_durations() {
         assert_eq!(
-            parse_assignment("auto_rejoin_ms=manual"),
-            Ok(("auto_rejoin_ms".to_owned(), MANUAL_REJOIN))
+            parse_assignment("switchover_timeout=2s"),
+            Ok(("switchover_timeout".to_owned(), 2_000))
         );
+        assert!(parse_assignment("slot_at_limit=drop").is_ok());
+        assert!(parse_assignment("slot_at_limit=drop").is_err());
     }
 }

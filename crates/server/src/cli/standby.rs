@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
+use outrigger_cluster::admin_rpc::ask;
 use outrigger_cluster::catalog::tables::{DesiredState, Instance, PreferredRole};
 use outrigger_cluster::placement::InstanceLocation;
-use outrigger_node::admin_rpc::ask;
 use outrigger_node::process;
 use tokio::time::{Instant, sleep};
 

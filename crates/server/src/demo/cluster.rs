@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use outrigger_cluster::admin::{Answer, ClusterState, Request as AdminRequest, ShardState};
+use outrigger_cluster::admin_rpc;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
+use outrigger_cluster::archive::restore::RestoreRequest;
 use outrigger_cluster::catalog::tables::{Dbid, HistoryEntry};
+use outrigger_cluster::config::ClusterConfig;
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role};
 use outrigger_kv::protocol::{Answer as KvAnswer, Request, Status};
 use outrigger_net::message::Role as PeerRole;
 use outrigger_net::rpc::{RpcError, RpcTarget};
-use outrigger_node::admin_rpc;
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::archive::restore::RestoreRequest;
-use outrigger_node::config::ClusterConfig;
 use outrigger_replica::config::Denial;
 use outrigger_wal::disk::private;
 use outrigger_wal::{InstanceId, ShardId};
@@ -183,7 +183,7 @@ impl Cluster {
     /// Lets failed replicas return by themselves. On a busy machine, a mirror that the demo has not
     /// killed may leave the in-sync set, too.
     pub(super) async fn enable_auto_rejoin(&self, max_wait: Duration) -> Result<(), Error> {
-        let request = AdminRequest::Set { key: "auto_rejoin_ms".to_owned(), value: 0 };
+        let request = AdminRequest::Set { key: "auto_rejoin".to_owned(), value: 0 };
         let is_set = async || self.command(&request).await.map(|_| true);
         self.wait("a setting was not changed", max_wait, is_set).await
     }

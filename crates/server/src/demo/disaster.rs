@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use outrigger_archive::{Location, Target, Time};
 use outrigger_cluster::admin::{Answer as AdminAnswer, Request as AdminRequest};
+use outrigger_cluster::admin_rpc;
+use outrigger_cluster::archive::ArchiveSettings;
+use outrigger_cluster::archive::restore::RestoreRequest;
 use outrigger_kv::client::{Client, ClientError, ClientOptions};
 use outrigger_kv::connector::Route;
 use outrigger_kv::protocol::{Answer, Change, MAX_ROWS, Request};
-use outrigger_node::admin_rpc;
-use outrigger_node::archive::ArchiveSettings;
-use outrigger_node::archive::restore::RestoreRequest;
 use serde_json::json;
 use tokio::task::JoinSet;
 

@@ -31,11 +31,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::ValueEnum;
+use outrigger_cluster::daemon::signals::Signals;
 use outrigger_cluster::placement::CATALOG;
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
 use outrigger_node::identity::{self, ProcessKind};
 use outrigger_node::process;
-use outrigger_node::signals::Signals;
 
 use self::cluster::{Cluster, ClusterSize};
 use self::report::Summary;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use outrigger_archive::{Archive, ArchiveError, Location};
+use outrigger_archive::{Archive, ArchiveError, Location, detached};
 use outrigger_cluster::admin::{Answer, Request};
+use outrigger_cluster::admin_rpc;
+use outrigger_cluster::archive::ArchiveReport;
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::admin_rpc;
-use outrigger_node::archive::{ArchiveReport, detached};
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -10,19 +10,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, InstanceState, Request};
+use outrigger_cluster::admin_rpc;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent, read_voters};
+use outrigger_cluster::archive::{ArchiveSettings, FollowSettings};
 use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_cluster::catalog::tables::{
     ClusterRunState, DesiredState, Host, Instance, PreferredRole,
 };
+use outrigger_cluster::config::{self, ClusterConfig};
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
 use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_net::transport::join_address;
-use outrigger_node::admin_rpc;
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent, read_voters};
-use outrigger_node::archive::{ArchiveSettings, FollowSettings};
-use outrigger_node::config::{self, ClusterConfig};
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;

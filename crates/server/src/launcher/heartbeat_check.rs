@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::{Answer, InstanceCondition, Request};
+use outrigger_cluster::admin_rpc;
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::admin_rpc;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;

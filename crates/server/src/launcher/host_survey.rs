@@ -5,11 +5,11 @@ use std::time::Duration;
 use outrigger_cluster::agent::{
     AgentRequest, AgentResponse, DataDirState, InstanceInventory, ProcessState,
 };
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_cluster::catalog::tables::{DesiredState, Host};
 use outrigger_cluster::placement::CATALOG;
 use outrigger_net::rpc::{Encoding, RpcClient};
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
 pub(crate) const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);

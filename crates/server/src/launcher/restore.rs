@@ -7,18 +7,18 @@
 use std::time::Duration;
 
 use outrigger_archive::{
-    Archive, ArchiveError, FollowMode, FollowSource, Inventory, Plan, Time, verify,
+    Archive, ArchiveError, FollowMode, FollowSource, Inventory, Plan, Time, detached, verify,
 };
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
+use outrigger_cluster::archive::FollowSettings;
+use outrigger_cluster::archive::restore::{self, HostJob, RestoreRequest};
 use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
+use outrigger_cluster::config::ClusterConfig;
 use outrigger_cluster::placement::{Layout, Role};
 use outrigger_cluster::settings::{RESTORED_EPOCH, RESTORED_SHARDS};
 use outrigger_net::rpc::RpcClient;
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::archive::restore::{self, HostJob, RestoreRequest};
-use outrigger_node::archive::{FollowSettings, detached};
-use outrigger_node::config::ClusterConfig;
 use outrigger_wal::{ClusterId, ShardId};
 use tokio::time::{Instant, sleep};
 

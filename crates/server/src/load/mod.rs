@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use ack_log::AckLog;
+use outrigger_cluster::daemon::signals::Signals;
 use outrigger_kv::client::Client;
-use outrigger_node::signals::Signals;
 use progress::Progress;
 use rate_limiter::RateLimiter;
 use rows::{Input, Row};

@@ -209,7 +209,7 @@ impl ClusterSim {
                 row.data_dir = "/elsewhere".to_owned();
                 Request::AddReplicas { hosts: Vec::new(), rows: vec![(Dbid(99), row)] }
             }
-            2 => Request::Set { key: "fts_probe_intervall_ms".to_owned(), value: 1 },
+            2 => Request::Set { key: "fts_probe_intervall".to_owned(), value: 1 },
             3 => {
                 // A second cluster on hosts that have one.
                 let mut spec = self.cluster_spec();
@@ -251,7 +251,7 @@ impl ClusterSim {
         });
         let rows = (0..self.nodes.len()).map(|at| (self.nodes[at].dbid, self.instance_row(at)));
         let rejoin = self.plan.auto_rejoin_millis;
-        let settings = rejoin.map(|millis| ("auto_rejoin_ms".to_owned(), millis));
+        let settings = rejoin.map(|millis| ("auto_rejoin".to_owned(), millis));
         ClusterSpec {
             hosts: hosts.collect(),
             rows: rows.collect(),

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use outrigger::StateStore;
-use outrigger::store::KeyRange;
-use outrigger::wal::{Lsn, Micros, Record, RecordFlag, ShardId};
+use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Micros, ShardId};
 
 use super::super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest};
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep, bucket_of};

@@ -7,8 +7,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::rpc::{Envelope, Message, Role, RpcTarget, Service, encode, hello};
-use outrigger::wal::{InstanceId, ShardId};
+use outrigger_net::frame::encode;
+use outrigger_net::message::{Envelope, Message, Role};
+use outrigger_net::rpc::{RpcTarget, Service, hello};
+use outrigger_wal::{InstanceId, ShardId};
 
 use super::super::super::protocol::{Answer, Request};
 use super::super::RouterOptions;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::SyncLevel;
+use outrigger_replica::runtime::SyncLevel;
 use test_cluster::{TestCluster, put, send};
 
 use super::super::client::{Client, ClientError, ClientOptions};
@@ -165,7 +165,7 @@ fn writes_that_waited_for_a_primary_are_appended_in_order() {
     let connection = cluster.connect_to_router(&cluster.router.address);
     // No primary of shard 1 is known when the writes arrive.
     let mut table = cluster.routing_table();
-    table.shards.get_mut(&outrigger::wal::ShardId(1)).unwrap().is_available = false;
+    table.shards.get_mut(&outrigger_wal::ShardId(1)).unwrap().is_available = false;
     cluster.publish(table);
     let keys: Vec<_> = (0..60).map(|n| cluster.key_on(1, n)).collect();
     let responses: Vec<_> = (1_u64..)
@@ -191,14 +191,14 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
     let cluster = TestCluster::new(1, 1, RouterOptions::default());
     let (unresponsive, route) = cluster.unresponsive_primary(0);
     let mut silent = cluster.routing_table();
-    silent.shards.insert(outrigger::wal::ShardId(0), route);
+    silent.shards.insert(outrigger_wal::ShardId(0), route);
     cluster.publish(silent.clone());
     let (connection, key) =
         (cluster.connect_to_router(&cluster.router.address), cluster.key_on(0, 0));
     let responses = send(&connection, &write(1, 1, &key, "in doubt"));
     let router = &cluster.router.router;
     cluster.runtime.block_on(async {
-        while router.pool.pending_writes(outrigger::wal::ShardId(0)) == 0 {
+        while router.pool.pending_writes(outrigger_wal::ShardId(0)) == 0 {
             tokio::task::yield_now().await;
         }
     });
@@ -211,7 +211,7 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
     let client = cluster.client(&[&cluster.router.address]);
     let stored = cluster.runtime.block_on(async {
         let write_in_doubt = client.begin(vec![put(&key, "stored")]).await;
-        while router.pool.pending_writes(outrigger::wal::ShardId(0)) == 0 {
+        while router.pool.pending_writes(outrigger_wal::ShardId(0)) == 0 {
             tokio::task::yield_now().await;
         }
         cluster.publish(cluster.routing_table());
@@ -226,7 +226,7 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
 fn requests_that_time_out_unsent_have_no_effect() {
     let cluster = TestCluster::new(1, 1, short_timeout());
     let mut table = cluster.routing_table();
-    table.shards.get_mut(&outrigger::wal::ShardId(0)).unwrap().is_available = false;
+    table.shards.get_mut(&outrigger_wal::ShardId(0)).unwrap().is_available = false;
     cluster.publish(table);
     let (connection, key) =
         (cluster.connect_to_router(&cluster.router.address), cluster.key_on(0, 0));
@@ -251,7 +251,10 @@ fn clients_switch_to_the_coordinator_that_serves() {
     assert!(first.is_ok(), "the first address does not serve, the second does: {first:?}");
     // The other coordinator takes over, and clients are disconnected here.
     let table = cluster.routing_table();
-    cluster.publish(outrigger::cluster::RoutingTable { is_serving: false, ..table.clone() });
+    cluster.publish(outrigger_cluster::service::routing_table::RoutingTable {
+        is_serving: false,
+        ..table.clone()
+    });
     other.publisher.publish(table);
     let second = cluster.runtime.block_on(client.write_request(vec![put(&key, "2")]));
     assert!(second.is_ok(), "{second:?}");
@@ -264,7 +267,7 @@ fn a_shard_can_be_reached_without_a_coordinator() {
     let replicas = &cluster.shards[0].replicas;
     // The mirror's address comes first, and the mirror does not serve.
     let addresses = [1, 0].map(|at: usize| replicas[at].replica.local_addr().to_string()).to_vec();
-    let route = Route::Direct { shard: outrigger::wal::ShardId(0), addresses };
+    let route = Route::Direct { shard: outrigger_wal::ShardId(0), addresses };
     let options = ClientOptions {
         tls: None,
         coordinators: vec![],
@@ -288,7 +291,7 @@ fn a_direct_write_to_a_shard_that_does_not_own_the_row_is_refused() {
     for shard in 0..2_i32 {
         let replica = &cluster.shards[usize::try_from(shard).unwrap()].replicas[0].replica;
         let route = Route::Direct {
-            shard: outrigger::wal::ShardId(shard),
+            shard: outrigger_wal::ShardId(shard),
             addresses: vec![replica.local_addr().to_string()],
         };
         let coordinators = vec![cluster.router.address.clone()];

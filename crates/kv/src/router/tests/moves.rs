@@ -4,9 +4,8 @@
 //! shard accepts a late duplicate. A router that missed the move can neither settle nor write.
 
 use bytes::Bytes;
-use outrigger::SyncLevel;
-use outrigger::replica::PauseAt;
-use outrigger::rpc::{PendingResponse, Service};
+use outrigger_net::rpc::{PendingResponse, Service};
+use outrigger_replica::runtime::{PauseAt, SyncLevel};
 
 use super::super::super::protocol::{Answer, CommitPosition, Request};
 use super::super::RouterOptions;

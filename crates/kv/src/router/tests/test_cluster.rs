@@ -6,15 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::cluster::{
-    ApplicationRequests, ClientPort, PrimaryRoute, RoutingTable, RoutingTablePublisher,
+use outrigger_cluster::service::application::ApplicationRequests;
+use outrigger_cluster::service::client_port::ClientPort;
+use outrigger_cluster::service::routing_table::{
+    PrimaryRoute, RoutingTable, RoutingTablePublisher,
 };
-use outrigger::replica::{ClientHandle, ClientService, RequestHandler};
-use outrigger::rpc::{
-    PendingResponse, Role, RpcConnection, RpcTarget, Service as ServiceNumber, Services,
+use outrigger_net::message::Role;
+use outrigger_net::rpc::{
+    ClientHandle, PendingResponse, RequestHandler, RpcConnection, RpcTarget,
+    Service as ServiceNumber, Services,
 };
-use outrigger::wal::{ClusterId, InstanceId, MIN_SEGMENT_BYTES, ShardId};
-use outrigger::{LocalCluster, Replica, StateStore};
+use outrigger_replica::config::LocalCluster;
+use outrigger_replica::runtime::{ClientService, Replica};
+use outrigger_replica::store::StateStore;
+use outrigger_wal::format::MIN_SEGMENT_BYTES;
+use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use tempfile::TempDir;
 
 use super::super::super::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveStep, bucket_of};
@@ -224,7 +230,7 @@ impl TestCluster {
             instance: InstanceId::default(),
             role: Role::Client,
         };
-        self.runtime.block_on(outrigger::rpc::RpcClient::new(None).connect(&target)).unwrap()
+        self.runtime.block_on(outrigger_net::rpc::RpcClient::new(None).connect(&target)).unwrap()
     }
 
     pub(super) fn request(&self, connection: &RpcConnection, request: &Request) -> Answer {

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Inventory, Location, Time};
-use outrigger_node::archive::{ArchiveSettings, detached};
+use outrigger_archive::{
+    Archive, ArchiveError, ArchiveOptions, Inventory, Location, Time, detached,
+};
+use outrigger_cluster::archive::ArchiveSettings;
 
 use crate::cli::page::Page;
 

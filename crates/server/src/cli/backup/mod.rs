@@ -16,7 +16,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use outrigger_archive::{Archive, Inventory, Location, Target};
 use outrigger_cluster::admin::{Answer, Request};
-use outrigger_node::{admin_rpc, process};
+use outrigger_cluster::admin_rpc;
+use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use crate::launcher::archive::report;

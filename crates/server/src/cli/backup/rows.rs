@@ -5,10 +5,10 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
 use outrigger_archive::{Archive, Plan, Target, restore};
+use outrigger_cluster::archive::restore::RestoreRequest;
 use outrigger_cluster::catalog::PartitionMap;
 use outrigger_kv::buckets::Buckets;
 use outrigger_kv::store as kv;
-use outrigger_node::archive::restore::RestoreRequest;
 use outrigger_replica::store::KeyRange;
 use serde_json::Value;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::Args;
 use outrigger_archive::{FollowMode, Location};
 use outrigger_cluster::admin::Request;
-use outrigger_node::archive::{ArchiveReport, ArchiveSettings};
-use outrigger_node::config::parse_retention;
+use outrigger_cluster::archive::{ArchiveReport, ArchiveSettings};
+use outrigger_node::settings::archive::parse_retention;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

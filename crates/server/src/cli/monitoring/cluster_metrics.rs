@@ -6,7 +6,7 @@
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger_cluster::admin::{ClusterState, Diagnostics, Subject};
-use outrigger_node::archive::ArchiveReport;
+use outrigger_cluster::archive::ArchiveReport;
 
 use super::overview::is_available;
 use super::process_metrics::describe;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use outrigger_cluster::admin::ClusterState;
-use outrigger_node::monitoring::{self, ClusterReport};
+use outrigger_cluster::daemon::monitoring::{self, ClusterReport};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::sleep;

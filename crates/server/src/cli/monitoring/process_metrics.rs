@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use metrics::{describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
 use metrics_util::MetricKindMask;
-use outrigger_node::monitoring;
+use outrigger_cluster::daemon::monitoring;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 

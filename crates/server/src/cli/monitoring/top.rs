@@ -8,9 +8,9 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use outrigger_node::monitoring::HISTORY_ENTRIES;
+use outrigger_cluster::daemon::monitoring::HISTORY_ENTRIES;
+use outrigger_cluster::daemon::signals::Signals;
 use outrigger_node::process;
-use outrigger_node::signals::Signals;
 use ratatui::Terminal;
 use ratatui::backend::TermionBackend;
 use ratatui::termion::event::Key;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::catalog::tables::Host;
 use outrigger_cluster::catalog_recovery::{ClusterInventory, HostInventory, newest_backup};
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_node::machine_rpc::{MachineRequest, ask_machine};
+use outrigger_cluster::machine_rpc::{MachineRequest, ask_machine};
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 

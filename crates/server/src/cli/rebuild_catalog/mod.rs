@@ -23,13 +23,13 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, Request};
+use outrigger_cluster::admin_rpc::ask_once;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
 use outrigger_cluster::catalog::tables::{self, ClusterRunState, Dbid};
 use outrigger_cluster::catalog_recovery::{
     CatalogRecoveryPlan, Caveat, ClusterInventory, CoordinatorTarget, Force, QuorumState,
     newest_backup, plan as plan_of,
 };
-use outrigger_node::admin_rpc::ask_once;
 use outrigger_node::process;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{InstanceId, LogId};

@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent, read_voters};
 use outrigger_cluster::catalog_recovery::{CatalogRecoveryPlan, QuorumState};
-use outrigger_node::agent_rpc::{AgentTarget, ask_agent, read_voters};
 use outrigger_replica::config::voters::{
     Acceptor, CatalogReplacement, Ineligibility, PaxosProposer, ProposerAction, ProposerIdentity,
     RegisterValue, VoterId, VoterList, VoterReply, VoterRequest,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use humantime::format_duration;
 use outrigger_archive::{Failure, Time};
-use outrigger_node::archive::ArchiveReport;
+use outrigger_cluster::archive::ArchiveReport;
 
 use crate::cli::page::{Cell, Fact, Page};
 
@@ -109,7 +109,7 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
 #[cfg(test)]
 mod tests {
     use outrigger_archive::Location;
-    use outrigger_node::archive::ShardReport;
+    use outrigger_cluster::archive::ShardReport;
 
     use super::*;
 

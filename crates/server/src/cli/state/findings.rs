@@ -9,8 +9,8 @@ use outrigger_cluster::admin::{
     Caveat, CaveatKind, ClusterState, Diagnostics, InstanceCondition, Subject, VoteStatus,
 };
 use outrigger_cluster::agent::ProcessState;
+use outrigger_cluster::archive::ArchiveReport;
 use outrigger_cluster::catalog::tables::ClusterRunState;
-use outrigger_node::archive::ArchiveReport;
 use outrigger_node::identity::{self, EXPIRY_WARNING, Expiry};
 
 use super::archive::{self, Problem};

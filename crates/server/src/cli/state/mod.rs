@@ -26,7 +26,7 @@ mod without_coordinator;
 
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
-use outrigger_node::archive::ArchiveReport;
+use outrigger_cluster::archive::ArchiveReport;
 use outrigger_node::process;
 use serde_json::{Map, Value, json};
 

@@ -9,7 +9,7 @@ use outrigger_cluster::admin::{
 };
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, PreferredRole};
-use outrigger_node::instance::short_id;
+use outrigger_cluster::daemon::instance::short_id;
 use outrigger_wal::{InstanceId, Lsn, ShardId};
 
 /// The catalog's own shard.

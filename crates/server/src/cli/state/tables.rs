@@ -4,7 +4,7 @@
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::Mirroring;
-use outrigger_cluster::settings;
+use outrigger_cluster::settings::{self, ClusterSettings};
 
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use crate::cli::page::{Cell, Label, Page, Row};
@@ -35,15 +35,10 @@ const PORTS: &[Label] = &[
     ("Role", "role"),
 ];
 
-/// Returns the value of a setting, or its default.
-pub(in crate::cli) fn setting(state: &ClusterState, name: &str) -> u64 {
-    let set = state.settings.iter().find(|(key, _)| key == name).map(|(_, value)| *value);
-    set.or_else(|| settings::find(name).map(|setting| setting.default)).unwrap_or(0)
-}
-
 /// Returns how mirrors are placed; `None` if that was never recorded.
 pub(in crate::cli) fn mirroring(state: &ClusterState) -> Option<Mirroring> {
-    settings::decode_mirroring(setting(state, "mirroring"), setting(state, "block_hosts"))
+    let recorded: ClusterSettings = settings::listed(&state.settings);
+    settings::number(&state.settings, "mirroring").map(|_| recorded.placement())
 }
 
 /// `-m`: the preferred mirrors, and whether any of them has a problem.

@@ -1,0 +1,21 @@
+//! Calls to an archive from async code.
+
+use crate::ArchiveError;
+
+/// Calls the archive from an async task. The process can end while the call hangs.
+///
+/// # Errors
+/// Those of `work`, or no thread starts.
+pub async fn detached<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ArchiveError> + Send + 'static,
+) -> Result<T, ArchiveError> {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    // Without the thread, the channel closes.
+    drop(
+        std::thread::Builder::new()
+            .name("archive".to_owned())
+            .spawn(move || drop(sender.send(work()))),
+    );
+    let cause = "a thread has ended, or cannot be started; check the process limit (ulimit -u)";
+    result.await.map_err(|_| ArchiveError::Local(cause.to_owned()))?
+}

@@ -1,0 +1,236 @@
+//! The coordinator's part of the archive: it surveys the instances, records the distribution of the
+//! rows, and creates restore points.
+//!
+//! No failover waits for any of this. Only an expansion does: its rows move once the archive knows
+//! that they may.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_archive::{Archive, ArchiveError, Failure, RestorePoint, Target, Time, detached};
+use outrigger_net::rpc::{self, RpcClient};
+use outrigger_wal::ClusterId;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::instance::Order;
+use super::settings::{ArchiveReport, ArchiveSettings};
+use super::survey::{Survey, Surveyor};
+use crate::catalog::{Catalog, CatalogState};
+use crate::settings::{self, RESTORED_EPOCH, RESTORED_SHARDS};
+
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of the first surveys, for which a command waits.
+const START_INTERVAL: Duration = Duration::from_millis(100);
+const START_ROUNDS: u32 = 30;
+/// How often a cut is recorded while no rows move.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// Time limit for the cut of a restore point, and again for its uploads.
+const POINT_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The archive's tasks of a coordinator process.
+pub(crate) struct ClusterArchive {
+    client: RpcClient,
+    running: Option<(Arc<Term>, AbortHandle)>,
+}
+
+/// The work under one coordinator epoch and one value of the settings.
+struct Term {
+    client: RpcClient,
+    catalog: Arc<Catalog>,
+    cluster: ClusterId,
+    /// With the epochs of a restore's source, as moves of rows count them.
+    epoch: u64,
+    encoded: Bytes,
+    settings: ArchiveSettings,
+    report: Mutex<ArchiveReport>,
+    /// The number of shards that the cluster had when its layout was last recorded.
+    recorded_shards: Mutex<Option<usize>>,
+}
+
+impl ClusterArchive {
+    pub(crate) const fn new(client: RpcClient) -> Self {
+        Self { client, running: None }
+    }
+    /// Returns the epoch for moves of rows. It exceeds those that restored stores have seen.
+    pub(crate) fn move_epoch(state: &CatalogState, epoch: u64) -> u64 {
+        epoch.saturating_add(settings::mark(state, RESTORED_EPOCH))
+    }
+
+    /// Starts or ends the tasks. `epoch` is the one in which this process serves.
+    pub(crate) fn update(
+        &mut self,
+        catalog: &Arc<Catalog>,
+        cluster: ClusterId,
+        epoch: Option<u64>,
+    ) {
+        let (encoded, epoch) = catalog.read(|it| {
+            // The catalog of a copy has the archive of its original until it records its own id.
+            let epoch = epoch.filter(|_| it.cluster == Some(cluster));
+            (it.archive_settings.clone(), epoch.map(|epoch| Self::move_epoch(it, epoch)))
+        });
+        if let Some((_, task)) =
+            self.running.take_if(|(term, _)| Some(term.epoch) != epoch || term.encoded != encoded)
+        {
+            task.abort();
+        }
+        let Some(epoch) = epoch.filter(|_| self.running.is_none() && !encoded.is_empty()) else {
+            return;
+        };
+        let Some(settings) = rpc::decode::<ArchiveSettings>(&encoded).ok() else { return };
+        let report = Mutex::new(ArchiveReport {
+            settings: settings.clone(),
+            since: Time::now(),
+            ..ArchiveReport::default()
+        });
+        let term = Arc::new(Term {
+            client: self.client.clone(),
+            catalog: Arc::clone(catalog),
+            cluster,
+            epoch,
+            encoded,
+            settings,
+            report,
+            recorded_shards: Mutex::default(),
+        });
+        self.running = Some((Arc::clone(&term), tokio::spawn(term.run()).abort_handle()));
+    }
+
+    fn term(&self) -> Option<&Arc<Term>> {
+        self.running.as_ref().map(|(term, _)| term)
+    }
+
+    /// Returns whether the service may create a partition map, or begin to move rows.
+    pub(crate) fn permits_new_map(&self, state: &CatalogState) -> bool {
+        if state.partition_map.is_none() {
+            return settings::mark(state, RESTORED_SHARDS) == 0;
+        }
+        let term = self.term().filter(|term| {
+            term.encoded == state.archive_settings && term.settings.follow.is_none()
+        });
+        state.archive_settings.is_empty()
+            || term.is_some_and(|term| *term.recorded_shards.lock() == Some(state.shards.len()))
+    }
+
+    pub(crate) fn is_following(&self) -> bool {
+        self.term().is_some_and(|term| term.settings.follow.is_some())
+    }
+
+    /// Returns the encoded [`ArchiveReport`], or nothing without settings.
+    pub(crate) fn report(&self) -> Bytes {
+        let encode = |term: &Arc<Term>| {
+            rpc::encode(&ArchiveReport { now: Time::now(), ..term.report.lock().clone() })
+                .unwrap_or_default()
+        };
+        self.term().map(encode).unwrap_or_default()
+    }
+
+    /// Returns the creation of a restore point, if the cluster has an archive. It yields the time.
+    pub(crate) fn create_point(
+        &self,
+        name: String,
+    ) -> Option<impl Future<Output = Result<Time, ArchiveError>> + use<>> {
+        let term = Arc::clone(self.term()?);
+        let location = term.settings.location.clone()?;
+        Some(async move {
+            Target::check_name(&name)?;
+            let cause =
+                "a content has no primary, or no snapshot in the archive; see `outrigger state -e`";
+            let point = timeout(POINT_TIMEOUT, term.cut(name))
+                .await
+                .map_err(|_| ArchiveError::NotRestorable(cause.to_owned()))?;
+            let (cluster, time) = (term.cluster, point.cut.began);
+            detached(move || {
+                Archive::open(&location)?.create_point(cluster, &point, POINT_TIMEOUT)
+            })
+            .await?;
+            Ok(time)
+        })
+    }
+}
+
+impl Term {
+    async fn run(self: Arc<Self>) {
+        let (surveys, latest) = watch::channel(Survey::default());
+        tokio::join!(self.keep_surveying(surveys), self.keep_recording(latest));
+    }
+
+    async fn keep_surveying(&self, surveys: watch::Sender<Survey>) {
+        let mut surveyor = Surveyor::new(&self.client);
+        let first = (0..START_ROUNDS).map(|_| START_INTERVAL);
+        for pause in
+            first.chain(std::iter::repeat(SURVEY_INTERVAL.min(self.settings.options.interval / 2)))
+        {
+            let is_claimed = self.recorded_shards.lock().is_some();
+            let order = Order {
+                coordinator_epoch: self.epoch,
+                settings: Some(self.settings.clone()),
+                is_claimed,
+            };
+            let survey = surveyor.ask(&self.catalog, &order).await;
+            self.report.lock().shards.clone_from(&survey.shards);
+            surveys.send_replace(survey);
+            sleep(pause).await;
+        }
+    }
+
+    async fn keep_recording(&self, mut latest: watch::Receiver<Survey>) {
+        let mut handle: Option<Archive> = None;
+        // When the open period of which map was recorded.
+        let mut open: Option<(Instant, u64)> = None;
+        while latest.changed().await.is_ok() {
+            let Survey { layout, cut, is_settled, has_archive, shards } =
+                latest.borrow_and_update().clone();
+            let Some(has_archive) = has_archive else { continue };
+            let (owner, map) = ((self.cluster, self.epoch), layout.fingerprint());
+            let is_current = is_settled
+                && open.is_some_and(|(at, of)| of == map && at.elapsed() < REFRESH_INTERVAL);
+            if let Some(location) = self.settings.location.clone().filter(|_| !is_current) {
+                let until =
+                    cut.as_ref().map(|cut| if is_settled { Time(u64::MAX) } else { cut.began });
+                let known = handle.take();
+                let record = move || {
+                    let archive = known.map_or_else(|| Archive::open(&location), Ok)?;
+                    if has_archive {
+                        archive.check_owner(owner.0).map_err(|error| match error {
+                            ArchiveError::NoArchive => ArchiveError::Vanished,
+                            error => error,
+                        })?;
+                    }
+                    archive
+                        .record_layout(owner, &layout, is_settled, cut.as_ref())
+                        .map(|()| archive)
+                };
+                let result = detached(record).await;
+                let mut report = self.report.lock();
+                Failure::record(&mut report.failure, "archiving the layout", result.as_ref().err());
+                open = (result.is_ok() && is_settled && until.is_some())
+                    .then(|| (Instant::now(), map));
+                let Ok(archive) = result else { continue };
+                (handle, report.layout_until) = (Some(archive), until.or(report.layout_until));
+            }
+            // ORDER: the archive has closed its period before rows may move to new shards.
+            *self.recorded_shards.lock() = Some(shards.len());
+        }
+    }
+
+    /// Waits for a cut, and has the primaries upload it.
+    async fn cut(&self, name: String) -> RestorePoint {
+        let order = Order { coordinator_epoch: self.epoch, settings: None, is_claimed: false };
+        let mut surveyor = Surveyor::new(&self.client);
+        loop {
+            // A first snapshot that is taken later could not restore the point.
+            let is_archived = self.report.lock().restorable_until().is_some();
+            if is_archived
+                && let Survey { layout, cut: Some(cut), .. } =
+                    surveyor.ask(&self.catalog, &order).await
+            {
+                return RestorePoint { name, layout, cut };
+            }
+            sleep(START_INTERVAL).await;
+        }
+    }
+}

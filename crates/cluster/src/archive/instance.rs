@@ -1,0 +1,194 @@
+//! The archiver and the follower of an instance, as its coordinator orders them.
+//!
+//! An instance serves even if neither can start. It ignores a deposed coordinator.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use outrigger_archive::{
+    Archive, ArchiveError, Failure, Follower, MarkCodec, Position, confirmed_position,
+};
+use outrigger_net::derive_encoding;
+use outrigger_net::rpc::{Call, Reply, Service};
+use outrigger_node::host::ReplicaHost;
+use outrigger_replica::runtime::RetainReason;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
+
+const FILE_NAME: &str = "archive.json";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Order {
+    pub(super) coordinator_epoch: u64,
+    /// `None`: they stay, and the primary uploads its log at once.
+    pub(super) settings: Option<ArchiveSettings>,
+    /// Whether the archive knows the present layout. No instance begins to write to it before.
+    pub(super) is_claimed: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Outcome {
+    /// After all commits before the order arrived. Only from a primary.
+    pub(super) position: Option<Position>,
+    pub(super) report: ShardReport,
+    /// Whether the instance writes to the URL of the order, so that an archive must exist there.
+    pub(super) has_archive: bool,
+}
+
+derive_encoding!(Order, Outcome);
+
+impl Call for Order {
+    type Response = Outcome;
+
+    const SERVICES: &'static [Service] = &[Service::Archive];
+
+    fn service(&self) -> Service {
+        Service::Archive
+    }
+}
+
+#[derive(Default)]
+struct State {
+    coordinator_epoch: u64,
+    settings: ArchiveSettings,
+    is_unsaved: bool,
+    follower: Option<Follower>,
+    /// Why they did not start.
+    follow_failure: Option<Failure>,
+    archive_failure: Option<Failure>,
+}
+
+pub(crate) struct InstanceArchive {
+    path: PathBuf,
+    host: Arc<ReplicaHost>,
+    marks: Option<MarkCodec>,
+    /// `None` once the instance stops.
+    state: Mutex<Option<State>>,
+}
+
+impl InstanceArchive {
+    /// Returns the settings of the last run in a data directory.
+    pub(crate) fn saved_settings(dir: &Path) -> ArchiveSettings {
+        super::load(&dir.join(FILE_NAME)).unwrap_or_default()
+    }
+
+    /// Durably resets the settings in the data directory of a stopped instance.
+    pub(crate) fn forget_settings(dir: &Path) -> Result<(), outrigger_node::Error> {
+        super::save(&dir.join(FILE_NAME), &ArchiveSettings::default())
+    }
+
+    pub(crate) fn start(
+        dir: &Path,
+        host: Arc<ReplicaHost>,
+        marks: Option<MarkCodec>,
+        settings: ArchiveSettings,
+    ) -> Arc<Self> {
+        let service = Self { path: dir.join(FILE_NAME), host, marks, state: Mutex::default() };
+        let mut state = State { settings, ..State::default() };
+        service.start_missing(&mut state);
+        Arc::new(Self { state: Mutex::new(Some(state)), ..service })
+    }
+
+    /// Stops following, and ignores all further orders.
+    pub(crate) fn stop(&self) {
+        let state = self.state.lock().take();
+        drop(state);
+    }
+
+    /// Answers an order in the background.
+    pub(crate) fn request(self: Arc<Self>, order: Order, reply: Reply<Order>) {
+        self.host.replica().clone().spawn(async move {
+            // ORDER: an upload that the order asks for includes this position.
+            let position = confirmed_position(self.host.replica()).await;
+            match tokio::task::spawn_blocking(move || self.obey(order)).await {
+                Ok(Some(outcome)) => reply.send(&Outcome { position, ..outcome }),
+                _ => reply.caller().hang_up(),
+            }
+        });
+    }
+
+    fn obey(&self, order: Order) -> Option<Outcome> {
+        let mut state = self.state.lock();
+        let state = state.as_mut().filter(|it| it.coordinator_epoch <= order.coordinator_epoch)?;
+        state.coordinator_epoch = order.coordinator_epoch;
+        let mut report = ShardReport::default();
+        let Some(wanted) = order.settings else {
+            let archiver = self.host.archiver();
+            archiver
+                .filter(|_| self.host.replica().status().serving_epoch.is_some())
+                .inspect(|it| it.flush());
+            return Some(Outcome::default());
+        };
+        let is_usable = order.is_claimed || wanted.location.is_none();
+        let location = if is_usable { &wanted.location } else { &state.settings.location }.clone();
+        self.set_settings(state, ArchiveSettings { location, ..wanted.clone() });
+        self.start_missing(state);
+        if state.settings.location == wanted.location {
+            report.archive.failure.clone_from(&state.archive_failure);
+            report.archive = self.host.archiver().map_or(report.archive, |it| it.status());
+        }
+        report.follow.failure.clone_from(&state.follow_failure);
+        report.follow = state.follower.as_ref().map_or(report.follow, Follower::status);
+        let has_archive = state
+            .settings
+            .location
+            .as_ref()
+            .zip(wanted.location)
+            .is_some_and(|(own, it)| own.url == it.url);
+        Some(Outcome { position: None, report, has_archive })
+    }
+
+    /// Stops what has other settings, and saves the new ones.
+    fn set_settings(&self, state: &mut State, new: ArchiveSettings) {
+        if state.settings.follow != new.follow {
+            (state.follower, state.follow_failure) = (None, None);
+        }
+        if (&state.settings.location, &state.settings.options) != (&new.location, &new.options) {
+            self.host.stop_archiver();
+            state.archive_failure = None;
+            if new.location.is_none() {
+                self.host.replica().retain_log(RetainReason::Archive, None);
+            }
+        }
+        if state.settings != new || state.is_unsaved {
+            let saved = super::save(&self.path, &new);
+            state.is_unsaved = saved
+                .inspect_err(|error| {
+                    tracing::warn!(
+                        %error,
+                        "the settings of the archive are not saved yet; check the free space of \
+                         the data directory"
+                    )
+                })
+                .is_err();
+            state.settings = new;
+        }
+    }
+
+    fn start_missing(&self, state: &mut State) {
+        let Some(store) = self.host.store() else { return };
+        let ArchiveSettings { location, options, follow, .. } = state.settings.clone();
+        if let (Some(location), None) = (location, self.host.archiver()) {
+            let archiver = Archive::open(&location)
+                .and_then(|it| self.host.start_archiver(it, options, false));
+            started(archiver, &mut state.archive_failure);
+        }
+        if let (Some(FollowSettings { location, source, mode }), None) = (follow, &state.follower) {
+            let follower = Archive::open(&location).and_then(|it| {
+                Follower::start(self.host.replica(), store, required(self.marks)?, it, source, mode)
+            });
+            state.follower = started(follower, &mut state.follow_failure);
+        }
+    }
+}
+
+pub(super) fn required(marks: Option<MarkCodec>) -> Result<MarkCodec, ArchiveError> {
+    marks.ok_or_else(|| ArchiveError::Config("this program cannot run a second site".to_owned()))
+}
+
+fn started<T>(result: Result<T, ArchiveError>, failure: &mut Option<Failure>) -> Option<T> {
+    Failure::record(failure, "opening the archive", result.as_ref().err());
+    result.ok()
+}

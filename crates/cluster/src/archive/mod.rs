@@ -1,0 +1,70 @@
+//! The archive of a cluster, its restore, and a second site.
+//!
+//! The catalog holds the settings. The coordinator passes them to every instance, and gets its
+//! status in return, so they change without a restart. An instance keeps them in a file, and
+//! archives also while no coordinator runs. The files have a checksum,
+//! because one changed digit could shorten the retention.
+//!
+//! # Layout
+//! - `settings`: the settings, and the status that administrators see
+//! - `instance`: the archiver and the follower of an instance
+//! - `coordinator`: the coordinator's tasks; `survey`: one round of questions to the instances
+//! - [`restore`]: the restore of a host's instances, before their cluster exists
+
+mod coordinator;
+mod instance;
+pub mod restore;
+mod settings;
+mod survey;
+
+use std::path::Path;
+
+use outrigger_net::rpc;
+use outrigger_node::Error;
+use outrigger_replica::slot::SlotFormat;
+use outrigger_wal::disk::{plain, private};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub(crate) use self::coordinator::ClusterArchive;
+pub(crate) use self::instance::{InstanceArchive, Order};
+pub use self::settings::{ArchiveReport, ArchiveSettings, FollowSettings, ShardReport};
+
+const FILE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", version: 1 };
+
+/// Reads a file that [`save`] wrote. Returns `None` if it is missing or corrupt.
+pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    let Ok((_, body)) = FILE_FORMAT.decode(&std::fs::read(path).ok()?.into()) else {
+        tracing::warn!(path = %path.display(), "the file is corrupt; going on without it");
+        return None;
+    };
+    rpc::decode(&body).ok()
+}
+
+/// Replaces a file atomically and durably.
+pub(crate) fn save(path: &Path, value: &impl Serialize) -> Result<(), Error> {
+    let new = path.with_extension("new");
+    private::write(&new, FILE_FORMAT.encode(0, &rpc::encode(value).unwrap_or_default()))
+        .and_then(|()| plain::replace(&new, path).map_err(std::io::Error::other))
+        .map_err(|cause| Error::file("cannot be written", path, cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saved_settings_with_any_flipped_bit_are_not_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("settings");
+        save(&path, &ArchiveSettings::default()).unwrap();
+        assert_eq!(load(&path), Some(ArchiveSettings::default()));
+        let sound = std::fs::read(&path).unwrap();
+        for at in 0..sound.len() {
+            let mut flipped = sound.clone();
+            flipped[at] ^= 1;
+            std::fs::write(&path, flipped).unwrap();
+            assert_eq!(load::<ArchiveSettings>(&path), None, "byte {at}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The restore of a host's instances, before their cluster exists.
+//!
+//! The agent runs the program of the instances once for each data directory. It keeps the job in a
+//! file, so a repeated command continues with the same plan, even if the archive has grown.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use outrigger_archive::restore::{OpenStore, stage};
+use outrigger_archive::{
+    Archive, FollowSource, Location, MarkCodec, Plan, ShardPlan, Target, Time,
+};
+use outrigger_net::derive_encoding;
+use outrigger_net::rpc::{Call, Service};
+use outrigger_node::Error;
+use outrigger_wal::ClusterId;
+use serde::{Deserialize, Serialize};
+
+/// The command of an instance's program, which `--config FILE` follows.
+pub const COMMAND: &str = "restore-content";
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The restore that an administrator has asked for.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RestoreRequest {
+    /// The archive.
+    pub from: Location,
+    /// The state.
+    pub to: Target,
+    /// Whether an earlier state is accepted, if the archive lacks this one or is corrupt.
+    pub accepts_nearest: bool,
+    /// Whether the new cluster is a second site.
+    pub follows: bool,
+}
+
+/// One host's part of a restore.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HostJob {
+    /// The request.
+    pub request: RestoreRequest,
+    /// Its plan for all hosts.
+    pub plan: Plan,
+    /// The id of the new cluster.
+    pub cluster: u128,
+    /// The `program` of the cluster file.
+    pub program: Vec<String>,
+    /// The shard and the data directory of each instance.
+    pub instances: Vec<(i32, PathBuf)>,
+}
+
+/// Asks an agent for its progress, after it has started the job if there is one.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RestoreCall(pub(crate) Option<HostJob>);
+
+derive_encoding!(RestoreCall);
+
+impl Call for RestoreCall {
+    type Response = Result<HostProgress, String>;
+
+    const SERVICES: &'static [Service] = &[Service::Restore];
+
+    fn service(&self) -> Service {
+        Service::Restore
+    }
+}
+
+/// The progress of one instance.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct Progress {
+    /// Of [`ShardPlan::bytes`].
+    pub done_bytes: u64,
+    /// `None` while it runs. An error is text for people.
+    pub outcome: Option<Result<(), String>>,
+}
+
+/// The answer of an agent.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct HostProgress {
+    /// Its last job.
+    pub job: Option<HostJob>,
+    /// In the order of the job; empty if the agent has restarted since.
+    pub instances: Vec<Progress>,
+}
+
+/// The file that tells a program what to restore.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Task {
+    from: Location,
+    plan: ShardPlan,
+    data_dir: PathBuf,
+    /// The cluster of a second site, and the time of its plan.
+    follower: Option<(u128, Time)>,
+}
+
+impl HostJob {
+    pub(crate) fn tasks(&self) -> impl Iterator<Item = Task> {
+        self.instances.iter().filter_map(|(shard, data_dir)| {
+            Some(Task {
+                from: self.request.from.clone(),
+                plan: self.plan.shards.iter().find(|plan| plan.shard == *shard)?.clone(),
+                data_dir: data_dir.clone(),
+                follower: self.request.follows.then_some((self.cluster, self.plan.time)),
+            })
+        })
+    }
+}
+
+/// Asks an agent for its progress. With a job, it first starts each instance's part that is not
+/// running.
+///
+/// # Errors
+/// The agent does not answer within `max_wait`, or refuses.
+pub async fn ask_agent(
+    agent: &crate::agent_rpc::AgentTarget,
+    job: Option<&HostJob>,
+    max_wait: Duration,
+) -> Result<HostProgress, Error> {
+    let progress = crate::agent_rpc::ask_agent(agent, &RestoreCall(job.cloned()), max_wait).await?;
+    progress.map_err(|reason| agent.error(reason))
+}
+
+/// Runs [`COMMAND`]: restores one data directory, and prints the bytes that are done.
+///
+/// # Errors
+/// The archive is corrupt or cannot be read, or the directory cannot be written.
+pub fn run(task: &Path, open: OpenStore<'_>, marks: Option<MarkCodec>) -> Result<(), Error> {
+    let unreadable = || Error::file("cannot be read", task, std::io::ErrorKind::InvalidData.into());
+    let Task { from, plan, data_dir, follower } = super::load(task).ok_or_else(unreadable)?;
+    let mut first_records = Vec::new();
+    if let Some((cluster, time)) = follower {
+        let marks = super::instance::required(marks)?;
+        first_records = FollowSource::first_records(marks, ClusterId(cluster), plan.end.lsn, time);
+    }
+    let mut printed = Instant::now();
+    stage(&Archive::open(&from)?, &plan, &data_dir, open, &first_records, &mut |bytes| {
+        if printed.elapsed() >= PROGRESS_INTERVAL {
+            printed = Instant::now();
+            drop(writeln!(std::io::stdout(), "{bytes}"));
+        }
+    })?;
+    Ok(())
+}

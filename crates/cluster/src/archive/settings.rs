@@ -1,0 +1,113 @@
+//! The settings of a cluster's archive, and its status.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_archive::{
+    ArchiveOptions, ArchiveStatus, Failure, FollowMode, FollowSource, FollowStatus, Location, Time,
+};
+use outrigger_net::rpc;
+use serde::{Deserialize, Serialize};
+
+use crate::admin::Diagnostics;
+
+/// Where a cluster writes its archive, and which one it follows.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct ArchiveSettings {
+    /// `None`: the cluster is not archived.
+    pub location: Option<Location>,
+    /// The options of its archivers.
+    pub options: ArchiveOptions,
+    /// Only at a second site.
+    pub follow: Option<FollowSettings>,
+    /// Whether the retention was ever lowered, so that an earlier archive of the cluster may hold
+    /// more history than it permits.
+    pub was_shortened: bool,
+}
+
+/// The archive that a second site follows.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FollowSettings {
+    /// The archive of the source.
+    pub location: Location,
+    /// The history in it.
+    pub source: FollowSource,
+    /// Whether the site is being promoted.
+    pub mode: FollowMode,
+}
+
+impl ArchiveSettings {
+    /// Returns the value for the catalog.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        rpc::encode(self).unwrap_or_default()
+    }
+}
+
+/// The status of one shard, from all its replicas that answer.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct ShardReport {
+    /// The shard.
+    pub shard: i32,
+    /// Its own archive.
+    pub archive: ArchiveStatus,
+    /// The archive that it follows.
+    pub follow: FollowStatus,
+}
+
+/// The status of a cluster's archive. The coordinator renews it once a second.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct ArchiveReport {
+    /// As the catalog has them.
+    pub settings: ArchiveSettings,
+    /// Since when this coordinator has these settings.
+    pub since: Time,
+    /// The coordinator's clock.
+    pub now: Time,
+    /// The time up to which the archive knows the distribution of the rows.
+    pub layout_until: Option<Time>,
+    /// The coordinator's own last error.
+    pub failure: Option<Failure>,
+    /// Empty until the instances have answered under these settings.
+    pub shards: Vec<ShardReport>,
+}
+
+impl ArchiveReport {
+    /// Returns the report of a cluster that has, or once had, an archive.
+    #[must_use]
+    pub fn of(diagnostics: &Diagnostics) -> Option<Self> {
+        rpc::decode(&diagnostics.archive).ok()
+    }
+
+    /// Returns the newest moment to which all shards can be restored.
+    #[must_use]
+    pub fn restorable_until(&self) -> Option<Time> {
+        self.shards.iter().map(|it| it.archive.restorable_until).min()?.min(self.layout_until)
+    }
+
+    /// Returns the moment up to which a second site has all commits of its source.
+    #[must_use]
+    pub fn followed_until(&self) -> Option<Time> {
+        self.shards.iter().map(|it| it.follow.complete_until).min()?
+    }
+
+    /// Returns the age of a moment, or for how long there has been none.
+    #[must_use]
+    pub fn age(&self, moment: Option<Time>) -> Duration {
+        self.now.since(moment.unwrap_or(self.since))
+    }
+
+    /// Returns the error of archiving that matters most.
+    #[must_use]
+    pub fn archive_failure(&self) -> Option<&Failure> {
+        Failure::most_relevant(
+            self.shards.iter().flat_map(|it| &it.archive.failure).chain(&self.failure),
+        )
+    }
+
+    /// Returns the error of following that matters most.
+    #[must_use]
+    pub fn follow_failure(&self) -> Option<&Failure> {
+        Failure::most_relevant(self.shards.iter().flat_map(|it| &it.follow.failure))
+    }
+}

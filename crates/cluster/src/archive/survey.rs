@@ -1,0 +1,150 @@
+//! One round of a coordinator's questions to all instances: their status, and a cut.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use outrigger_archive::{Cut, Failure, Layout, RowMap, Time};
+use outrigger_net::message::Role;
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcTarget};
+use outrigger_wal::InstanceId;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::instance::{Order, Outcome};
+use super::settings::ShardReport;
+use crate::catalog::{Catalog, CatalogState};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Errors in one report, so that it fits into a message.
+const MAX_FAILURES: usize = 64;
+
+/// The result of a round.
+#[derive(Clone, Default)]
+pub(super) struct Survey {
+    pub(super) layout: Layout,
+    /// `None` if a primary did not answer, or the partition map changed meanwhile.
+    pub(super) cut: Option<Cut>,
+    /// Whether no rows move, and no shard waits for any.
+    pub(super) is_settled: bool,
+    /// Whether an instance has written to this URL before; `None` if none answered.
+    pub(super) has_archive: Option<bool>,
+    pub(super) shards: Vec<ShardReport>,
+}
+
+pub(super) struct Surveyor {
+    client: RpcClient,
+    /// The connections to the instances that answered last time.
+    connections: BTreeMap<InstanceId, RpcConnection>,
+}
+
+impl Surveyor {
+    pub(super) fn new(client: &RpcClient) -> Self {
+        Self { client: client.clone(), connections: BTreeMap::new() }
+    }
+    pub(super) async fn ask(&mut self, catalog: &Catalog, order: &Order) -> Survey {
+        let (mut known, mut asked) = (std::mem::take(&mut self.connections), JoinSet::new());
+        let (began, mut shards) = (Time::now(), BTreeMap::new());
+        let layout = catalog.read(|state| {
+            for (shard, entry) in &state.shards {
+                shards.insert(shard.0, Vec::new());
+                for replica in entry.register.config().iter().flat_map(|config| &config.replicas) {
+                    let (instance, addresses, is_in_sync) =
+                        (replica.instance, replica.addresses.clone(), replica.in_sync);
+                    let cluster = state.cluster.unwrap_or_default();
+                    let target = RpcTarget {
+                        addresses,
+                        cluster,
+                        shard: *shard,
+                        instance,
+                        role: Role::Operator,
+                    };
+                    let request = timeout(
+                        REQUEST_TIMEOUT,
+                        exchange(
+                            self.client.clone(),
+                            known.remove(&instance),
+                            target.clone(),
+                            order.clone(),
+                        ),
+                    );
+                    // A replica that is out gets its orders, but a lost host may delay no round.
+                    if is_in_sync {
+                        asked.spawn(async move { Some((target, request.await.ok()??)) });
+                    } else {
+                        tokio::spawn(request);
+                    }
+                }
+            }
+            layout(state)
+        });
+        let (mut positions, mut failures, mut any_archive) = (BTreeMap::new(), 0, None);
+        for (target, (connection, Outcome { position, mut report, has_archive })) in
+            asked.join_all().await.into_iter().flatten()
+        {
+            let (shard, address) =
+                (target.shard.0, target.addresses.first().map_or("", String::as_str));
+            self.connections.insert(target.instance, connection);
+            any_archive = any_archive.max(Some(has_archive));
+            positions
+                .extend(position.filter(|_| layout.shards.contains(&shard)).map(|it| (shard, it)));
+            for failure in report.archive.failure.iter_mut().chain(&mut report.follow.failure) {
+                failures += 1;
+                let cause = if failures > MAX_FAILURES { "see its log" } else { &failure.cause };
+                failure.cause = format!("content {shard} at {address}: {cause}");
+            }
+            shards.entry(shard).or_default().push(report);
+        }
+        // ORDER: the map is read before and after all positions.
+        let is_cut = layout.map.is_some()
+            && positions.len() == layout.shards.len()
+            && layout == catalog.read(self::layout);
+        Survey {
+            has_archive: any_archive,
+            cut: is_cut.then(|| Cut { began, ended: Time::now(), positions }),
+            is_settled: layout.map.as_ref().is_some_and(|map| map.moves.is_none())
+                && shards.keys().eq(&layout.shards),
+            shards: shards.into_iter().map(|(shard, reports)| merge(shard, &reports)).collect(),
+            layout,
+        }
+    }
+}
+
+async fn exchange(
+    client: RpcClient,
+    known: Option<RpcConnection>,
+    target: RpcTarget,
+    order: Order,
+) -> Option<(RpcConnection, Outcome)> {
+    let connection = match known.filter(|it| !it.is_closed()) {
+        Some(connection) => connection,
+        None => client.connect(&target).await.ok()?,
+    };
+    let reply = connection.call(&order).await.ok()?;
+    Some((connection, reply))
+}
+
+fn layout(state: &CatalogState) -> Layout {
+    let map = state.partition_map.as_deref();
+    Layout {
+        shards: map.iter().flat_map(|map| &map.shards).map(|shard| shard.0).collect(),
+        map: map.map(|map| RowMap {
+            version: map.version,
+            moves: map.moves.map(|it| (it.moved, it.planned)),
+            value: map.value.to_vec(),
+        }),
+        is_key_value: state.hosts.values().all(|host| host.program.is_empty()),
+    }
+}
+
+/// Combines the reports of a shard's replicas. Each has read the manifest at another time.
+fn merge(shard: i32, reports: &[ShardReport]) -> ShardReport {
+    let archives = || reports.iter().map(|it| &it.archive);
+    let newest = archives().max_by_key(|it| (it.restorable_until, std::cmp::Reverse(it.lag_bytes)));
+    let mut archive = newest.cloned().unwrap_or_default();
+    archive.failure = Failure::most_relevant(archives().flat_map(|it| &it.failure)).cloned();
+    let follow = reports
+        .iter()
+        .map(|it| &it.follow)
+        .max_by_key(|it| (it.complete_until, it.failure.is_some()));
+    ShardReport { shard, archive, follow: follow.cloned().unwrap_or_default() }
+}

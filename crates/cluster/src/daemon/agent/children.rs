@@ -1,0 +1,605 @@
+//! The child processes of an agent.
+//!
+//! A PID file also holds the start time of the process, so that another process with the same
+//! number is not mistaken for it. Without the file, a process is found by its command line. One
+//! thread waits for each process, even if an earlier agent started it. A process that does not stop
+//! in time is killed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use outrigger_node::Error;
+use outrigger_node::ownership::{self, Removal};
+use outrigger_wal::ClusterId;
+use outrigger_wal::disk::private;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::data_dirs::{DataDirs, Specs};
+use super::{AgentEvent, instance_config, log_files, obstacles};
+use crate::agent::{ExitCause, Input, InstanceSpec};
+use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
+use crate::config::AgentConfig;
+use crate::daemon::exit_report::{self, ExitReport};
+
+/// Pause before an instance that has ended is started again: the first one, and the longest.
+const MIN_START_PAUSE: Duration = Duration::from_secs(1);
+const MAX_START_PAUSE: Duration = Duration::from_secs(60);
+/// How often a stopping agent checks whether its instances have ended.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+pub(super) struct ChildProcesses {
+    dir: PathBuf,
+    pub(super) data_dirs: DataDirs,
+    inherited: AgentConfig,
+    /// The program of instances with data; empty for this one.
+    program: Vec<String>,
+    stop_timeout: Duration,
+    /// Whether the instances are killed when the agent ends.
+    die_with_agent: bool,
+    cluster: ClusterId,
+    events: UnboundedSender<AgentEvent>,
+    running: BTreeMap<Dbid, RunningChild>,
+    /// The specifications for which the configuration files were written.
+    configured: BTreeMap<Dbid, InstanceSpec>,
+    starts: BTreeMap<Dbid, Starts>,
+    /// The instances for which a process of an earlier agent was looked for.
+    searched: BTreeSet<Dbid>,
+}
+
+/// The starts of an instance that ends by itself.
+struct Starts {
+    last: Instant,
+    pause: Duration,
+    /// When the next one is due.
+    due: Option<Instant>,
+}
+
+impl Starts {
+    /// Plans the next start, and doubles the pause after it.
+    fn plan(&mut self, now: Instant) {
+        if now.duration_since(self.last) > MAX_START_PAUSE {
+            self.pause = MIN_START_PAUSE;
+        }
+        self.due = Some(now + self.pause);
+        self.pause = MAX_START_PAUSE.min(self.pause * 2);
+    }
+}
+
+struct RunningChild {
+    pid: Pid,
+    /// When the process was told to stop.
+    stopping: Option<Instant>,
+    killed: bool,
+}
+
+/// Returns the program of instances with data: the agent's choice, the cluster's, or this one.
+pub(super) fn instance_command(
+    of_agent: &[String],
+    of_cluster: &[String],
+) -> Result<Command, Error> {
+    let (program, arguments) = match (of_agent.split_first(), of_cluster.split_first()) {
+        (Some((program, arguments)), _) => (program.into(), arguments),
+        (_, Some((program, arguments))) => {
+            crate::daemon::instance_program::check(program.as_ref(), arguments)?;
+            (program.into(), &[][..])
+        }
+        _ => (own_program(), &[][..]),
+    };
+    let mut command = Command::new(program);
+    command.args(arguments);
+    Ok(command)
+}
+
+impl ChildProcesses {
+    pub(super) fn new(
+        config: &AgentConfig,
+        die_with_agent: bool,
+        events: UnboundedSender<AgentEvent>,
+    ) -> Self {
+        Self {
+            dir: config.data_dir.clone(),
+            data_dirs: DataDirs::new(config),
+            inherited: instance_config::inherited(config),
+            program: config.program.clone(),
+            stop_timeout: Duration::from_millis(outrigger_node::settings::millis(
+                config.stop_timeout,
+            )),
+            die_with_agent,
+            cluster: ClusterId::default(),
+            events,
+            running: BTreeMap::new(),
+            configured: BTreeMap::new(),
+            starts: BTreeMap::new(),
+            searched: BTreeSet::new(),
+        }
+    }
+
+    /// Sets the cluster to which the instances belong.
+    pub(super) const fn set_cluster(&mut self, cluster: ClusterId) {
+        self.cluster = cluster;
+    }
+
+    /// Finds the instances that an earlier agent started and that still run, and watches them.
+    /// Returns their process ids. It looks for each instance only once.
+    pub(super) fn adopt_running(
+        &mut self,
+        specs: &BTreeMap<Dbid, InstanceSpec>,
+    ) -> Vec<(Dbid, u32)> {
+        let mut found = Vec::new();
+        for (dbid, spec) in specs {
+            if !self.searched.insert(*dbid) {
+                continue;
+            }
+            let Some(pid) = self.find_process(*dbid).filter(|_| !is_foreign(spec)) else {
+                continue;
+            };
+            match pidfd_open(pid, PidfdFlags::empty()) {
+                // Checked again once the handle is open: the number may have gone to another
+                // process meanwhile.
+                Ok(handle) if self.find_process(*dbid) == Some(pid) => {
+                    let (events, dbid) = (self.events.clone(), *dbid);
+                    let waiting = spawn_named(dbid, move || {
+                        let mut fds = [PollFd::new(&handle, PollFlags::IN)];
+                        while poll(&mut fds, None).is_err() {}
+                        let how = "it ended; how is unknown, because an earlier agent started it"
+                            .to_owned();
+                        let event = Input::Exited { dbid, cause: ExitCause::Unobserved, text: how };
+                        drop(events.send(AgentEvent::Agent(event)));
+                    });
+                    if waiting {
+                        self.running
+                            .insert(dbid, RunningChild { pid, stopping: None, killed: false });
+                        found.push((dbid, pid.as_raw_nonzero().get().unsigned_abs()));
+                    }
+                }
+                _ => {}
+            }
+        }
+        found
+    }
+
+    /// Rewrites the configuration files of running instances whose specification has changed. An
+    /// instance that has lost its coordinator reads the addresses there.
+    pub(super) fn configure(&mut self, specs: &BTreeMap<Dbid, InstanceSpec>) {
+        for (dbid, spec) in specs.iter().filter(|(dbid, _)| self.running.contains_key(*dbid)) {
+            if self.configured.get(dbid) == Some(spec) {
+                continue;
+            }
+            let folder = self.dir.join("instances");
+            match instance_config::write(&folder, *dbid, self.cluster, spec, &self.inherited) {
+                Ok(_) => drop(self.configured.insert(*dbid, spec.clone())),
+                Err(error) => tracing::error!(%dbid, %error, "the configuration file of an \
+                    instance cannot be written; it keeps its old configuration"),
+            }
+        }
+    }
+
+    /// Plans the next start of an instance that has ended. The pause doubles while it ends soon.
+    pub(super) fn start_later(&mut self, dbid: Dbid) {
+        let now = Instant::now();
+        let first = Starts { last: now, pause: MIN_START_PAUSE, due: None };
+        self.starts.entry(dbid).or_insert(first).plan(now);
+    }
+
+    /// Returns the time until the next start.
+    pub(super) fn next_start(&self) -> Duration {
+        let due = self.starts.values().filter_map(|starts| starts.due).min();
+        due.map_or(MAX_START_PAUSE, |due| due.saturating_duration_since(Instant::now()))
+    }
+
+    /// Returns an instance whose pause is over.
+    pub(super) fn take_due_start(&mut self) -> Option<Dbid> {
+        let now = Instant::now();
+        let due = self.starts.iter_mut().find(|(_, starts)| starts.due.is_some_and(|at| at <= now));
+        due.map(|(dbid, starts)| {
+            starts.due = None;
+            *dbid
+        })
+    }
+
+    fn log_path(&self, dbid: Dbid) -> PathBuf {
+        self.dir.join("instances").join(format!("{dbid}.log"))
+    }
+
+    /// Starts a process and returns the event that tells the agent about it.
+    pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Option<Input> {
+        if let Some(starts) = self.starts.get_mut(&dbid) {
+            (starts.last, starts.due) = (Instant::now(), None);
+        }
+        match self.try_start(dbid, spec, all) {
+            Ok(pid) => {
+                let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
+                let event = if rebuilds {
+                    Input::RebuildProgress { dbid, done_bytes: 0, total_bytes: 0 }
+                } else {
+                    Input::Started { dbid, pid }
+                };
+                Some(event)
+            }
+            Err(error) => {
+                tracing::error!(
+                    %dbid, %error,
+                    "an instance cannot be started; remove the cause, and the agent tries again"
+                );
+                Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text: error.to_string() })
+            }
+        }
+    }
+
+    fn try_start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Result<u32, Error> {
+        let data_dir = PathBuf::from(&spec.data_dir);
+        match spec.desired_state {
+            // The process itself refuses a directory without its control file.
+            DesiredState::Up => self.data_dirs.check_permitted(&data_dir)?,
+            _ => self.data_dirs.check_new(spec.instance, &data_dir, all)?,
+        }
+        let folder = self.dir.join("instances");
+        let config = instance_config::write(&folder, dbid, self.cluster, spec, &self.inherited)?;
+        self.configured.insert(dbid, spec.clone());
+        let log = log_files::open(&self.log_path(dbid));
+        let mut command = match spec.shard.0 {
+            0.. => instance_command(&self.program, &spec.program)?,
+            _ => Command::new(own_program()),
+        };
+        let program = PathBuf::from(command.get_program());
+        let failed = |cause| Error::file("cannot be started", &program, cause);
+        command.arg(match (spec.shard.0 < 0, spec.desired_state) {
+            (true, _) => "coordinator",
+            (false, DesiredState::Rebuild(_)) => "rebuild",
+            (false, _) => "instance",
+        });
+        command.arg("--config").arg(&config);
+        match spec.desired_state {
+            DesiredState::New
+                if (self.program.is_empty() && spec.program.is_empty()) || spec.shard.0 < 0 =>
+            {
+                command.env(crate::daemon::INIT_VARIABLE, "true");
+            }
+            DesiredState::New => {
+                command.arg("--init");
+            }
+            DesiredState::Rebuild(mode) => {
+                let mode = match mode {
+                    Rebuild::Differential => "differential",
+                    Rebuild::Full => "full",
+                };
+                let from = spec.source.join(",");
+                command.args(["--mode", mode, "--from", &from, "--progress", "json"]);
+                if mode == "differential" {
+                    command.arg("--repair");
+                }
+                if spec.max_rate_bytes > 0 {
+                    command.args(["--max-rate", &spec.max_rate_bytes.to_string()]);
+                }
+            }
+            _ => {}
+        }
+        exit_report::request(&mut command);
+        crate::daemon::known_addresses::pass_on(&self.dir, &mut command);
+        if self.die_with_agent {
+            command.args(["--die-with", &std::process::id().to_string()]);
+        }
+        // Ctrl-C at a terminal is for the agent, which stops the instances cleanly.
+        let mut child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(log)
+            .process_group(0)
+            .spawn()
+            .map_err(failed)?;
+        let id = child.id();
+        let out = child.stdout.take();
+        let events = self.events.clone();
+        let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
+        let waiting = spawn_named(dbid, move || {
+            if let Some(error) = obstacles::full_disk(&data_dir) {
+                tracing::warn!(
+                    %dbid, %error,
+                    "an instance starts on a full disk; free some space, because its writes wait"
+                );
+            }
+            let mut report = None;
+            if let Some(out) = out {
+                for line in BufReader::new(out).lines().map_while(Result::ok) {
+                    if let Some(event) = progress(dbid, &line).filter(|_| rebuilds) {
+                        drop(events.send(AgentEvent::Agent(event)));
+                    } else {
+                        report = ExitReport::parse(&line).or(report);
+                    }
+                }
+            }
+            if let Some(report) = &mut report
+                && let Some(cause) = obstacles::missing_inodes(&data_dir)
+            {
+                report.error = format!("{cause}: {}", report.error);
+            }
+            let mut event = exit_event(dbid, child.wait(), report);
+            if let Input::Exited { cause: cause @ ExitCause::Failed, text, .. } = &mut event
+                && let Some(obstacle) = obstacles::find(&data_dir)
+            {
+                (*cause, *text) = (ExitCause::Interrupted, obstacle.to_string());
+            }
+            drop(events.send(AgentEvent::Agent(event)));
+        });
+        let pid = i32::try_from(id).ok().and_then(Pid::from_raw);
+        let pid = pid.filter(|_| waiting).ok_or_else(|| {
+            Error::file("cannot be watched", &config, io::ErrorKind::Other.into())
+        })?;
+        if let Err(error) = self.write_pid(dbid, pid) {
+            tracing::warn!(
+                %dbid, %error,
+                "an instance runs without a PID file; check the agent's directory, or a restarted \
+                 agent cannot adopt it"
+            );
+        }
+        self.running.insert(dbid, RunningChild { pid, stopping: None, killed: false });
+        Ok(id)
+    }
+
+    /// Tells a process to stop cleanly.
+    pub(super) fn stop(&mut self, dbid: Dbid) {
+        if let Some(running) = self.running.get_mut(&dbid) {
+            running.stopping.get_or_insert_with(Instant::now);
+            signal(running.pid, Signal::TERM);
+            // A process that was suspended with SIGSTOP could not end.
+            signal(running.pid, Signal::CONT);
+        }
+    }
+
+    /// Updates the table of processes from an event for the agent.
+    pub(super) fn on_event(&mut self, event: Input) -> Input {
+        if let Input::Exited { dbid, cause, text } = &event {
+            let was_stopped = self.running.remove(dbid).is_some_and(|at| at.stopping.is_some());
+            if !was_stopped && *cause != ExitCause::Completed {
+                let log = self.log_path(*dbid);
+                tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
+            }
+            drop(fs::remove_file(self.pid_path(*dbid)));
+        }
+        event
+    }
+
+    /// Returns the time until the next process has to be killed.
+    pub(super) fn next_kill(&self) -> Duration {
+        let stopping = self.running.values().filter(|running| !running.killed);
+        let due = stopping.filter_map(|running| running.stopping);
+        let due = due.map(|since| self.stop_timeout.saturating_sub(since.elapsed())).min();
+        due.unwrap_or(Duration::from_secs(3600))
+    }
+
+    /// Kills the processes that did not stop in time.
+    pub(super) fn kill_overdue(&mut self) {
+        for (dbid, running) in &mut self.running {
+            let late = running.stopping.is_some_and(|since| since.elapsed() >= self.stop_timeout);
+            if late && !running.killed {
+                tracing::warn!(%dbid, "an instance did not stop in time; killing it");
+                running.killed = true;
+                signal(running.pid, Signal::KILL);
+            }
+        }
+    }
+
+    /// Stops all processes and waits until they have ended.
+    pub(super) async fn stop_all(&mut self, stop_timeout: u64) {
+        let all: Vec<_> = self.running.keys().copied().collect();
+        all.into_iter().for_each(|dbid| self.stop(dbid));
+        let until = Instant::now() + Duration::from_millis(stop_timeout);
+        while self.running.values().any(|running| is_alive(running.pid)) {
+            if Instant::now() >= until {
+                self.kill_overdue();
+            }
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Removes what provably belongs to an instance, and nothing else.
+    pub(super) fn remove(&self, dbid: Dbid, spec: &InstanceSpec) -> Input {
+        let dir = Path::new(&spec.data_dir);
+        let removal = match self.data_dirs.check_permitted(dir) {
+            Ok(()) => ownership::remove(dir, spec.instance),
+            Err(_) => Ok(Removal::OtherFilesRemain),
+        };
+        match removal {
+            Ok(Removal::Complete) => Input::Removed { dbid },
+            Ok(Removal::OtherFilesRemain) => {
+                tracing::warn!(
+                    %dbid, dir = %dir.display(),
+                    "the directory of a removed instance has files that are not provably its own, \
+                     or lies outside `data_roots`; they were left alone"
+                );
+                Input::Removed { dbid }
+            }
+            Err(error) => {
+                tracing::error!(
+                    %dbid, %error,
+                    "the data directory of an instance cannot be removed; it is no longer used, \
+                     so remove it by hand"
+                );
+                Input::Exited { dbid, cause: ExitCause::Failed, text: error.to_string() }
+            }
+        }
+    }
+
+    fn pid_path(&self, dbid: Dbid) -> PathBuf {
+        self.dir.join("instances").join(format!("{dbid}.pid"))
+    }
+
+    fn write_pid(&self, dbid: Dbid, pid: Pid) -> Result<(), Error> {
+        let path = self.pid_path(dbid);
+        let start_time = start_time(pid).unwrap_or_default();
+        private::write(&path, format!("{} {start_time}\n", pid.as_raw_nonzero()))
+            .map_err(|cause| Error::file("cannot be written", &path, cause))
+    }
+
+    /// Returns the process of an instance, if it runs.
+    fn find_process(&self, dbid: Dbid) -> Option<Pid> {
+        let config = self.dir.join("instances").join(format!("{dbid}.toml"));
+        self.read_pid(dbid).or_else(|| process_with_config(&config))
+    }
+
+    /// Returns the process that was started for an instance, if it still runs.
+    fn read_pid(&self, dbid: Dbid) -> Option<Pid> {
+        let text = fs::read_to_string(self.pid_path(dbid)).ok()?;
+        let (pid, recorded_start) = text.trim().split_once(' ')?;
+        let pid = pid.parse().ok().and_then(Pid::from_raw)?;
+        (start_time(pid).as_deref() == Some(recorded_start)).then_some(pid)
+    }
+}
+
+/// Returns the program of this process. If an upgrade has replaced it, this is the new one.
+fn own_program() -> PathBuf {
+    const DELETED: &str = " (deleted)";
+    let running = PathBuf::from("/proc/self/exe");
+    let Ok(path) = fs::read_link(&running) else { return running };
+    let replaced = path.to_str().and_then(|path| path.strip_suffix(DELETED)).map(PathBuf::from);
+    // Without a new program, the old one can still be started through the running process.
+    replaced.unwrap_or(path).canonicalize().unwrap_or(running)
+}
+
+/// Returns the data directories that hold no instance that could start, and why.
+pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
+    let bad = |(dbid, spec): &(Dbid, InstanceSpec)| {
+        let dir = Path::new(&spec.data_dir);
+        let why = match outrigger_replica::runtime::Replica::read_identity(dir) {
+            Ok(found) if found.instance == spec.instance => return None,
+            Ok(found) => format!("{} belongs to instance {}", dir.display(), found.instance),
+            Err(error) => format!("{}: {error}", dir.display()),
+        };
+        Some((*dbid, why))
+    };
+    specs.iter().filter_map(bad).collect()
+}
+
+/// Returns whether the data directory holds another instance, as of an earlier cluster.
+fn is_foreign(spec: &InstanceSpec) -> bool {
+    let found = outrigger_replica::runtime::Replica::read_identity(Path::new(&spec.data_dir));
+    found.is_ok_and(|found| found.instance != spec.instance)
+}
+
+fn spawn_named(dbid: Dbid, work: impl FnOnce() + Send + 'static) -> bool {
+    std::thread::Builder::new().name(format!("watch-{dbid}")).spawn(work).is_ok()
+}
+
+fn signal(pid: Pid, signal: Signal) {
+    if let Err(error) = kill_process(pid, signal) {
+        tracing::debug!(%error, "a process cannot be signalled");
+    }
+}
+
+/// Returns the process that was started with this configuration file.
+fn process_with_config(config: &Path) -> Option<Pid> {
+    let processes = fs::read_dir("/proc").ok()?.flatten();
+    let ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let found = ids.filter_map(Pid::from_raw).find(|pid| {
+        let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
+        let arguments: Vec<_> = line.split(|byte| *byte == 0).collect();
+        let config = config.as_os_str().as_encoded_bytes();
+        arguments.windows(2).any(|pair| pair == [b"--config", config])
+    });
+    found.filter(|pid| is_alive(*pid))
+}
+
+fn is_alive(pid: Pid) -> bool {
+    let state = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
+    // The state follows the name, which may contain anything. `Z` is a zombie that waits to be
+    // reaped.
+    state.is_ok_and(|stat| {
+        !stat.rsplit(')').next().unwrap_or_default().trim_start().starts_with('Z')
+    })
+}
+
+/// Returns the start time of a process in kernel ticks. With the process id it identifies the
+/// process.
+fn start_time(pid: Pid) -> Option<String> {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    let behind_name = stat.rsplit(')').next()?;
+    behind_name.split_whitespace().nth(19).map(str::to_owned)
+}
+
+/// Describes the end of a process by its exit status and its own report.
+fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitReport>) -> Input {
+    let (cause, how) = match status {
+        Ok(status) => match (status.code(), status.signal()) {
+            (Some(0), _) => (ExitCause::Completed, "it ended without an error".to_owned()),
+            (Some(130), _) => (ExitCause::Interrupted, "it was interrupted".to_owned()),
+            (Some(code), _) => (ExitCause::Failed, format!("it ended with code {code}")),
+            (None, Some(signal)) => (ExitCause::Interrupted, format!("signal {signal} ended it")),
+            (None, None) => (ExitCause::Failed, status.to_string()),
+        },
+        Err(error) => (ExitCause::Failed, format!("its exit status is not known: {error}")),
+    };
+    match report {
+        Some(report) if cause == ExitCause::Failed => {
+            Input::Exited { dbid, cause: report.cause(), text: format!("{how}: {}", report.error) }
+        }
+        // Only the process itself can find its data unfit. It may not even have been loaded.
+        None if cause == ExitCause::Failed => {
+            let text = format!("{how} and gave no reason; see instances/{dbid}.log of its agent");
+            Input::Exited { dbid, cause: ExitCause::Interrupted, text }
+        }
+        _ => Input::Exited { dbid, cause, text: how },
+    }
+}
+
+/// Parses a progress line of a rebuild.
+fn progress(dbid: Dbid, line: &str) -> Option<Input> {
+    let value: serde_json::Value = serde_json::from_str(line).ok()?;
+    let number = |key| value.get(key).and_then(serde_json::Value::as_u64);
+    let (done_bytes, total_bytes) = (number("done_bytes")?, number("total_bytes")?);
+    Some(Input::RebuildProgress { dbid, done_bytes, total_bytes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rebuild_without_a_source_is_told_from_one_that_failed() {
+        let no_source = Error::peer("h1:6000", "no base backup", "down", "");
+        let taken_port = Error::peer("h1:6000", "cannot be bound", "in use", "free it");
+        let corrupt = Error::new(outrigger_node::ErrorKind::InvalidData, "the store is corrupt");
+        for (error, expected) in [
+            (no_source, ExitCause::SourceUnavailable),
+            (taken_port, ExitCause::Interrupted),
+            (corrupt, ExitCause::Failed),
+        ] {
+            let line = serde_json::to_string(&ExitReport::of(&error)).unwrap();
+            let status = ExitStatus::from_raw(2 << 8);
+            let event = exit_event(Dbid(2), Ok(status), ExitReport::parse(&line));
+            let Input::Exited { cause, text: how, .. } = event else { panic!("{event:?}") };
+            assert_eq!(cause, expected);
+            assert!(how.ends_with(&error.to_string()), "{how}");
+        }
+    }
+
+    #[test]
+    fn the_pause_before_a_start_doubles_until_the_instance_has_run_for_a_while() {
+        let mut starts = Starts { last: Instant::now(), pause: MIN_START_PAUSE, due: None };
+        let pauses = [0, 0, 5, 0, 0, 0, 0, 0, 61, 0].map(|ran_seconds| {
+            let ended = starts.last + Duration::from_secs(ran_seconds);
+            starts.plan(ended);
+            starts.last = starts.due.unwrap();
+            (starts.last - ended).as_secs()
+        });
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60, 1, 2]);
+    }
+
+    #[test]
+    fn a_killed_process_is_no_failure_of_its_replica() {
+        let event = exit_event(Dbid(2), Ok(ExitStatus::from_raw(9)), None);
+        assert!(matches!(event, Input::Exited { cause: ExitCause::Interrupted, .. }), "{event:?}");
+    }
+
+    #[test]
+    fn a_missing_library_is_no_failure_of_the_replica() {
+        let event = exit_event(Dbid(2), Ok(ExitStatus::from_raw(127 << 8)), None);
+        assert!(matches!(event, Input::Exited { cause: ExitCause::Interrupted, .. }), "{event:?}");
+    }
+}

@@ -1,0 +1,58 @@
+//! Inspection of the control files on a host, whether the instances run or not.
+//!
+//! Nothing is locked or written.
+
+use std::path::Path;
+
+use outrigger_node::ownership;
+use outrigger_replica::control::ControlFile;
+use outrigger_replica::runtime::Replica;
+
+use crate::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
+use crate::catalog::tables::Dbid;
+
+/// Both slots may be read in the middle of a write, one after the other. That is rare, and does not
+/// happen this often in a row.
+const MAX_ATTEMPTS: usize = 5;
+
+pub(super) fn inspect(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, DataDirState)> {
+    specs.iter().map(|(dbid, spec)| (*dbid, inspect_dir(Path::new(&spec.data_dir)))).collect()
+}
+
+/// S0: returns the highest epoch of a coordinator that the agent or one of its instances has worked
+/// under. The agent's own directory may have been put back from an image.
+pub(super) fn followed_epoch(agent: &AgentState) -> u64 {
+    let data = agent.specs.values().filter(|spec| spec.shard.0 >= 0);
+    let epochs = data.map(|spec| match inspect_dir(Path::new(&spec.data_dir)) {
+        DataDirState::Replica(control) if control.identity.cluster == agent.cluster => {
+            control.coordinator_epoch
+        }
+        _ => 0,
+    });
+    epochs.fold(agent.coordinator_epoch, u64::max)
+}
+
+fn inspect_dir(dir: &Path) -> DataDirState {
+    match ownership::entries(dir).map(|entries| entries.iter().all(ownership::is_without_data)) {
+        Ok(true) => return DataDirState::Empty,
+        Ok(false) => {}
+        Err(error) => {
+            return DataDirState::Unreadable { reason: format!("{}: {error}", dir.display()) };
+        }
+    }
+    let mut why = String::new();
+    for _ in 0..MAX_ATTEMPTS {
+        match Replica::read_control(dir) {
+            Ok(control) => return DataDirState::Replica(Box::new(accepted_state(control))),
+            Err(error) => why = format!("{}: {error}", dir.display()),
+        }
+    }
+    DataDirState::Unreadable { reason: why }
+}
+
+fn accepted_state(control: ControlFile) -> ControlState {
+    let ControlFile {
+        identity, epoch, version, coordinator_epoch, durable, commit, config, ..
+    } = control;
+    ControlState { identity, epoch, version, coordinator_epoch, durable, commit, config }
+}

@@ -1,0 +1,216 @@
+//! The configuration files that an agent writes for its instances.
+//!
+//! Their contents follow from the coordinator's specification and the agent's own configuration.
+
+use std::fs;
+use std::net::{IpAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use outrigger_net::transport::{join_address, split_address};
+use outrigger_node::Error;
+use outrigger_replica::control::Identity;
+use outrigger_wal::ClusterId;
+use outrigger_wal::disk::{plain, private};
+use outrigger_wal::format::MIN_SEGMENT_BYTES;
+
+use crate::agent::InstanceSpec;
+use crate::catalog::tables::Dbid;
+use crate::config::{AgentConfig, InstanceConfig};
+use crate::placement::CATALOG;
+use crate::settings::{ClusterSettings, CoordinatorFailover, RESTORED_SHARDS, listed, number};
+
+/// Returns the agent's configuration for its instances, which may have another working directory.
+pub(super) fn inherited(config: &AgentConfig) -> AgentConfig {
+    let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
+    AgentConfig {
+        tls: config.tls.as_ref().map(absolute),
+        metrics_tls: config.metrics_tls.as_ref().map(absolute),
+        ..config.clone()
+    }
+}
+
+/// Writes the configuration file of an instance and returns its path.
+pub(super) fn write(
+    folder: &Path,
+    dbid: Dbid,
+    cluster: ClusterId,
+    spec: &InstanceSpec,
+    inherited: &AgentConfig,
+) -> Result<PathBuf, Error> {
+    let path = folder.join(format!("{dbid}.toml"));
+    let failed = |cause| Error::file("cannot be written", &path, cause);
+    let keys = toml::to_string(&instance_config(cluster, spec, inherited))
+        .map_err(|error| failed(std::io::Error::other(error)))?;
+    let text = format!("# Written by the agent at each start: changes are lost.\n{keys}");
+    // A full disk has no room for a new file.
+    if fs::read_to_string(&path).is_ok_and(|present| present == text) {
+        return Ok(path);
+    }
+    outrigger_node::data_dir::create_dir(folder)?;
+    // The file is replaced atomically, because a process that is starting may be reading it.
+    let new = folder.join(format!("{dbid}.toml.new"));
+    private::write(&new, text).map_err(failed)?;
+    plain::replace(&new, &path)
+        .map_err(|fault| failed(std::io::Error::other(fault.to_string())))?;
+    Ok(path)
+}
+
+fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig) -> InstanceConfig {
+    let ClusterSettings { coordinator_failover, coordinator_takeover, .. } = listed(&spec.settings);
+    let restored = number(&spec.settings, RESTORED_SHARDS).unwrap_or(0);
+    let InstanceSpec { shard, instance, log, .. } = *spec;
+    let segment_bytes = if shard == CATALOG { MIN_SEGMENT_BYTES } else { spec.segment_bytes };
+    InstanceConfig {
+        data_dir: spec.data_dir.clone().into(),
+        listen: listen_addresses(&spec.addresses, both_families()),
+        advertise: spec.addresses.clone(),
+        coordinators: spec.coordinators.clone(),
+        voters: spec.voters.clone(),
+        coordinator_takeover: (coordinator_failover == CoordinatorFailover::Automatic)
+            .then_some(coordinator_takeover),
+        restored_contents: u32::try_from(restored).unwrap_or(u32::MAX),
+        identity: Identity { cluster, shard, instance, log, segment_bytes },
+        settings: listed(&spec.settings),
+        store: listed(&spec.settings),
+        agent: agent.clone(),
+    }
+}
+
+/// Returns the addresses on which an instance listens.
+///
+/// With more than one address it listens on all that the host has. A network that comes up later is
+/// then served without a restart, and a missing one does not keep the instance from starting. On
+/// loopback other hosts may use the same port, so the instance listens only on its own addresses.
+fn listen_addresses(addresses: &[String], both_families: &[&str]) -> Vec<String> {
+    let mut ips = addresses.iter().map(|at| split_address(at)?.0.parse::<IpAddr>().ok());
+    let is_shared = ips.clone().flatten().any(|ip| ip.is_loopback());
+    match addresses.first().and_then(|first| split_address(first)) {
+        Some((_, port)) if addresses.len() > 1 && !is_shared => {
+            let is_ipv4 = ips.all(|ip| ip.is_some_and(|ip| ip.is_ipv4()));
+            let wildcards = if is_ipv4 { &["0.0.0.0"] } else { both_families };
+            wildcards.iter().map(|any| join_address(any, port)).collect()
+        }
+        _ => addresses.to_vec(),
+    }
+}
+
+/// Returns the wildcard addresses that together cover IPv4 and IPv6, as far as this host has them.
+fn both_families() -> &'static [&'static str] {
+    match UdpSocket::bind("[::]:0").map(rustix::net::sockopt::ipv6_v6only) {
+        Ok(Ok(false)) => &["::"],
+        Ok(Ok(true)) => &["0.0.0.0", "::"],
+        _ => &["0.0.0.0"],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tables::DesiredState;
+    use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
+
+    fn inherited() -> AgentConfig {
+        toml::from_str("data_dir = '/a'\nlisten = 'h:1'\ntls = '/etc/outrigger'").unwrap()
+    }
+
+    fn spec(shard: i32) -> InstanceSpec {
+        InstanceSpec {
+            shard: ShardId(shard),
+            instance: InstanceId(0xA),
+            log: LogId(0xB),
+            segment_bytes: 1 << 20,
+            addresses: vec!["127.0.0.2:7001".to_owned(), "127.0.1.2:7001".to_owned()],
+            data_dir: "/data/with \"quotes\"".to_owned(),
+            desired_state: DesiredState::Up,
+            run: 1,
+            coordinators: vec!["127.0.0.1:7000".to_owned(), "127.0.0.2:7000".to_owned()],
+            voters: vec![vec!["127.0.0.1:6900".to_owned(), "127.0.1.1:6900".to_owned()]],
+            source: Vec::new(),
+            max_rate_bytes: 0,
+            settings: vec![("replica_grace".to_owned(), 300)],
+            program: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_generated_instance_configuration_is_valid() -> Result<(), Box<dyn std::error::Error>> {
+        let folder = tempfile::tempdir()?;
+        let path = write(folder.path(), Dbid(2), ClusterId(0xC), &spec(3), &inherited())?;
+        let config = InstanceConfig::read(&path)?;
+        assert_eq!(config.data_dir, PathBuf::from("/data/with \"quotes\""));
+        assert_eq!(config, instance_config(ClusterId(0xC), &spec(3), &inherited()));
+        assert_eq!(config.settings.replica_grace.as_millis(), 300);
+        assert_eq!(config.advertise.len(), 2);
+        assert_eq!(config.listen, config.advertise);
+        assert_eq!(config.agent.tls, Some("/etc/outrigger".into()));
+        let identity = config.identity;
+        assert_eq!(identity.instance, InstanceId(0xA));
+        assert_eq!(identity.shard, ShardId(3));
+        Ok(())
+    }
+
+    #[test]
+    fn only_known_settings_enter_a_configuration() {
+        let text = |spec: &InstanceSpec| instance_config(ClusterId(0xC), spec, &inherited());
+        for shard in [-1, 3] {
+            let mut forged = spec(shard);
+            for name in ["plaintext = true\nretain_bytes", "metrics_port_offset"] {
+                forged.settings.push((name.to_owned(), 1));
+            }
+            assert_eq!(text(&forged), text(&spec(shard)));
+        }
+    }
+
+    /// If the file were missing for a moment, a process that was just started would find none and
+    /// end.
+    #[test]
+    fn a_configuration_can_be_read_while_it_is_rewritten() -> Result<(), Box<dyn std::error::Error>>
+    {
+        let folder = tempfile::tempdir()?;
+        let again =
+            |shard| write(folder.path(), Dbid(2), ClusterId(0xC), &spec(shard), &inherited());
+        let path = again(3)?;
+        let read = std::thread::scope(|scope| {
+            let writer = scope.spawn(|| (0..500).try_for_each(|shard| again(shard).map(drop)));
+            let mut read = Vec::new();
+            while !writer.is_finished() {
+                read.push(InstanceConfig::read(&path).map(drop));
+            }
+            writer.join().map(|written| (written, read))
+        });
+        let (written, read) = read.map_err(|_| "the writer panicked")?;
+        written?;
+        assert!(!read.is_empty());
+        read.into_iter().collect::<Result<(), _>>()?;
+        Ok(())
+    }
+
+    #[test]
+    fn an_instance_on_two_networks_listens_on_both() {
+        let at = |addresses: &[&str]| {
+            listen_addresses(
+                &addresses.iter().map(|at| (*at).to_owned()).collect::<Vec<_>>(),
+                &["::"],
+            )
+        };
+        assert_eq!(at(&["10.0.0.1:6000", "10.0.1.1:6000"]), ["0.0.0.0:6000"]);
+        assert_eq!(at(&["a:6000", "b:6000"]), ["[::]:6000"], "a name may be of either family");
+        assert_eq!(at(&["fd00:1::1:6000", "fd00:2::1:6000"]), ["[::]:6000"]);
+        assert_eq!(at(&["[fd00::1]:6000", "10.0.1.1:6000"]), ["[::]:6000"]);
+        // A single address is used as configured. On loopback other hosts may use the same port.
+        assert_eq!(at(&["10.0.0.1:6000"]), ["10.0.0.1:6000"]);
+        let both = ["127.0.0.1:6000", "127.0.1.1:6000"];
+        assert_eq!(at(&both), both);
+    }
+
+    #[test]
+    fn a_generated_coordinator_configuration_is_valid() -> Result<(), Box<dyn std::error::Error>> {
+        let folder = tempfile::tempdir()?;
+        let spec = InstanceSpec { settings: Vec::new(), ..spec(-1) };
+        let path = write(folder.path(), Dbid(1), ClusterId(0xC), &spec, &inherited())?;
+        let config = InstanceConfig::read(&path)?;
+        assert_eq!(config.voters, [["127.0.0.1:6900", "127.0.1.1:6900"]]);
+        assert_eq!(config.identity.log, LogId(0xB));
+        Ok(())
+    }
+}

@@ -1,0 +1,141 @@
+//! The files with the output of instances: two for each, of a limited size.
+//!
+//! A thread keeps the limits, because a large file takes long to copy and the agent answers votes.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+use outrigger_node::Error;
+use outrigger_wal::disk::private;
+
+use crate::catalog::tables::Dbid;
+
+/// Size at which a file is emptied. Its content goes to the second file.
+const MAX_BYTES: u64 = 64 << 20;
+/// Number of removed instances whose files stay, because they tell why the instances failed.
+const MAX_REMOVED: usize = 8;
+
+/// Opens the file for a process. If that fails, as on a full disk, it shares the agent's output.
+pub(super) fn open(path: &Path) -> Stdio {
+    private::options().append(true).open(path).map(Stdio::from).unwrap_or_else(|error| {
+        tracing::warn!(path = %path.display(), %error, "a log file cannot be opened; logging here");
+        Stdio::inherit()
+    })
+}
+
+/// The thread that limits the size and the number of the files. It ends when this is dropped.
+pub(super) struct LogLimiter(SyncSender<BTreeSet<Dbid>>);
+
+impl LogLimiter {
+    pub(super) fn start(folder: PathBuf) -> Result<Self, Error> {
+        let (requests, queue) = sync_channel(1);
+        let work = move || queue.iter().for_each(|present| limit_folder(&folder, &present));
+        match std::thread::Builder::new().name("log-files".to_owned()).spawn(work) {
+            Ok(_) => Ok(Self(requests)),
+            Err(cause) => Err(Error::system(
+                "a thread cannot be started",
+                cause,
+                "check the limits of processes and memory",
+            )),
+        }
+    }
+
+    /// Asks for a check without waiting for it. `present` has the instances that are not removed.
+    pub(super) fn request(&self, present: BTreeSet<Dbid>) {
+        // If the thread is busy, the next request does the same.
+        drop(self.0.try_send(present));
+    }
+}
+
+fn limit_folder(folder: &Path, present: &BTreeSet<Dbid>) {
+    let mut removed = Vec::new();
+    for file in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let (path, name) = (file.path(), file.file_name());
+        let dbid = name.to_str().and_then(|name| name.strip_suffix(".log")?.parse().ok());
+        let Some(dbid) = dbid.map(Dbid) else { continue };
+        if let Err(error) = limit_to(&path, MAX_BYTES) {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "old lines of a log file cannot be kept; they are dropped, so free some disk \
+                 space"
+            );
+        }
+        if !present.contains(&dbid) {
+            removed.push((file.metadata().and_then(|file| file.modified()).ok(), path));
+        }
+    }
+    removed.sort();
+    for (_, path) in removed.iter().rev().skip(MAX_REMOVED) {
+        for extension in ["toml", "log.1", "log"] {
+            drop(fs::remove_file(path.with_extension(extension)));
+        }
+    }
+}
+
+/// Empties a file that is too large. A process appends to it, so the content moves, not the file.
+fn limit_to(path: &Path, max_bytes: u64) -> io::Result<()> {
+    if !fs::metadata(path).is_ok_and(|file| file.len() > max_bytes) {
+        return Ok(());
+    }
+    // The limit matters most on a disk that has no room for the copy.
+    let copied = fs::copy(path, path.with_extension("log.1"));
+    File::options().write(true).open(path)?.set_len(0).and(copied.map(drop))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use rustix::fs::{CWD, Mode, mkfifoat};
+
+    use super::*;
+
+    #[test]
+    fn a_log_file_is_bounded_even_if_its_old_lines_cannot_be_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, older) = (dir.path().join("2.log"), dir.path().join("2.log.1"));
+        for (text, left) in [("first", ""), ("second", ""), ("3rd", "3rd")] {
+            fs::write(&path, text).unwrap();
+            limit_to(&path, 4).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), left);
+        }
+        assert_eq!(fs::read_to_string(&older).unwrap(), "second");
+        fs::remove_file(&older).unwrap();
+        fs::create_dir(&older).unwrap();
+        limit_to(&path, 2).unwrap_err();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "");
+    }
+
+    #[test]
+    fn only_the_newest_logs_of_removed_instances_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |dbid: u16, extension: &str| dir.path().join(format!("{dbid}.{extension}"));
+        for dbid in 1..=11 {
+            for extension in ["log", "log.1", "toml"] {
+                let written = UNIX_EPOCH + Duration::from_secs(100 - u64::from(dbid));
+                File::create(path(dbid, extension)).unwrap().set_modified(written).unwrap();
+            }
+        }
+        limit_folder(dir.path(), &[Dbid(11)].into());
+        for extension in ["log", "log.1", "toml"] {
+            let gone: Vec<_> = (1..=11).filter(|dbid| !path(*dbid, extension).exists()).collect();
+            assert_eq!(gone, [9, 10], "{extension}");
+        }
+    }
+
+    #[test]
+    fn the_agent_does_not_wait_for_the_copy_of_a_log_file() {
+        let dir = tempfile::tempdir().unwrap();
+        File::create(dir.path().join("2.log")).unwrap().set_len(MAX_BYTES + 1).unwrap();
+        // The copy hangs until this test reads it.
+        let older = dir.path().join("2.log.1");
+        mkfifoat(CWD, &older, Mode::RWXU).unwrap();
+        let limiter = LogLimiter::start(dir.path().to_owned()).unwrap();
+        (0..3).for_each(|_| limiter.request([Dbid(2)].into()));
+        assert!(io::copy(&mut File::open(older).unwrap(), &mut io::sink()).unwrap() > MAX_BYTES);
+    }
+}

@@ -1,0 +1,404 @@
+//! The machine of an agent: the IP addresses at which it has served, and whether it still has them.
+//!
+//! An agent that starts without them stays out of its cluster until [`super::admission`] has no
+//! objection, or an administrator says that the cluster has moved. Meanwhile it answers questions,
+//! but starts no process and does not vote.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use outrigger_net::rpc::{Encoding, RpcClient};
+use outrigger_net::transport::{Resolver, join_address, split_address};
+use outrigger_node::Error;
+use outrigger_node::process::replica_error;
+use outrigger_replica::runtime::Replica;
+use outrigger_wal::ClusterId;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+
+use super::admission::{Evidence, Witness, is_in_lost_network, objection};
+use crate::agent::AgentState;
+use crate::agent_rpc::AgentTarget;
+use crate::archive::{InstanceArchive, load, save};
+use crate::catalog::addresses::addresses_in_use;
+use crate::catalog::tables::{DesiredState, Host};
+use crate::catalog::{CatalogBackup, CatalogState};
+use crate::daemon::known_addresses;
+use crate::machine_rpc::{
+    MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
+};
+
+const FILE_NAME: &str = "machine.json";
+/// Addresses that are reserved for documentation, so that only a default route leads to them.
+const ELSEWHERE: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+/// The contents of [`FILE_NAME`].
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+struct Record {
+    /// The addresses of this host that the machine had when it last took part.
+    addresses: BTreeSet<IpAddr>,
+    /// The addresses from which it took its default routes then, as in a management network.
+    default_sources: BTreeSet<IpAddr>,
+    /// The addresses that its processes must not contact until it has all of its own again.
+    withheld: BTreeSet<String>,
+    /// Where another machine has answered as this host. This outlasts that machine's silence.
+    original: Option<String>,
+}
+
+#[derive(Clone)]
+pub(super) struct Machine {
+    client: RpcClient,
+    dir: PathBuf,
+    /// The IP addresses on which the agent listens.
+    listen: Vec<IpAddr>,
+    incarnation: u128,
+    recorded: Record,
+    stays_out: Option<String>,
+    cluster: ClusterId,
+    host: String,
+    /// The agent's catalog backup, and its rows.
+    backup: Bytes,
+    rows: CatalogState,
+}
+
+impl Machine {
+    pub(super) fn open(
+        dir: &Path,
+        listen: &[String],
+        state: &AgentState,
+        client: RpcClient,
+    ) -> Result<Self, Error> {
+        let listen = listen.iter().flat_map(|at| Resolver::system().resolve_blocking(at));
+        let backup = state.catalog_backup.body.clone();
+        Ok(Self {
+            client,
+            dir: dir.to_owned(),
+            listen: listen.flatten().map(|at| at.ip()).collect(),
+            incarnation: outrigger_node::data_dir::random()?,
+            recorded: load(&dir.join(FILE_NAME)).unwrap_or_default(),
+            stays_out: None,
+            cluster: state.cluster,
+            host: state.host.clone(),
+            rows: CatalogBackup::decode(&backup).unwrap_or_default().rows,
+            backup,
+        })
+    }
+
+    /// Returns why the machine stays out of its cluster, if it does.
+    pub(super) fn stays_out(&self) -> Option<&str> {
+        self.stays_out.as_deref()
+    }
+
+    /// Takes the result of [`Self::examine`].
+    pub(super) fn judge(&mut self, evidence: Option<&Evidence>) {
+        let original = evidence.and_then(|evidence| evidence.original.clone());
+        let objection = evidence.and_then(objection);
+        let is_unproven = objection.is_none() && evidence.is_some_and(|it| it.only_lacks_a_network);
+        let saved = self.set_record(Record { original, ..self.recorded.clone() });
+        if let Err(error) = saved.and_then(|()| self.withhold_lost_network(is_unproven)) {
+            tracing::warn!(%error, "what is known of this machine is not saved; check the disk");
+        }
+        self.set_objection(objection);
+    }
+
+    /// Keeps the processes of a machine that lacks a network away from it, because a copy looks the
+    /// same until it gets a new address there. That ends when the recorded address is back.
+    fn withhold_lost_network(&mut self, is_unproven: bool) -> Result<(), Error> {
+        let (kept, missing) = self.kept_and_missing();
+        if missing.is_empty() && !self.recorded.withheld.is_empty() {
+            known_addresses::retire(&self.dir, BTreeSet::new(), &self.recorded.withheld)?;
+            self.set_record(Record { withheld: BTreeSet::new(), ..self.recorded.clone() })?;
+        } else if is_unproven {
+            let is_lost = |address: &String| {
+                let resolved = Resolver::system().last_known(address).unwrap_or_default();
+                !resolved.is_empty()
+                    && resolved.iter().all(|at| is_in_lost_network(at.ip(), &kept, &missing))
+            };
+            let mut withheld = self.recorded.withheld.clone();
+            withheld.extend(addresses_in_use(&self.rows).into_iter().filter(is_lost));
+            // ORDER: they are recorded first, so that a crash cannot leave them retired for good.
+            self.set_record(Record { withheld: withheld.clone(), ..self.recorded.clone() })?;
+            known_addresses::retire(&self.dir, withheld, &BTreeSet::new())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the recorded addresses that the machine has, and those that it lacks.
+    fn kept_and_missing(&self) -> (Vec<IpAddr>, Vec<IpAddr>) {
+        self.recorded.addresses.iter().partition(|ip| self.has(**ip))
+    }
+
+    fn set_record(&mut self, record: Record) -> Result<(), Error> {
+        if record != self.recorded {
+            save(&self.dir.join(FILE_NAME), &record)?;
+            self.recorded = record;
+        }
+        Ok(())
+    }
+
+    fn set_objection(&mut self, objection: Option<String>) {
+        let recorded: Vec<_> = self.recorded.addresses.iter().map(IpAddr::to_string).collect();
+        let reason = objection.map(|objection| {
+            format!(
+                "this machine stays out of the cluster: host {} was at {}, and {objection}. If it \
+                 is a copy, use `outrigger start --cluster COPY.toml --new-id`; if the host has \
+                 moved, use `--readdress` instead",
+                self.host,
+                recorded.join(", ")
+            )
+        });
+        match &reason {
+            _ if reason == self.stays_out => {}
+            Some(reason) => tracing::error!("{reason}"),
+            None => tracing::info!("this machine takes part in the cluster"),
+        }
+        self.stays_out = reason;
+    }
+
+    /// Looks into why the machine lacks a recorded address; `None` if it has them all. It asks
+    /// other agents, but gives them no orders.
+    pub(super) async fn examine(self) -> Option<Evidence> {
+        let host = self.rows.hosts.get(&self.host)?;
+        let (kept, missing) = self.kept_and_missing();
+        if missing.is_empty() {
+            return None;
+        }
+        let in_catalog = resolve(host);
+        let claimed: Vec<_> = in_catalog.iter().copied().filter(|ip| self.has(*ip)).collect();
+        let is_new = |own| !kept.contains(&own) && !self.recorded.default_sources.contains(&own);
+        let has_new_route = |ip: &IpAddr| source_for(*ip).is_some_and(is_new);
+        let mut evidence = Evidence {
+            original: self.recorded.original.clone(),
+            has_catalog_address: !claimed.is_empty(),
+            is_expected_elsewhere: missing.iter().any(|ip| in_catalog.contains(ip)),
+            only_lacks_a_network: !kept.is_empty() && !missing.iter().any(has_new_route),
+            witnesses: Vec::new(),
+        };
+        if evidence.original.is_none() && (evidence.has_catalog_address || !kept.is_empty()) {
+            let sources = evidence.is_expected_elsewhere.then_some(claimed.as_slice());
+            (evidence.original, evidence.witnesses) =
+                tokio::join!(self.find_original(host, &missing), self.ask_witnesses(sources));
+        }
+        Some(evidence)
+    }
+
+    async fn find_original(&self, host: &Host, ips: &[IpAddr]) -> Option<String> {
+        let cluster = self.client.for_cluster(self.cluster);
+        let probe = |address: String| {
+            let agent = AgentTarget::of_host(&cluster, &self.host, std::slice::from_ref(&address));
+            let own = self.incarnation;
+            async move {
+                let request = MachineRequest::Describe { resolve: None };
+                let found = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?.incarnation;
+                (found != 0 && found != own).then_some(address)
+            }
+        };
+        let asked: JoinSet<_> = agent_addresses_at(host, ips).into_iter().map(probe).collect();
+        asked.join_all().await.into_iter().flatten().min()
+    }
+
+    /// Asks the other hosts about this one. With `sources`, they are asked only where this machine
+    /// reaches them from one of those addresses, and have to know them all as this host's.
+    async fn ask_witnesses(&self, sources: Option<&[IpAddr]>) -> Vec<Witness> {
+        let cluster = self.client.for_cluster(self.cluster);
+        let ask = |other: &Host| {
+            let mut addresses = other.agent_addresses.clone();
+            if let Some(sources) = sources {
+                let resolved = addresses.iter().flat_map(|at| Resolver::system().last_known(at));
+                let is_usable = |at: &SocketAddr| {
+                    at.ip().is_loopback()
+                        || source_for(at.ip()).is_some_and(|own| sources.contains(&own))
+                };
+                addresses = resolved.flatten().filter(is_usable).map(|at| at.to_string()).collect();
+            }
+            let agent = AgentTarget::of_host(&cluster, &other.name, &addresses);
+            let request = MachineRequest::Describe { resolve: Some(self.host.clone()) };
+            async move { ask_machine(&agent, &request, PROBE_TIMEOUT).await }
+        };
+        let others = self.rows.hosts.values().filter(|other| other.name != self.host);
+        let asked: JoinSet<_> = others.map(ask).collect();
+        let leads_here = |resolved: &[IpAddr]| {
+            resolved.iter().any(|ip| self.has(*ip))
+                && sources
+                    .unwrap_or_default()
+                    .iter()
+                    .all(|ip| ip.is_loopback() || resolved.contains(ip))
+        };
+        let witness = |answer: Result<MachineReport, Error>| match answer {
+            Ok(report) if report.is_copy => Witness::Copy,
+            Ok(report) if leads_here(&report.resolved) => {
+                Witness::Confirms { stays_out: report.stays_out.is_some() }
+            }
+            Ok(report) if !report.resolved.is_empty() => Witness::Denies,
+            _ => Witness::Silent,
+        };
+        asked.join_all().await.into_iter().map(witness).collect()
+    }
+
+    /// Returns the agents that answer wherever this one has known an agent.
+    pub(super) async fn neighbours(self) -> Vec<Neighbour> {
+        let recorded: Vec<_> = self.recorded.addresses.iter().copied().collect();
+        let own = self.rows.hosts.get(&self.host).map(|host| agent_addresses_at(host, &recorded));
+        let mut addresses = own.unwrap_or_default();
+        addresses.extend(self.rows.hosts.values().flat_map(|host| host.agent_addresses.clone()));
+        find_neighbours(&self.client.for_cluster(self.cluster), addresses).await
+    }
+
+    pub(super) fn report(&self, resolved_host: Option<&str>) -> MachineReport {
+        let host = resolved_host.and_then(|name| self.rows.hosts.get(name));
+        let is_claimed = self.cluster != ClusterId::default();
+        MachineReport {
+            incarnation: if is_claimed { self.incarnation } else { 0 },
+            stays_out: self.stays_out.clone(),
+            is_copy: self.recorded.original.is_some(),
+            resolved: host.map(resolve).unwrap_or_default().into_iter().collect(),
+            neighbours: Vec::new(),
+        }
+    }
+
+    /// Follows the agent's state, and records the addresses of a machine that takes part.
+    pub(super) fn update(&mut self, state: &AgentState) {
+        self.cluster = state.cluster;
+        self.host.clone_from(&state.host);
+        let saved = self.follow_backup(state).and_then(|()| self.record());
+        if let Err(error) = saved.and_then(|()| self.withhold_lost_network(false)) {
+            tracing::warn!(%error, "the addresses of this machine are not saved; check the disk");
+        }
+    }
+
+    fn follow_backup(&mut self, state: &AgentState) -> Result<(), Error> {
+        if state.catalog_backup.body == self.backup {
+            return Ok(());
+        }
+        let rows = CatalogBackup::decode(&state.catalog_backup.body).unwrap_or_default().rows;
+        let (old, new) = (addresses_in_use(&self.rows), addresses_in_use(&rows));
+        let place = |rows: &CatalogState| {
+            let host = rows.hosts.get(&self.host)?;
+            Some((host.addresses.clone(), host.agent_addresses.clone()))
+        };
+        if self.stays_out.is_some() && place(&rows) != place(&self.rows) {
+            // This agent was down during the move, and the coordinator has found it here.
+            self.relocate(old, &new)?;
+        } else {
+            // A host that is added may get an address that the cluster once had.
+            known_addresses::retire(&self.dir, BTreeSet::new(), &(&new - &old))?;
+        }
+        (self.backup, self.rows) = (state.catalog_backup.body.clone(), rows);
+        Ok(())
+    }
+
+    fn record(&mut self) -> Result<(), Error> {
+        let host = self.rows.hosts.get(&self.host).filter(|_| self.stays_out.is_none());
+        let mut ips = host.map(resolve).unwrap_or_default();
+        // Every machine has the loopback address to which Debian maps its own name.
+        if ips.iter().any(|ip| !ip.is_loopback()) {
+            ips.retain(|ip| !ip.is_loopback());
+        }
+        ips.retain(|ip| self.recorded.addresses.contains(ip) || self.has(*ip));
+        if ips.is_empty() {
+            return Ok(());
+        }
+        let mut record = Record { addresses: ips, original: None, ..self.recorded.clone() };
+        if record.addresses.iter().all(|ip| self.has(*ip)) {
+            record.default_sources = ELSEWHERE.into_iter().filter_map(source_for).collect();
+        }
+        self.set_record(record)
+    }
+
+    /// Lets the machine take part, in a cluster that has moved from `old` to `new` addresses.
+    pub(super) fn relocate(
+        &mut self,
+        mut old: BTreeSet<String>,
+        new: &BTreeSet<String>,
+    ) -> Result<(), Error> {
+        old.extend(addresses_in_use(&self.rows));
+        // ORDER: the old addresses are out of reach before any process can start.
+        known_addresses::retire(&self.dir, old, new)?;
+        self.set_record(Record::default())?;
+        self.set_objection(None);
+        Ok(())
+    }
+
+    /// Assigns the data directories of a copy to another cluster, which has no archive.
+    pub(super) fn rename_data(&self, state: &AgentState, cluster: ClusterId) -> Result<(), Error> {
+        if self.stays_out.is_none() {
+            let text = "this machine has its recorded addresses, so it is not a copy".to_owned();
+            return Err(Error::refused(text));
+        }
+        for spec in state.specs.values().filter(|it| it.desired_state != DesiredState::Removed) {
+            let dir = Path::new(&spec.data_dir);
+            // An incomplete replica keeps the old id, and so cannot start in the new cluster.
+            if !Replica::read_identity(dir).is_ok_and(|found| found.instance == spec.instance) {
+                continue;
+            }
+            Replica::set_cluster(dir, cluster).map_err(|error| replica_error(dir, error))?;
+            if spec.shard.0 < 0 {
+                save(&crate::daemon::coordinator::copied_from_path(dir), &state.cluster.0)?;
+            } else {
+                InstanceArchive::forget_settings(dir)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether this machine has an address.
+    fn has(&self, ip: IpAddr) -> bool {
+        if ip.is_loopback() {
+            // Hosts on loopback addresses share a machine, and each has what its agent listens on.
+            return self.listen.iter().any(|own| *own == ip || own.is_unspecified());
+        }
+        // With `ip_nonlocal_bind`, any address can be bound, but only an own one gets a route.
+        UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
+    }
+}
+
+/// Returns the address from which this machine would reach `ip`, if it has a route. Nothing is
+/// sent.
+fn source_for(ip: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((ip, 1)).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+}
+
+/// Returns what the addresses of a host mean here. It waits for no look-up.
+fn resolve(host: &Host) -> BTreeSet<IpAddr> {
+    let instances = host.addresses.iter().map(|name| join_address(name, 0));
+    let addresses = instances.chain(host.agent_addresses.iter().cloned());
+    addresses
+        .flat_map(|at| Resolver::system().last_known(&at))
+        .flatten()
+        .map(|at| at.ip())
+        .collect()
+}
+
+/// Returns where the agent of a host would listen if the host had these IP addresses.
+fn agent_addresses_at(host: &Host, ips: &[IpAddr]) -> BTreeSet<String> {
+    let ports = host.agent_addresses.iter().filter_map(|at| Some(split_address(at)?.1));
+    ports
+        .flat_map(|port| ips.iter().map(move |ip| SocketAddr::new(*ip, port).to_string()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_remembers_its_original_until_an_administrator_lets_it_in() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || {
+            Machine::open(dir.path(), &[], &AgentState::default(), RpcClient::new(None)).unwrap()
+        };
+        let original = Some("10.0.0.1:7070".to_owned());
+        open().judge(Some(&Evidence { original, ..Evidence::default() }));
+        assert!(open().report(None).is_copy);
+        open().relocate(BTreeSet::new(), &BTreeSet::new()).unwrap();
+        assert!(!open().report(None).is_copy);
+    }
+}

@@ -1,0 +1,395 @@
+//! The agent of a host: it runs the instances as child processes and keeps its state in a file.
+//!
+//! One task steps the agent's state machine. The network, the disk and the threads that wait for
+//! processes put events into its queue. State is durable before the state machine hears that it was
+//! saved. Instances survive an agent that is killed, and the next agent adopts them. SIGTERM and
+//! Ctrl-C stop the instances cleanly first.
+//!
+//! # Layout
+//! - `children`: the child processes
+//! - `data_dirs`: where they may keep their data
+//! - `instance_config`: their configuration files
+//! - `log_files`: their output; `obstacles`: what keeps them from using sound data
+//! - `network_survey`: the network as this host sees it
+//! - `inspection`: reads their control files
+//! - `listener`: the connections to the agent
+//! - `machine`: whether this machine is the recorded one; `admission`: the decision about that
+//! - `restores`: the processes that restore data directories from an archive
+//! - `voter`: its vote
+
+mod admission;
+mod children;
+mod data_dirs;
+mod inspection;
+mod instance_config;
+mod listener;
+mod log_files;
+mod machine;
+mod network_survey;
+mod obstacles;
+mod restores;
+mod voter;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use outrigger_net::rpc::{Encoding, Reply, RpcClient};
+use outrigger_node::identity::{self, Certificates, ProcessKind};
+use outrigger_node::{Error, data_dir};
+use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, FileSlots};
+use outrigger_replica::config::voters::{Acceptor, VoterRequest};
+use outrigger_wal::disk::lock::DirLock;
+use outrigger_wal::{ClusterId, InstanceId};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use self::children::ChildProcesses;
+use self::listener::AgentListener;
+use self::log_files::LogLimiter;
+use self::machine::Machine;
+use self::voter::AgentVoter;
+use crate::agent::{Action, Agent, AgentRequest, AgentResponse, AgentState, ExitCause, Input};
+use crate::catalog::tables::DesiredState;
+use crate::config::AgentConfig;
+use crate::daemon::known_addresses::KnownAddresses;
+use crate::daemon::monitoring::report_agent;
+use crate::daemon::signals::{Signals, Stop};
+use crate::machine_rpc::{MachineReport, MachineRequest};
+use crate::service::application::OnListening;
+
+/// A watch request is answered after this time even if nothing has changed.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) enum AgentEvent {
+    Agent(Input),
+    /// The other voters that answered after the start.
+    OtherVoters(Vec<Acceptor>),
+    /// A request about the machine, and where its answer goes.
+    Machine(MachineRequest, Reply<MachineRequest>),
+    Vote(VoterRequest, Reply<VoterRequest>),
+    /// The machine was examined again.
+    Examined(Option<admission::Evidence>),
+}
+
+/// Runs an agent until it is told to stop. With `die_with_agent` its instances are killed when it
+/// ends, however it ends.
+///
+/// # Errors
+/// The agent could not start, or it failed.
+pub fn run(
+    config: &AgentConfig,
+    die_with_agent: bool,
+    on_listening: OnListening,
+) -> Result<Stop, Error> {
+    let runtime = outrigger_node::process::runtime()?;
+    let _within = runtime.enter();
+    let mut signals = Signals::new()?;
+    let dir = &config.data_dir;
+    let mut addresses = KnownAddresses::load(dir);
+    identity::check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
+    let certificates = Certificates::load(config.tls.as_deref(), ProcessKind::Agent)?;
+    data_dir::create_dir(dir)?;
+    let _lock = DirLock::acquire(dir)?;
+    outrigger_node::release::check(dir)?;
+    outrigger_node::release::record(dir);
+    let advice = "move these two files away; the coordinator then sends its orders again";
+    let failed = |error| Error::slots(dir, error, advice);
+    let slots = Box::new(FileSlots::new(dir, "agent"));
+    let (memory_file, body) = DualSlotFile::open(slots, FileKind::Agent).map_err(failed)?;
+    let mut memory = match body {
+        None => AgentState::default(),
+        Some(body) => AgentState::decode(&body).map_err(|cause| {
+            failed(outrigger_replica::config::Error::Malformed {
+                place: memory_file.location(),
+                cause,
+            })
+        })?,
+    };
+    let (events, queue) = unbounded_channel();
+    let children = ChildProcesses::new(config, die_with_agent, events.clone());
+    if memory == AgentState::default() {
+        tracing::info!("a new agent, in no cluster yet; `outrigger init` creates one");
+    }
+    let voter = AgentVoter::open(dir);
+    let machine = Machine::open(dir, &config.listen, &memory, certificates.client())?;
+    memory.coordinator_epoch = inspection::followed_epoch(&memory);
+    let agent = Agent::new(memory);
+    let logs = LogLimiter::start(dir.join("instances"))?;
+    let mut agent_loop = AgentLoop {
+        client: certificates.client(),
+        agent,
+        memory_file,
+        children,
+        logs,
+        listener: None,
+        voter,
+        machine,
+        events: events.clone(),
+    };
+    runtime.block_on(async {
+        let evidence = agent_loop.machine.clone().examine().await;
+        agent_loop.machine.judge(evidence.as_ref());
+        let listener =
+            AgentListener::open(config, agent_loop.agent.state(), &certificates, events).await?;
+        on_listening(listener.local_addr());
+        agent_loop.listener = Some(listener);
+        agent_loop.start()?;
+        let stop = agent_loop.run(queue, &mut signals, &mut addresses).await?;
+        let Some(stop) = stop else {
+            tracing::info!("SIGHUP: the agent ends, and its instances keep running");
+            return Ok(Stop::Terminated);
+        };
+        agent_loop.children.stop_all(outrigger_node::settings::millis(config.stop_timeout)).await;
+        Ok(stop)
+    })
+}
+
+struct AgentLoop {
+    client: RpcClient,
+    agent: Agent,
+    memory_file: DualSlotFile,
+    children: ChildProcesses,
+    logs: LogLimiter,
+    listener: Option<AgentListener>,
+    voter: AgentVoter,
+    machine: Machine,
+    events: UnboundedSender<AgentEvent>,
+}
+
+impl AgentLoop {
+    fn start(&mut self) -> Result<(), Error> {
+        let memory = self.agent.state();
+        self.children.set_cluster(memory.cluster);
+        let found = self.children.adopt_running(&memory.specs);
+        for (dbid, _) in &found {
+            let dir = memory.specs.get(dbid).map(|spec| Path::new(&spec.data_dir));
+            if let Some(Err(error)) = dir.map(|dir| self.children.data_dirs.check_permitted(dir)) {
+                tracing::warn!(%dbid, %error, "an instance runs on; it will not be started again");
+            }
+        }
+        let mut out = Vec::new();
+        self.agent.start(&found, &mut out);
+        match self.machine.stays_out() {
+            Some(_) => self.examine_later(),
+            None => self.voter.ask_others(&self.client, self.events.clone()),
+        }
+        self.perform(out)
+    }
+
+    /// Returns the signal that stops the instances, too; `None` after SIGHUP.
+    async fn run(
+        &mut self,
+        mut queue: UnboundedReceiver<AgentEvent>,
+        signals: &mut Signals,
+        addresses: &mut KnownAddresses,
+    ) -> Result<Option<Stop>, Error> {
+        // Without a handler, the signal would be ignored under `nohup` and in a container.
+        let mut hangup = signal(SignalKind::hangup()).ok();
+        let mut last_watch = Instant::now();
+        let mut stays_out = self.machine.stays_out().is_some();
+        let restarts = metrics::counter!("outrigger_agent_restarts_total");
+        loop {
+            let wait = WATCH_INTERVAL.saturating_sub(last_watch.elapsed());
+            let wait = wait.min(self.children.next_kill()).min(self.children.next_start());
+            let mut out = Vec::new();
+            tokio::select! {
+                biased;
+                stop = signals.next() => return Ok(Some(stop)),
+                Some(()) = async { hangup.as_mut()?.recv().await } => return Ok(None),
+                heard = queue.recv() => match heard {
+                    Some(AgentEvent::Agent(Input::Request { op, request }))
+                        if AgentVoter::handles(&request) => out.push(self.ask_voter(op, &request)),
+                    Some(AgentEvent::Vote(request, reply)) => self.vote(request, reply),
+                    Some(AgentEvent::Agent(Input::Request {
+                        op,
+                        request: AgentRequest::CheckNewDirs { dirs },
+                    })) => out.push(Action::Respond { op, response: self.check_new_dirs(&dirs) }),
+                    Some(AgentEvent::OtherVoters(others)) => {
+                        for (request, reply) in self.voter.catch_up(&others) {
+                            self.vote(request, reply);
+                        }
+                    }
+                    Some(AgentEvent::Machine(request, answer)) => self.ask_machine(request, answer),
+                    // An administrator may have moved the machine during the examination.
+                    Some(AgentEvent::Examined(_)) if self.machine.stays_out().is_none() => {}
+                    Some(AgentEvent::Examined(evidence)) => {
+                        self.machine.judge(evidence.as_ref());
+                        if self.machine.stays_out().is_some() {
+                            self.examine_later();
+                        }
+                    }
+                    Some(AgentEvent::Agent(event)) => {
+                        let event = self.children.on_event(event);
+                        self.agent.step(event, &mut out);
+                    }
+                    None => return Ok(Some(Stop::Terminated)),
+                },
+                () = tokio::time::sleep(wait) => {}
+            }
+            self.children.kill_overdue();
+            while let Some(dbid) = self.children.take_due_start() {
+                restarts.increment(1);
+                self.agent.step(Input::StartAgain { dbid }, &mut out);
+            }
+            if last_watch.elapsed() >= WATCH_INTERVAL {
+                last_watch = Instant::now();
+                self.limit_logs();
+                addresses.update(self.agent.state());
+                self.machine.update(self.agent.state());
+                report_agent(&self.agent);
+                self.agent.notify_all_watchers(&mut out);
+            }
+            self.perform(out)?;
+            if stays_out && self.machine.stays_out().is_none() {
+                stays_out = false;
+                self.take_part()?;
+            }
+        }
+    }
+
+    fn examine_later(&self) {
+        let (machine, events) = (self.machine.clone(), self.events.clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            // If the queue is closed, the process is ending.
+            drop(events.send(AgentEvent::Examined(machine.examine().await)));
+        });
+    }
+
+    /// Does what the agent has left undone while its machine stayed out.
+    fn take_part(&mut self) -> Result<(), Error> {
+        self.voter.ask_others(&self.client, self.events.clone());
+        let mut out = Vec::new();
+        for dbid in self.agent.state().specs.keys().copied().collect::<Vec<_>>() {
+            self.agent.step(Input::StartAgain { dbid }, &mut out);
+        }
+        self.perform(out)
+    }
+
+    fn ask_machine(&mut self, request: MachineRequest, answer: Reply<MachineRequest>) {
+        let (done, resolve) = match request {
+            MachineRequest::Describe { resolve } => (Ok(()), resolve),
+            MachineRequest::Probe => {
+                let machine = self.machine.clone();
+                tokio::spawn(async move {
+                    let report = machine.report(None);
+                    answer.send(&Ok(MachineReport {
+                        neighbours: machine.neighbours().await,
+                        ..report
+                    }))
+                });
+                return;
+            }
+            MachineRequest::Move { old, new } => (self.machine.relocate(old, &new), None),
+            MachineRequest::NewId { cluster } => (self.set_cluster(ClusterId(cluster)), None),
+        };
+        let report = done.map(|()| self.machine.report(resolve.as_deref()));
+        answer.send(&report.map_err(|error| error.to_string()));
+    }
+
+    /// Assigns everything on a copied machine to another cluster.
+    fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), Error> {
+        self.machine.rename_data(self.agent.state(), cluster)?;
+        let dir = self.memory_file.location();
+        self.voter.set_cluster(cluster).map_err(|error| Error::at(dir, error))?;
+        // ORDER: the agent's own state is saved last, because it shows that the rest is done.
+        self.save(&AgentState { cluster, ..self.agent.state().clone() })?;
+        self.agent.set_cluster(cluster);
+        Ok(())
+    }
+
+    fn perform(&mut self, actions: Vec<Action>) -> Result<(), Error> {
+        let mut waiting = std::collections::VecDeque::from(actions);
+        while let Some(action) = waiting.pop_front() {
+            let mut more = Vec::new();
+            match action {
+                Action::Save { number, state: memory } => {
+                    self.save(&memory)?;
+                    // An agent that has lost its state learns only now which processes it has.
+                    // ORDER: they are adopted before `Saved` lets the agent start a second one.
+                    for (dbid, pid) in self.children.adopt_running(&memory.specs) {
+                        self.agent.step(Input::Started { dbid, pid }, &mut more);
+                    }
+                    self.children.configure(&memory.specs);
+                    self.agent.step(Input::Saved { number }, &mut more);
+                }
+                Action::Start { dbid, spec: order } => {
+                    let event = match self.machine.stays_out().map(str::to_owned) {
+                        Some(text) => {
+                            Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text })
+                        }
+                        None => self.children.start(dbid, &order, &self.agent.state().specs),
+                    };
+                    if let Some(event) = event {
+                        self.agent.step(event, &mut more);
+                    }
+                }
+                Action::StartAgain { dbid } => self.children.start_later(dbid),
+                Action::Stop { dbid } => self.children.stop(dbid),
+                Action::Remove { dbid, spec: order } => {
+                    let event = self.children.remove(dbid, &order);
+                    self.agent.step(event, &mut more);
+                }
+                Action::CheckDataDirs { op, specs: orders } => {
+                    let bad = children::check(&orders);
+                    self.agent.step(Input::DataDirsChecked { op, unusable: bad }, &mut more);
+                }
+                Action::InspectDataDirs { op, specs: orders } => {
+                    let data = inspection::inspect(&orders);
+                    self.agent.step(Input::DataDirsInspected { op, data }, &mut more);
+                }
+                Action::Respond { op, response } => {
+                    if let Some(listener) = &self.listener {
+                        listener.respond(op, &response);
+                    }
+                }
+            }
+            waiting.extend(more);
+        }
+        Ok(())
+    }
+
+    fn check_new_dirs(&self, dirs: &[(InstanceId, String)]) -> AgentResponse {
+        match self.children.data_dirs.check_all_new(dirs, &self.agent.state().specs) {
+            Ok(()) => AgentResponse::Accepted { number: 0 },
+            Err(error) => AgentResponse::Denied(error.to_string().into()),
+        }
+    }
+
+    fn ask_voter(&mut self, op: u64, request: &AgentRequest) -> Action {
+        let response =
+            match self.machine.stays_out().filter(|_| *request != AgentRequest::ReadVoter) {
+                Some(reason) => AgentResponse::Denied(reason.into()),
+                None => self.voter.handle(request, self.agent.state()),
+            };
+        Action::Respond { op, response }
+    }
+
+    fn vote(&mut self, request: VoterRequest, reply: Reply<VoterRequest>) {
+        match self.machine.stays_out() {
+            Some(reason) => reply.send(&Err(reason.into())),
+            None => self.voter.answer(request, reply, self.agent.state()),
+        }
+    }
+
+    fn save(&mut self, memory: &AgentState) -> Result<(), Error> {
+        let place = self.memory_file.location();
+        let failed = |error| Error::at(place.clone(), error);
+        let body = memory.encode().map_err(|cause| {
+            failed(outrigger_replica::config::Error::Malformed { place: place.clone(), cause })
+        })?;
+        self.children.set_cluster(memory.cluster);
+        self.memory_file.save(&body).map_err(failed)?;
+        self.machine.update(memory);
+        if let Some(listener) = &self.listener {
+            listener.set_names(memory);
+        }
+        Ok(())
+    }
+
+    fn limit_logs(&self) {
+        let specs = self.agent.state().specs.iter();
+        let present = specs.filter(|(_, spec)| spec.desired_state != DesiredState::Removed);
+        self.logs.request(present.map(|(dbid, _)| *dbid).collect());
+    }
+}

@@ -1,0 +1,77 @@
+//! What keeps an instance from using its data directory, although the data may be sound.
+//!
+//! A failure with such a cause is no reason to replace the data.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use outrigger_node::Error;
+use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
+
+/// A disk with less room counts as full.
+const MIN_FREE_BYTES: u64 = 1 << 20;
+
+/// Returns what an administrator has to correct, if anything.
+pub(super) fn find(dir: &Path) -> Option<Error> {
+    // Other entries, such as `lost+found`, need not belong to the instance.
+    let parts = ["control-0", "control-1", "wal", "store"].map(|part| dir.join(part));
+    inaccessible(dir)
+        .or_else(|| parts.iter().find_map(|part| search(part)))
+        .or_else(|| full_disk(dir))
+}
+
+/// Returns an error that says so if the disk of a directory is full.
+pub(super) fn full_disk(dir: &Path) -> Option<Error> {
+    let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
+    let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES;
+    let what = is_full.then_some("its disk is full").or_else(|| missing_inodes(dir))?;
+    Some(Error::file(what, dir, ErrorKind::StorageFull.into()))
+}
+
+/// Says so if the disk of a directory has no free inodes. A process sees only a full disk then.
+pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
+    let disk = statvfs(dir).ok()?;
+    (disk.f_files > 0 && disk.f_favail == 0).then_some("its disk has no inodes left (`df -i`)")
+}
+
+fn search(path: &Path) -> Option<Error> {
+    inaccessible(path).or_else(|| path.read_dir().ok()?.flatten().find_map(|it| search(&it.path())))
+}
+
+fn inaccessible(path: &Path) -> Option<Error> {
+    let access = Access::READ_OK | Access::WRITE_OK;
+    let cause = io::Error::from(accessat(CWD, path, access, AtFlags::empty()).err()?);
+    matches!(
+        cause.kind(),
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::NotADirectory
+    )
+    .then(|| Error::file("cannot be used", path, cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    use rustix::process::{Uid, geteuid};
+
+    use super::*;
+
+    #[test]
+    fn an_unreadable_file_is_an_obstacle_and_a_missing_one_is_not() {
+        let check = || {
+            // Root may read everything.
+            if geteuid().is_root() {
+                rustix::thread::set_thread_uid(Uid::from_raw(65_534)).unwrap();
+            }
+            let dir = tempfile::tempdir_in("/tmp").unwrap();
+            let file = dir.path().join("store/table");
+            fs::create_dir(dir.path().join("store")).unwrap();
+            fs::write(&file, "rows").unwrap();
+            assert!(find(dir.path()).is_none());
+            fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
+            assert!(find(dir.path()).unwrap().to_string().starts_with(file.to_str().unwrap()));
+        };
+        std::thread::spawn(check).join().unwrap();
+    }
+}

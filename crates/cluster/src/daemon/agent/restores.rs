@@ -1,0 +1,125 @@
+//! The processes that restore the data directories of a host.
+//!
+//! They end with the agent. A new job ends those of the old one first.
+
+use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+
+use outrigger_node::Error;
+use parking_lot::Mutex;
+
+use super::children::instance_command;
+use super::data_dirs::DataDirs;
+use crate::archive::restore::{COMMAND, HostJob, HostProgress, Progress, Task};
+use crate::archive::{load, save};
+use crate::config::AgentConfig;
+use crate::daemon::exit_report::{self, ExitReport};
+
+#[derive(Default)]
+struct Process {
+    child: Option<Child>,
+    progress: Progress,
+}
+
+pub(super) struct Restores {
+    dir: PathBuf,
+    data_dirs: DataDirs,
+    program: Vec<String>,
+    processes: Vec<Arc<Mutex<Process>>>,
+}
+
+impl Restores {
+    pub(super) fn new(config: &AgentConfig) -> Self {
+        Self {
+            dir: config.data_dir.join("restore"),
+            data_dirs: DataDirs::new(config),
+            program: config.program.clone(),
+            processes: Vec::new(),
+        }
+    }
+
+    pub(super) fn answer(&mut self, job: Option<HostJob>) -> Result<HostProgress, Error> {
+        let path = self.dir.join("job.json");
+        if let Some(job) = job {
+            for (_, dir) in &job.instances {
+                self.data_dirs.check_permitted(dir)?;
+                self.data_dirs.check_separate(dir)?;
+            }
+            if load(&path).as_ref() != Some(&job) {
+                self.processes.drain(..).for_each(|process| cancel(&mut process.lock()));
+                outrigger_node::data_dir::create_dir(&self.dir)?;
+                save(&path, &job)?;
+            }
+            // One that has succeeded runs again, because its directory may be gone.
+            let old = std::mem::take(&mut self.processes);
+            for (number, task) in job.tasks().enumerate() {
+                let running =
+                    old.get(number).filter(|it| it.lock().progress.outcome.is_none()).cloned();
+                let process = running.map_or_else(|| self.start(&job, number, &task), Ok)?;
+                self.processes.push(process);
+            }
+        }
+        Ok(HostProgress {
+            job: load(&path),
+            instances: self.processes.iter().map(|it| it.lock().progress.clone()).collect(),
+        })
+    }
+
+    fn start(
+        &self,
+        job: &HostJob,
+        number: usize,
+        task: &Task,
+    ) -> Result<Arc<Mutex<Process>>, Error> {
+        let path = self.dir.join(format!("{number}.json"));
+        save(&path, task)?;
+        let mut command = instance_command(&self.program, &job.program)?;
+        command
+            .args([COMMAND, "--config"])
+            .arg(&path)
+            .args(["--die-with", &std::process::id().to_string()]);
+        exit_report::request(command.stdin(Stdio::null()).stdout(Stdio::piped()));
+        let process = Arc::<Mutex<Process>>::default();
+        let watched = Arc::clone(&process);
+        // The process dies with the thread that has started it.
+        let thread = std::thread::Builder::new().name("restore".to_owned()).spawn(move || {
+            let outcome = run(command, &watched);
+            watched.lock().progress.outcome = Some(outcome);
+        });
+        thread.map(|_| process).map_err(|cause| Error::file("cannot be started", &path, cause))
+    }
+}
+
+fn cancel(process: &mut Process) {
+    process.progress.outcome = Some(Err("another restore has replaced this one".to_owned()));
+    if let Some(mut child) = process.child.take() {
+        // It may have ended by itself.
+        drop(child.kill().and_then(|()| child.wait()));
+    }
+}
+
+fn run(mut command: Command, process: &Mutex<Process>) -> Result<(), String> {
+    let output = {
+        let mut process = process.lock();
+        process.progress.outcome.clone().transpose()?;
+        let child = command.spawn().map_err(|cause| {
+            format!("{} cannot be started: {cause}", command.get_program().display())
+        })?;
+        process.child.insert(child).stdout.take()
+    };
+    let mut report = None;
+    for line in output.into_iter().flat_map(|it| BufReader::new(it).lines().map_while(Result::ok)) {
+        match line.parse() {
+            Ok(bytes) => process.lock().progress.done_bytes = bytes,
+            Err(_) => report = ExitReport::parse(&line).or(report),
+        }
+    }
+    let child = process.lock().child.take();
+    match (child.ok_or("it was cancelled")?.wait().map_err(|cause| cause.to_string())?, report) {
+        (status, None) if status.success() => Ok(()),
+        (status, None) => Err(format!("its process has ended with {status}")),
+        (_, Some(report)) => Err(report.error),
+    }
+}

@@ -1,0 +1,160 @@
+//! The voter of an agent.
+//!
+//! An agent cannot tell whether it was put back from an image. So at each start it asks the other
+//! voters, and adopts what they hold. Requests for its vote wait until then.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_net::rpc::{Encoding, Reply, RpcClient};
+use outrigger_node::voter_host::VoterHost;
+use outrigger_replica::config::Error;
+use outrigger_replica::config::dual_slot_file::FileSlots;
+use outrigger_replica::config::voters::{
+    Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest,
+};
+use outrigger_replica::rules::Rules;
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::AgentEvent;
+use crate::agent::{AgentRequest, AgentResponse, AgentState, is_plausible_epoch};
+use crate::agent_rpc::read_voters;
+
+/// How long the other voters are waited for. A host that is down must not stop the rest.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) type PendingVote = (VoterRequest, Reply<VoterRequest>);
+
+pub(super) struct AgentVoter {
+    dir: PathBuf,
+    voter: Option<VoterHost>,
+    /// The requests for a vote, while the other voters are asked.
+    waiting: Option<Vec<PendingVote>>,
+}
+
+impl AgentVoter {
+    /// Opens the voter, if there is one. It votes only after [`Self::ask_others`].
+    pub(super) fn open(dir: &Path) -> Self {
+        let file = VoterFile::open(Box::new(FileSlots::new(dir, "voter")), Rules::all());
+        match &file {
+            Ok(_) => {}
+            Err(Error::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
+            Err(error) => tracing::error!(%error, "this agent cannot vote; it gets a new vote \
+                                                   once these files are removed"),
+        }
+        let waiting = file.is_ok().then(Vec::new);
+        Self { dir: dir.to_owned(), voter: file.ok().map(VoterHost::new), waiting }
+    }
+
+    /// Asks the other voters what they hold. [`AgentEvent::OtherVoters`] follows.
+    pub(super) fn ask_others(&self, client: &RpcClient, events: UnboundedSender<AgentEvent>) {
+        let Some(own) = self.voter.as_ref().map(VoterHost::acceptor) else { return };
+        let (cluster, others) =
+            (client.for_cluster(own.cluster()), own.other_voters().map(Vec::from).collect());
+        tokio::spawn(async move {
+            let others = read_voters(&cluster, others, CATCH_UP_TIMEOUT).await;
+            let others = others.into_iter().map(|(voter, _)| voter).collect();
+            // If the queue is closed, the process is ending.
+            drop(events.send(AgentEvent::OtherVoters(others)));
+        });
+    }
+
+    /// Durably assigns the voter of a copied machine to another cluster.
+    pub(super) fn set_cluster(&mut self, cluster: outrigger_wal::ClusterId) -> Result<(), Error> {
+        if self.voter.is_some() {
+            let slots = Box::new(FileSlots::new(&self.dir, "voter"));
+            let mut file = VoterFile::open(slots, Rules::all())?;
+            file.set_cluster(cluster)?;
+            self.voter = Some(VoterHost::new(file));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a request is for the voter.
+    pub(super) const fn handles(request: &AgentRequest) -> bool {
+        matches!(request, AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter)
+    }
+
+    /// Adopts what the other voters hold. Returns the requests that have waited.
+    pub(super) fn catch_up(&mut self, others: &[Acceptor]) -> Vec<PendingVote> {
+        match self.voter.as_mut().map(|voter| voter.catch_up(others)) {
+            Some(Ok(true)) => tracing::warn!(
+                "this agent was away or was put back from an image; its vote has adopted what \
+                 the other voters hold"
+            ),
+            Some(Err(error)) => log_failure(&error),
+            _ => tracing::info!(answered = others.len(), "asked the other voters; nothing is new"),
+        }
+        self.waiting.take().unwrap_or_default()
+    }
+
+    /// Creates or reads the voter. Its state is durable when this returns.
+    pub(super) fn handle(&mut self, request: &AgentRequest, agent: &AgentState) -> AgentResponse {
+        let response = match request {
+            AgentRequest::CreateVoter { body } => self.create(body, agent),
+            _ => self.read(),
+        };
+        response.unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
+    }
+
+    /// Answers a candidate, unless it must wait. The voter's state is durable before the answer.
+    pub(super) fn answer(
+        &mut self,
+        request: VoterRequest,
+        reply: Reply<VoterRequest>,
+        agent: &AgentState,
+    ) {
+        match &mut self.waiting {
+            Some(waiting) => waiting.push((request, reply)),
+            None => {
+                reply.send(&self.vote(&request, agent).map_err(|error| error.to_string().into()))
+            }
+        }
+    }
+
+    fn vote(
+        &mut self,
+        request: &VoterRequest,
+        agent: &AgentState,
+    ) -> Result<VoterReply, Box<dyn std::error::Error>> {
+        let voter = self.voter.as_mut().ok_or("this agent has no vote")?;
+        let claimed = match &request.request {
+            PaxosRequest::Prepare { epoch } => epoch.number,
+            PaxosRequest::Accept { value } => value.config.epoch.number,
+            _ => 0,
+        };
+        let promised = voter.acceptor().promised().number;
+        if !is_plausible_epoch(promised, claimed) {
+            let text = format!("no elections lead from epoch {promised} to epoch {claimed}");
+            return Err(text.into());
+        }
+        let mut reply = voter.handle(request).inspect_err(log_failure)?;
+        reply.missed_epoch = voter.acceptor().missed_epoch(agent.coordinator_epoch);
+        Ok(reply)
+    }
+
+    fn create(&mut self, body: &Bytes, agent: &AgentState) -> Response {
+        let acceptor = Acceptor::decode(body)?;
+        if acceptor.cluster() != agent.cluster {
+            return Err("this agent gets no vote of a cluster that has not claimed it".into());
+        }
+        if self.voter.is_none() {
+            let slots = Box::new(FileSlots::new(&self.dir, "voter"));
+            self.voter = Some(VoterHost::new(VoterFile::create(slots, acceptor, Rules::all())?));
+        }
+        Ok(AgentResponse::Accepted { number: 0 })
+    }
+
+    fn read(&self) -> Response {
+        let voter = self.voter.as_ref().filter(|voter| !voter.has_failed());
+        let body = voter.map(|voter| voter.acceptor().encode()).transpose()?;
+        Ok(AgentResponse::Voted { body: body.unwrap_or_default() })
+    }
+}
+
+type Response = Result<AgentResponse, Box<dyn std::error::Error>>;
+
+fn log_failure(error: &Error) {
+    tracing::error!(%error, "this agent no longer votes; restart it");
+}

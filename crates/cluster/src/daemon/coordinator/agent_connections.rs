@@ -1,0 +1,215 @@
+//! The coordinator's connections to the agents of its hosts.
+//!
+//! There is one connection to each agent at a time, at the first address that answers. Reports of
+//! an agent, and the end of its connection, are passed on at once.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::{Duration, SystemTime};
+
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError};
+use tokio::sync::mpsc::{
+    Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
+};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+use super::event_loop::LoopEvent;
+use crate::agent::{AgentRequest, AgentResponse};
+use crate::agent_rpc::AgentTarget;
+use crate::coordinator::Input;
+
+/// Time until an unreachable agent is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time limit of an answer. An agent answers a watch request every second, so a silent one is gone.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two requests for the end of a host's certificate.
+const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(2);
+/// Events that wait for an agent that is not connected. Later ones are dropped.
+const MAX_WAITING_EVENTS: usize = 256;
+
+/// The connections; they end when this is dropped.
+pub(super) struct AgentConnections {
+    cluster: RpcClient,
+    events: UnboundedSender<LoopEvent>,
+    connections: BTreeMap<String, AgentConnection>,
+}
+
+struct AgentConnection {
+    addresses: Vec<String>,
+    requests: UnboundedSender<AgentRequest>,
+    log_lines: Sender<String>,
+    task: AbortHandle,
+}
+
+impl Drop for AgentConnection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl AgentConnections {
+    pub(super) const fn new(cluster: RpcClient, events: UnboundedSender<LoopEvent>) -> Self {
+        Self { cluster, events, connections: BTreeMap::new() }
+    }
+
+    /// Connects to these agents and disconnects from all others.
+    pub(super) fn set_agents(&mut self, agents: Vec<(String, Vec<String>)>) {
+        self.connections.retain(|host, _| agents.iter().any(|(name, _)| name == host));
+        for (host, addresses) in agents {
+            if self.connections.get(&host).is_some_and(|kept| kept.addresses == addresses) {
+                continue;
+            }
+            if self.connections.remove(&host).is_some() {
+                // Otherwise the coordinator would wait for ever for answers on the old connection.
+                let lost = Input::AgentConnection { host: host.clone(), connected: false };
+                drop(self.events.send(LoopEvent::Coordinator(lost)));
+            }
+            let (requests, queue) = unbounded_channel();
+            let (log_lines, lines) = channel(MAX_WAITING_EVENTS);
+            let connection_task = ConnectionTask {
+                host: host.clone(),
+                addresses: addresses.clone(),
+                cluster: self.cluster.clone(),
+                events: self.events.clone(),
+            };
+            let task = tokio::spawn(connection_task.run(queue, lines)).abort_handle();
+            self.connections.insert(host, AgentConnection { addresses, requests, log_lines, task });
+        }
+    }
+
+    /// Closes all connections.
+    pub(super) fn clear(&mut self) {
+        self.connections.clear();
+    }
+
+    /// Has an agent write an event into its log, as soon as it is connected.
+    pub(super) fn log_event(&self, host: &str, text: &str) {
+        if let Some(connection) = self.connections.get(host) {
+            let at = humantime::format_rfc3339_seconds(SystemTime::now());
+            drop(connection.log_lines.try_send(format!("{text} at={at}")));
+        }
+    }
+
+    /// Sends a request to an agent. Without a connection it is dropped.
+    pub(super) fn send(&self, host: &str, request: AgentRequest) {
+        if let Some(connection) = self.connections.get(host) {
+            drop(connection.requests.send(request));
+        }
+    }
+}
+
+struct ConnectionTask {
+    host: String,
+    addresses: Vec<String>,
+    cluster: RpcClient,
+    events: UnboundedSender<LoopEvent>,
+}
+
+impl ConnectionTask {
+    async fn run(self, mut requests: UnboundedReceiver<AgentRequest>, mut lines: Receiver<String>) {
+        let agent = AgentTarget::of_host(&self.cluster, &self.host, &self.addresses);
+        loop {
+            match agent.connect().await {
+                Ok(connection) => {
+                    // The coordinator repeats requests that were meant for an earlier connection.
+                    while requests.try_recv().is_ok() {}
+                    self.send_event(Input::AgentConnection {
+                        host: self.host.clone(),
+                        connected: true,
+                    });
+                    let RpcError(why) = tokio::select! {
+                        broken = self.serve(&connection, &mut requests) => broken,
+                        Err(broken) = self.inform(&connection, &mut lines) => broken,
+                    };
+                    tracing::info!(host = %self.host, %why, "lost the connection to an agent; \
+                        reconnecting");
+                    self.send_event(Input::AgentConnection {
+                        host: self.host.clone(),
+                        connected: false,
+                    });
+                }
+                Err(RpcError(why)) => {
+                    tracing::debug!(host = %self.host, %why, "an agent cannot be reached");
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Sends events to the agent, and asks for its certificate in between.
+    async fn inform(
+        &self,
+        connection: &RpcConnection,
+        lines: &mut Receiver<String>,
+    ) -> Result<(), RpcError> {
+        let mut request = AgentRequest::Certificate;
+        loop {
+            if let AgentResponse::Certificate(Some(end)) = connection.call(&request).await? {
+                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), end)));
+            }
+            request = match timeout(CERTIFICATE_INTERVAL, lines.recv()).await {
+                Ok(Some(text)) => AgentRequest::LogEvent { text },
+                Ok(None) => return Ok(()),
+                Err(_) => AgentRequest::Certificate,
+            };
+        }
+    }
+
+    fn send_event(&self, event: Input) {
+        // If the queue is closed, the process is ending.
+        drop(self.events.send(LoopEvent::Coordinator(event)));
+    }
+
+    /// Watches the agent and sends requests until the connection ends.
+    async fn serve(
+        &self,
+        connection: &RpcConnection,
+        requests: &mut UnboundedReceiver<AgentRequest>,
+    ) -> RpcError {
+        let call = async |request| {
+            let response = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
+            response.unwrap_or_else(|_| Err(RpcError("it does not answer".to_owned())))
+        };
+        let report =
+            |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });
+        let watching = async {
+            let mut known_generation = 0;
+            loop {
+                let response = call(AgentRequest::Watch { known_generation }).await?;
+                if let AgentResponse::Status { generation, .. } = &response {
+                    known_generation = *generation;
+                }
+                report(response);
+            }
+        };
+        let asking = async {
+            while let Some(request) = requests.recv().await {
+                report(call(request).await?);
+            }
+            Err(RpcError("the coordinator has no more requests".to_owned()))
+        };
+        let Err(error): Result<Infallible, _> = tokio::select! {
+            ended = watching => ended,
+            ended = asking => ended,
+        };
+        error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_is_replaced_for_a_new_address_is_reported_as_lost() {
+        let (events, mut queue) = unbounded_channel();
+        let mut connections = AgentConnections::new(RpcClient::new(None), events);
+        for address in ["127.0.0.1:1", "127.0.0.1:1", "127.0.0.2:1"] {
+            connections.set_agents(vec![("sdw1".to_owned(), vec![address.to_owned()])]);
+        }
+        let Ok(LoopEvent::Coordinator(event)) = queue.try_recv() else { panic!("no event") };
+        assert!(matches!(event, Input::AgentConnection { connected: false, .. }));
+        assert!(queue.try_recv().is_err());
+    }
+}

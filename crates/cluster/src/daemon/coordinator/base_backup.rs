@@ -1,0 +1,84 @@
+//! Base backups of the catalog.
+//!
+//! Under load the catalog records durable floors every second, so the start of its log is soon
+//! recycled. A new standby then fetches the state first. Only a standby without any log does that:
+//! one with a log may hold changes that its coordinator lacks.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_net::transport::tls::Tls;
+use outrigger_node::{Error, data_dir, rebuild};
+use outrigger_replica::config::dual_slot_file::FileSlots;
+use outrigger_replica::rebuild::Mode;
+use outrigger_replica::rules::Rules;
+use outrigger_replica::runtime::Replica;
+use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::FileId;
+use outrigger_wal::disk::lock::DirLock;
+
+use crate::catalog::Catalog;
+use crate::config::InstanceConfig;
+
+/// Time between two looks at a standby that has no log.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the coordinator may refuse a base backup, or be unreachable.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the addresses of the coordinator once it has told this empty standby to fetch the state.
+pub(super) async fn needed_from(replica: &Replica) -> Vec<String> {
+    loop {
+        let status = replica.status();
+        if status.durable > Lsn::ZERO {
+            return std::future::pending().await;
+        }
+        let config = status.config.as_ref().filter(|_| status.needs_base_backup.is_some());
+        if let Some(primary) = config.and_then(|config| config.replica(config.primary)) {
+            return primary.addresses.clone();
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Replaces the closed replica by a base backup.
+pub(super) async fn fetch(
+    config: &InstanceConfig,
+    tls: Option<&Tls>,
+    from: Vec<String>,
+) -> Result<(), Error> {
+    let _lock = DirLock::acquire(&config.data_dir)?;
+    let options = rebuild::Options {
+        from,
+        primary: Vec::new(),
+        mode: Some(Mode::Full),
+        bytes_per_second: None,
+        repair: false,
+        identity: None,
+        keep_old: false,
+        keep_until_in_sync: false,
+        source_timeout: SOURCE_TIMEOUT,
+        on_progress: Arc::new(|_| ()),
+        open_store: Arc::new(open_store),
+    };
+    rebuild::rebuild(&config.data_dir, tls, &options).await?;
+    tracing::info!("fetched the catalog from the coordinator; the standby must start again");
+    Ok(())
+}
+
+/// Completes or discards a base backup that was interrupted.
+pub(super) fn settle_interrupted(dir: &Path) -> Result<(), Error> {
+    if !dir.join(FileId::Rebuild.name()).exists() {
+        return Ok(());
+    }
+    let _lock = DirLock::acquire(dir)?;
+    rebuild::settle_interrupted(dir, Arc::new(open_store))
+}
+
+fn open_store(dir: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
+    let failed = |cause| StoreError::Other { cause };
+    data_dir::create_dir(dir).map_err(|error| failed(error.to_string()))?;
+    let catalog = Catalog::open(Box::new(FileSlots::new(dir, "catalog")), Rules::all());
+    Ok(Arc::new(catalog.map_err(|error| failed(error.to_string()))?))
+}

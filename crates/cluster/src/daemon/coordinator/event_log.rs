@@ -1,0 +1,192 @@
+//! What a coordinator process tells administrators: events, incidents, and why it does not serve.
+//!
+//! [`Journal`] finds the events. Each goes to this log, the history, and the agents concerned.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_node::host::HANG_LIMIT;
+use outrigger_wal::InstanceId;
+
+use crate::admin::{CertificateEnd, ClusterState, Diagnostics, Incident, Journal, Notice, Subject};
+use crate::catalog::CatalogState;
+use crate::coordinator::CATALOG;
+
+pub(super) struct EventLog {
+    own: InstanceId,
+    journal: Journal,
+    /// Whether something has happened that the journal should see soon.
+    pub(super) is_stale: bool,
+    /// Whether this process's log ends below the durable floor that the voters have recorded.
+    pub(super) is_below_floor: bool,
+    /// Whether an administrator has asked this standby to become the coordinator.
+    pub(super) is_activation_requested: bool,
+    pub(super) certificates: BTreeMap<String, CertificateEnd>,
+    /// The newest known configuration of the catalog.
+    config: Option<ShardConfig>,
+    /// The coordinator that this process has replaced, until that is reported.
+    replaced: Option<InstanceId>,
+    /// Set while this process's disk accepts no writes.
+    disk_failure: Option<Incident>,
+    is_disk_failure_reported: bool,
+}
+
+impl EventLog {
+    pub(super) fn new(own: InstanceId) -> Self {
+        Self {
+            own,
+            journal: Journal::default(),
+            is_stale: false,
+            is_below_floor: false,
+            is_activation_requested: false,
+            certificates: BTreeMap::new(),
+            config: None,
+            replaced: None,
+            disk_failure: None,
+            is_disk_failure_reported: false,
+        }
+    }
+
+    pub(super) fn set_config(&mut self, config: Option<&ShardConfig>) {
+        let known = self.config.as_ref().map(|known| known.version);
+        let Some(config) = config.filter(|config| known < Some(config.version)) else { return };
+        if config.primary != self.own {
+            self.replaced = Some(config.primary);
+        }
+        self.config = Some(config.clone());
+    }
+
+    /// Records for how long this process's disk has accepted no write, and whether it is full.
+    pub(super) fn set_disk_state(&mut self, wait: Duration, is_full: bool) {
+        if wait <= HANG_LIMIT && !is_full {
+            self.disk_failure = None;
+            return;
+        }
+        self.disk_failure.get_or_insert_with(|| Incident {
+            since_seconds: Duration::from_micros(utc_micros()).saturating_sub(wait).as_secs(),
+            is_inherited: false,
+            cause: if is_full { "it is full" } else { "it hangs or fails" }.to_owned(),
+        });
+    }
+
+    pub(super) const fn has_pending(&self) -> bool {
+        self.journal.has_pending()
+    }
+
+    /// Forgets the incidents, because this process does not serve.
+    pub(super) fn clear(&mut self) {
+        self.journal = Journal::default();
+    }
+
+    /// Takes the present state, and returns the events to report.
+    pub(super) fn observe(&mut self, state: ClusterState) -> Vec<Notice> {
+        let mut notices = Vec::from_iter(self.take_activation(&state));
+        notices.extend(self.take_disk_change(&state));
+        notices.extend(self.journal.observe(state, utc_micros()));
+        notices
+    }
+
+    pub(super) fn record_death(&mut self, instance: InstanceId) {
+        self.journal.record_death(instance, utc_micros());
+    }
+
+    /// All agents get this event, because this host's own logs may lie on the same disk.
+    fn take_disk_change(&mut self, state: &ClusterState) -> Option<Notice> {
+        let own = state.instances.iter().find(|at| at.row.instance == self.own)?;
+        let has_failed = self.disk_failure.is_some();
+        if std::mem::replace(&mut self.is_disk_failure_reported, has_failed) == has_failed {
+            return None;
+        }
+        let change = match &self.disk_failure {
+            Some(Incident { cause, .. }) => format!("accepts no writes: {cause}"),
+            None => "accepts writes again".to_owned(),
+        };
+        let text = format!("the disk of the coordinator, {}, {change}", own.label());
+        let hosts = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+        Some(Notice { dbid: own.dbid, hosts, text })
+    }
+
+    fn take_activation(&mut self, state: &ClusterState) -> Option<Notice> {
+        let is_primary = self.config.as_ref()?.primary == self.own;
+        let row = |id| state.instances.iter().find(|at| at.row.instance == id);
+        let is_requested = std::mem::take(&mut self.is_activation_requested);
+        let replaced = self.replaced.take_if(|_| is_primary)?;
+        let (old, new) = (row(replaced)?, row(self.own)?);
+        let cause = if is_requested {
+            "an administrator ran `outrigger activate-standby`"
+        } else {
+            "the old one no longer served"
+        };
+        let text = format!(
+            "standby activated: {} replaces {} as the coordinator: {cause}",
+            new.label(),
+            old.label()
+        );
+        let hosts = state.hosts.iter().map(|at| at.host.name.clone()).collect();
+        Some(Notice { dbid: new.dbid, hosts, text })
+    }
+
+    /// Records why the standby cannot continue from its log.
+    pub(super) fn set_standby_cause(&mut self, catalog: &CatalogState, text: &str) {
+        for (dbid, row) in &catalog.instances {
+            if row.shard == CATALOG && row.instance != self.own {
+                self.journal.set_cause(*dbid, format!("it cannot follow the coordinator: {text}"));
+            }
+        }
+    }
+
+    /// Returns the incidents. The history fills in what the journal has not seen.
+    pub(super) fn diagnostics(&self, catalog: &CatalogState, archive: bytes::Bytes) -> Diagnostics {
+        let mut incidents = self.journal.incidents();
+        for (subject, incident) in &mut incidents {
+            let Subject::Instance(dbid) = subject else { continue };
+            let is_out = catalog.instances.get(dbid).is_some_and(|row| {
+                let config = catalog.shards.get(&row.shard).and_then(|at| at.register.config());
+                config.is_some_and(|config| config.is_excluded(row.instance))
+            });
+            let last = catalog.history.iter().rfind(|entry| entry.dbid == *dbid);
+            let Some(last) = last.filter(|_| is_out) else { continue };
+            if incident.is_inherited {
+                incident.since_seconds = Duration::from_micros(last.at).as_secs();
+            }
+            if incident.cause.is_empty() {
+                incident.cause.clone_from(&last.description);
+            }
+        }
+        incidents.extend(self.disk_failure.clone().map(|it| (Subject::CoordinatorDisk, it)));
+        let mut certificates = Vec::from_iter(self.certificates.clone());
+        certificates.retain(|(host, _)| catalog.hosts.contains_key(host));
+        let is_expanding = catalog.partition_map.as_ref().is_some_and(|map| {
+            map.moves.is_some() || catalog.shards.keys().any(|shard| !map.shards.contains(shard))
+        });
+        Diagnostics { incidents, certificates, is_expanding, archive }
+    }
+
+    /// Returns why this process does not serve, and what helps.
+    pub(super) fn why_not_serving(&self) -> String {
+        let config = self.config.as_ref();
+        let addresses = config.filter(|config| config.primary != self.own).and_then(|config| {
+            let address = |id| config.replica(id)?.addresses.first();
+            address(config.primary).zip(address(self.own))
+        });
+        match addresses {
+            Some((primary, own)) => format!(
+                "it is the standby of {primary} (if that host is lost: `outrigger \
+                 activate-standby --standby {own}`)"
+            ),
+            None if self.is_below_floor => {
+                "its catalog lacks changes that the voters have seen under its name, as after its \
+                 disk was rolled back or a copy of it ran; activate the standby, or else see \
+                 \"Copies of machines\" in docs/operations.md for `outrigger rebuild-catalog`"
+                    .to_owned()
+            }
+            None => "it does not serve before a majority of the agents has answered it".to_owned(),
+        }
+    }
+}
+
+fn utc_micros() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    now.as_micros().try_into().unwrap_or(0)
+}

@@ -1,0 +1,577 @@
+//! The event loop of a coordinator process: it steps the coordinator and carries out its actions.
+//!
+//! Events are handled in the order in which they arrive, and nothing here waits for the disk or the
+//! network.
+//! While its own replica of the catalog is not primary, the process accepts one request only: to
+//! become the coordinator.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use outrigger_net::handshake::{LocalIdentity, check_hello, naming};
+use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
+use outrigger_net::peer_identity::PeerIdentity;
+use outrigger_net::rpc::{Call, ConnectionHandle, ConnectionHandler, Naming, Reply};
+use outrigger_net::transport::ConnectionId;
+use outrigger_node::host::{HANG_LIMIT, ReplicaHost};
+use outrigger_node::voter_client::{PrimarySilence, VoterClient};
+use outrigger_replica::core::LinkId;
+use outrigger_replica::runtime::{Replica, Status, StreamState, StreamStatus};
+use outrigger_wal::{ClusterId, LogId, Micros};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+
+use super::agent_connections::AgentConnections;
+use super::event_log::EventLog;
+use super::partition_maps::MapRequests;
+use crate::EVENT_TARGET;
+use crate::admin::{Answer, CertificateEnd, Notice, Request};
+use crate::archive::ClusterArchive;
+use crate::catalog::Catalog;
+use crate::coordinator::{
+    Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoreEvent, Input,
+};
+use crate::daemon::heartbeat_prober::HeartbeatProber;
+use crate::daemon::monitoring::{ClusterReport, HISTORY_ENTRIES, ReplicaReporter};
+use crate::detect::Health;
+use crate::service::partition_map_writer::MapRequest;
+use crate::service::routing_table::RoutingTablePublisher;
+
+/// Time between two checks of the replica.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time in which an event gets its cause, and reaches the history and the agents.
+const LAST_EVENTS_TIME: Duration = Duration::from_millis(500);
+
+/// An event in the loop's queue.
+pub(super) enum LoopEvent {
+    /// For the coordinator's step function.
+    Coordinator(Input),
+    /// A message and its sender. The connection holds its share of the receive window, so no client
+    /// can fill the queue.
+    Message(ConnectionHandle, Envelope, Message),
+    /// The agent of this host has told when its certificate ends.
+    Certificate(String, CertificateEnd),
+    /// The standby cannot continue from its log; the text says why.
+    StandbyCannotFollow(String),
+    /// A connection has ended.
+    Disconnected(ConnectionId),
+    /// The voters say that this process is no replica of the catalog; the text says what to do.
+    NotACatalogReplica(String),
+    /// An activation has ended, with this answer.
+    Activated(Reply<Request>, Answer),
+    /// The service replaces the partition map.
+    PartitionMap(MapRequest),
+}
+
+/// Puts messages from the network into the queue.
+pub(super) struct NetworkEvents {
+    pub(super) events: UnboundedSender<LoopEvent>,
+}
+
+impl ConnectionHandler for NetworkEvents {
+    fn message(&self, connection: &ConnectionHandle, envelope: Envelope, message: Message) {
+        if !is_relevant(&message, connection.peer_identity()) {
+            return;
+        }
+        // If the queue is closed, the process is ending.
+        drop(self.events.send(LoopEvent::Message(connection.clone(), envelope, message)));
+    }
+
+    fn closed(&self, connection: ConnectionId) {
+        drop(self.events.send(LoopEvent::Disconnected(connection)));
+    }
+}
+
+/// Returns whether the event loop needs a message. Keepalives count only from instances; without
+/// TLS any peer may be one.
+fn is_relevant(message: &Message, peer: Option<&PeerIdentity>) -> bool {
+    !matches!(message, Message::Keepalive)
+        || peer.is_none_or(|peer| matches!(peer, PeerIdentity::Instance { .. }))
+}
+
+pub(super) struct EventLoop {
+    pub(super) coordinator: Coordinator,
+    pub(super) replica: Replica,
+    pub(super) host: ReplicaHost,
+    pub(super) started: Instant,
+    pub(super) event_log: EventLog,
+    pub(super) connections: BTreeMap<LinkId, ConnectionHandle>,
+    /// Administrators who connected while this process was not the coordinator.
+    pub(super) standby_clients: BTreeSet<LinkId>,
+    /// The role and the names in the `Hello` of each connection.
+    pub(super) greetings: BTreeMap<LinkId, (Role, Naming)>,
+    pub(super) events: UnboundedSender<LoopEvent>,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) identity: CoordinatorIdentity,
+    /// The routing table that the router reads.
+    pub(super) routes: RoutingTablePublisher,
+    pub(super) voter_client: Arc<VoterClient>,
+    pub(super) reporter: ReplicaReporter,
+    pub(super) primary_silence: PrimarySilence,
+    pub(super) agents: AgentConnections,
+    pub(super) map_requests: MapRequests,
+    pub(super) prober: HeartbeatProber,
+    /// Whether the standby replaces a silent coordinator without an administrator.
+    pub(super) has_automatic_takeover: bool,
+    pub(super) archive: ClusterArchive,
+}
+
+impl EventLoop {
+    /// Runs until the replica fails, or until this process has nothing to coordinate. Returns the
+    /// reason.
+    pub(super) async fn run(&mut self, queue: &mut UnboundedReceiver<LoopEvent>) -> String {
+        let mut next_check = Instant::now();
+        loop {
+            // Not only while the queue is empty: under load it never is.
+            if Instant::now() >= next_check {
+                next_check = Instant::now() + CHECK_INTERVAL;
+                let status = self.replica.status();
+                if let Some(why) = status.failed {
+                    return why;
+                }
+                self.event_log.set_config(status.config.as_deref());
+                let own = status.config.as_ref().and_then(|it| it.replica(self.identity.instance));
+                self.event_log.is_below_floor =
+                    own.is_some_and(|it| status.durable < it.durable.lsn);
+                self.report_progress(&status);
+                self.check_disk(&status);
+                if self.reporter.is_due() {
+                    let cluster = self.cluster_report(&status);
+                    self.reporter.report(&self.host, &status, cluster);
+                }
+                self.report_events();
+            } else if self.event_log.is_stale && queue.is_empty() {
+                self.report_events();
+            }
+            let now = self.now();
+            let due = self.coordinator.deadline().map(|at| Duration::from_micros(at.since(now)));
+            let idle = next_check.saturating_duration_since(Instant::now());
+            let event = tokio::select! {
+                biased;
+                heard = queue.recv() => heard,
+                () = tokio::time::sleep(due.unwrap_or(idle).min(idle)) => {
+                    Some(LoopEvent::Coordinator(Input::Tick))
+                }
+            };
+            match event {
+                Some(LoopEvent::NotACatalogReplica(why)) => return why,
+                Some(event) => self.handle(event),
+                None => return "the event queue was closed".to_owned(),
+            }
+        }
+    }
+
+    /// Reports the events that would be lost with this process.
+    pub(super) async fn report_last_events(&mut self, queue: &mut UnboundedReceiver<LoopEvent>) {
+        self.report_events();
+        if self.event_log.has_pending() {
+            drop(tokio::time::timeout(LAST_EVENTS_TIME, self.run(queue)).await);
+            self.report_events();
+        }
+    }
+
+    /// Ends the process if its disk hangs and the standby would take over. The standby replaces
+    /// only a silent coordinator, and a clean shutdown would wait for the disk.
+    fn check_disk(&mut self, status: &Status) {
+        let delay = self.host.probe_delay();
+        self.event_log.set_disk_state(delay, status.disk_full.is_some());
+        // The event reaches the agents first.
+        let is_over = self.has_automatic_takeover && delay > HANG_LIMIT + LAST_EVENTS_TIME;
+        let is_ready = |stream: &StreamStatus| stream.state == StreamState::InSync;
+        if is_over && status.serving_epoch.is_some() && self.replica.streams().iter().any(is_ready)
+        {
+            std::process::exit(2);
+        }
+    }
+
+    /// Reports the progress of the catalog's replicas.
+    fn report_progress(&mut self, status: &Status) {
+        let Status { durable, commit, applied, .. } = *status;
+        let instance = self.identity.instance;
+        self.voter_client.report_primary_silence(self.primary_silence.measure(status, instance));
+        self.step_coordinator(Input::CatalogReplicaProgress {
+            instance,
+            connected: true,
+            durable,
+            commit,
+            applied,
+        });
+        for stream in self.replica.streams() {
+            let StreamStatus { replica: instance, state: streaming, durable, applied, .. } = stream;
+            let here = matches!(streaming, StreamState::Catchup | StreamState::InSync);
+            let commit = durable.min(commit);
+            self.step_coordinator(Input::CatalogReplicaProgress {
+                instance,
+                connected: here,
+                durable,
+                commit,
+                applied,
+            });
+        }
+    }
+
+    fn cluster_report(&self, status: &Status) -> Option<ClusterReport> {
+        if self.coordinator.serving().is_none() {
+            let config =
+                status.config.as_ref().filter(|it| it.primary != self.identity.instance)?;
+            let coordinator = config.replica(config.primary)?.addresses.first()?.clone();
+            return Some(ClusterReport::Standby { coordinator });
+        }
+        let history = self.catalog.read(|state| {
+            let older = state.history.len().saturating_sub(HISTORY_ENTRIES.into());
+            state.history.iter().skip(older).cloned().collect()
+        });
+        let diagnostics =
+            self.catalog.read(|state| self.event_log.diagnostics(state, self.archive.report()));
+        let state = Box::new(self.coordinator.cluster_state());
+        Some(ClusterReport::Active { state, diagnostics, history })
+    }
+
+    /// Writes new events to the log and the history, and sends them to the agents concerned.
+    fn report_events(&mut self) {
+        self.event_log.is_stale = false;
+        if self.coordinator.serving().is_none() {
+            return self.event_log.clear();
+        }
+        for Notice { dbid, hosts, text } in self.event_log.observe(self.coordinator.cluster_state())
+        {
+            tracing::warn!(target: EVENT_TARGET, "{text}");
+            hosts.iter().for_each(|host| self.agents.log_event(host, &text));
+            self.step_coordinator(Input::Note { dbid, text });
+        }
+    }
+
+    fn now(&self) -> Micros {
+        Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+    }
+
+    fn handle(&mut self, heard: LoopEvent) {
+        match heard {
+            LoopEvent::Coordinator(event) => self.step_coordinator(event),
+            LoopEvent::Message(connection, envelope, message) => {
+                let link = LinkId(connection.id().0);
+                match &message {
+                    // An instance wants whichever process coordinates its cluster. The coordinator
+                    // checks its cluster, its own id and its epochs.
+                    Message::Hello { role: Role::Instance, .. } => {
+                        self.greetings.entry(link).or_insert((Role::Instance, Naming::Instance));
+                    }
+                    Message::Hello { role, .. } => {
+                        self.greetings.entry(link).or_insert((*role, naming(&envelope, &message)));
+                    }
+                    Message::Request { op, service, body } => {
+                        let (role, naming) = self
+                            .greetings
+                            .get(&link)
+                            .copied()
+                            .unwrap_or((Role::Client, Naming::Nothing));
+                        let caller = connection.client(envelope, role, naming);
+                        if !Request::SERVICES.contains(service) {
+                            return self.host.services().dispatch(
+                                &caller,
+                                *op,
+                                *service,
+                                body.clone(),
+                            );
+                        }
+                        if !caller.admit(*service) {
+                            return;
+                        }
+                        // The step function answers a request that cannot be read.
+                        if let Ok(request) = Request::decode_for(*service, body)
+                            && self.handle_outside_of_core(link, request, caller.reply(*op))
+                        {
+                            return;
+                        }
+                    }
+                    _ => {}
+                }
+                let passive = self.coordinator.serving().is_none();
+                if (passive || self.standby_clients.contains(&link))
+                    && self.handle_as_standby(link, &connection, &envelope, &message)
+                {
+                    return;
+                }
+                self.connections.entry(link).or_insert(connection);
+                self.step_coordinator(Input::Frame { link, envelope, message });
+            }
+            LoopEvent::Certificate(host, end) => {
+                drop(self.event_log.certificates.insert(host, end))
+            }
+            LoopEvent::StandbyCannotFollow(text) => {
+                self.catalog.read(|state| self.event_log.set_standby_cause(state, &text));
+            }
+            LoopEvent::Disconnected(id) => {
+                let link = LinkId(id.0);
+                self.connections.remove(&link);
+                self.standby_clients.remove(&link);
+                self.greetings.remove(&link);
+                self.step_coordinator(Input::Closed(link));
+            }
+            LoopEvent::Activated(reply, answer) => {
+                self.event_log.is_activation_requested &= matches!(answer, Answer::Done { .. });
+                reply.send(&answer);
+            }
+            LoopEvent::PartitionMap(request) => {
+                let input = self.map_requests.insert(request);
+                self.step_coordinator(input);
+            }
+            LoopEvent::NotACatalogReplica(_) => {}
+        }
+    }
+
+    /// Handles the requests that need more than the step function has. Returns `false` for all others.
+    fn handle_outside_of_core(
+        &mut self,
+        link: LinkId,
+        request: Request,
+        reply: Reply<Request>,
+    ) -> bool {
+        let is_serving = self.coordinator.serving().is_some();
+        let is_standby_client = self.standby_clients.contains(&link);
+        let answer = match (request, reply.caller().peer_identity()) {
+            // A coordinator whose majority is lost for good is forced like a standby.
+            (Request::Activate { force }, _) if force || is_standby_client => {
+                // The end of the present epoch must not close this connection.
+                self.connections.remove(&link);
+                self.standby_clients.insert(link);
+                self.event_log.is_activation_requested = true;
+                let (voters, events) = (Arc::clone(&self.voter_client), self.events.clone());
+                tokio::spawn(async move {
+                    let outcome = voters.activate(force).await;
+                    let answer = outcome.map_or_else(Answer::Denied, |text| Answer::Done { text });
+                    drop(events.send(LoopEvent::Activated(reply, answer)));
+                });
+                return true;
+            }
+            (Request::CreateRestorePoint(name), _) => {
+                let Some(creation) = self.archive.create_point(name.clone()) else { return false };
+                tokio::spawn(async move {
+                    reply.send(&match creation.await {
+                        Ok(time) => Answer::Done {
+                            text: format!(
+                                "the restore point {name} has every commit before {time}"
+                            ),
+                        },
+                        Err(error) => Answer::Denied(error.to_string().into()),
+                    });
+                });
+                return true;
+            }
+            (Request::Diagnostics, _) if is_serving => {
+                self.report_events();
+                Answer::Diagnostics(
+                    self.catalog
+                        .read(|state| self.event_log.diagnostics(state, self.archive.report())),
+                )
+            }
+            (Request::Expand(_), _) if self.archive.is_following() => Answer::Denied(
+                "a second site keeps the contents of its source until `outrigger backup promote`"
+                    .into(),
+            ),
+            (Request::HeartbeatKey { key }, Some(PeerIdentity::Instance { id, .. }))
+                if is_serving =>
+            {
+                self.prober.set_key(*id, key);
+                Answer::Done { text: "heartbeats use this key from now on".to_owned() }
+            }
+            _ if is_standby_client => {
+                reply.caller().refuse(RefusalReason::NotReady, self.event_log.why_not_serving());
+                return true;
+            }
+            _ => return false,
+        };
+        reply.send(&answer);
+        true
+    }
+
+    /// Handles an administrator's message while this process is not the coordinator. Returns
+    /// whether it was answered here.
+    fn handle_as_standby(
+        &mut self,
+        link: LinkId,
+        connection: &ConnectionHandle,
+        envelope: &Envelope,
+        message: &Message,
+    ) -> bool {
+        match message {
+            Message::Hello { role: Role::Operator, .. } => {
+                self.greet_as_standby(link, connection, *envelope, message);
+                true
+            }
+            Message::Keepalive if self.standby_clients.contains(&link) => true,
+            _ => false,
+        }
+    }
+
+    fn greet_as_standby(
+        &mut self,
+        link: LinkId,
+        connection: &ConnectionHandle,
+        mut envelope: Envelope,
+        hello: &Message,
+    ) {
+        let CoordinatorIdentity { cluster, instance, .. } = self.identity;
+        let capabilities = Capabilities::CURRENT;
+        let own = LocalIdentity {
+            cluster,
+            shard: CATALOG,
+            instance,
+            log: LogId::default(),
+            capabilities,
+        };
+        if envelope.cluster == ClusterId::default() {
+            envelope.cluster = cluster;
+        }
+        match check_hello(&own, &envelope, hello) {
+            Ok(chosen) => {
+                self.standby_clients.insert(link);
+                let (protocol, history) = (chosen.protocol, History::default());
+                let welcome = Message::Welcome { from: instance, protocol, capabilities, history };
+                connection.send(&envelope, &welcome);
+            }
+            Err((reason, text)) => {
+                connection.send(&envelope, &Message::Refuse { reason, text });
+                connection.hang_up();
+            }
+        }
+    }
+
+    fn step_coordinator(&mut self, event: Input) {
+        if let Input::CatalogConfig { config } = &event {
+            self.event_log.set_config(Some(config));
+        }
+        let mut out = Vec::new();
+        self.coordinator.step(self.now(), event, &mut out);
+        let serving = self.coordinator.serving().map(|epoch| epoch.number);
+        self.archive.update(&self.catalog, self.identity.cluster, serving);
+        // ORDER: the service finds its new partition map here once it is told of the success.
+        let table = super::routes::from_catalog(
+            &self.catalog,
+            self.identity,
+            &self.coordinator,
+            &self.archive,
+        );
+        self.routes.publish(table);
+        for action in out {
+            self.perform(action);
+        }
+        let epoch = self.coordinator.serving();
+        self.map_requests.set_epoch(epoch);
+        if epoch.is_none() {
+            self.agents.clear();
+        }
+    }
+
+    fn perform(&mut self, action: Action) {
+        match action {
+            Action::Send { link, envelope, message } => {
+                if let Some(connection) = self.connections.get(&link) {
+                    connection.send(&envelope, &message);
+                    if matches!(message, Message::Welcome { .. }) {
+                        connection.keep_alive(&envelope);
+                    }
+                }
+            }
+            Action::CloseLink(link) => {
+                if let Some(connection) = self.connections.get(&link) {
+                    connection.hang_up();
+                }
+            }
+            Action::Event(event) => {
+                self.event_log.is_stale |= matches!(
+                    event,
+                    CoreEvent::ConfigRecorded { .. } | CoreEvent::FailoverStarted { .. }
+                );
+                if let CoreEvent::HealthChanged { instance, health: Health::Dead { .. }, .. } =
+                    &event
+                {
+                    self.event_log.record_death(*instance);
+                }
+                log_event(&event);
+            }
+            Action::SwapCatalogConfig { seen, new } => {
+                self.voter_client.swap_as_operator(seen, new)
+            }
+            Action::ChangeVoters(change) => {
+                tracing::warn!(?change, "changing the voters; see `outrigger votes`");
+                self.voter_client.change_voters(change);
+            }
+            Action::ConnectAgents { agents } => self.agents.set_agents(agents),
+            Action::AskAgent { host, request: ask } => self.agents.send(&host, ask),
+            Action::PartitionMapDecided { id, result } => self.map_requests.decided(id, result),
+            Action::Ping { address, ping } => {
+                let addresses = self.catalog.read(|state| {
+                    let row = state.shards.get(&ping.shard)?;
+                    let config = row.register.config()?;
+                    config.replica(ping.to).map(|replica| replica.addresses.clone())
+                });
+                self.prober.probe(addresses.unwrap_or_else(|| vec![address]), &ping);
+            }
+            Action::Append { ticket, record } => {
+                let events = self.events.clone();
+                match self.replica.append(&record) {
+                    Ok(pending) => {
+                        let replica = self.replica.clone();
+                        tokio::spawn(async move {
+                            // If the commit is in doubt, the coordinator learns of it when its
+                            // epoch ends.
+                            let end = pending.end();
+                            if pending.committed().await.is_committed()
+                                && replica.applied(end).await.is_ok()
+                            {
+                                drop(events.send(LoopEvent::Coordinator(Input::Applied)));
+                            }
+                        });
+                    }
+                    Err(error) => {
+                        let text = error.to_string();
+                        drop(
+                            events
+                                .send(LoopEvent::Coordinator(Input::AppendFailed { ticket, text })),
+                        );
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn log_event(event: &CoreEvent) {
+    match event {
+        CoreEvent::Alarm { text, .. } => tracing::error!(
+            %text,
+            "the coordinator raised an alarm; see `outrigger state -e`"
+        ),
+        CoreEvent::Refused { text } => outrigger_net::limited!(tracing::info!(%text, "refused")),
+        CoreEvent::ConfigRecorded { shard, version, epoch, primary } => {
+            tracing::info!(%shard, version = version.0, %epoch, %primary, "recorded");
+        }
+        event => tracing::info!(?event, "coordinator"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outrigger_wal::InstanceId;
+
+    /// A silent instance is disconnected, so its keepalives must not be dropped.
+    #[test]
+    fn keepalives_are_processed_only_from_instances() {
+        let instance = PeerIdentity::Instance { id: InstanceId(1), host: "h1".to_owned() };
+        let others = [
+            PeerIdentity::Operator("ann".to_owned()),
+            PeerIdentity::Client("app".to_owned()),
+            PeerIdentity::Host("h1".to_owned()),
+        ];
+        assert!(
+            is_relevant(&Message::Keepalive, Some(&instance))
+                && is_relevant(&Message::Keepalive, None)
+        );
+        for peer in &others {
+            assert!(!is_relevant(&Message::Keepalive, Some(peer)), "{peer}");
+            assert!(is_relevant(&Message::ReadConfig { op: 1 }, Some(peer)), "{peer}");
+        }
+    }
+}

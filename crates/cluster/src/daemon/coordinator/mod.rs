@@ -1,0 +1,324 @@
+//! The coordinator process: a replica of the catalog (shard -1), with the coordinator's step
+//! function on top.
+//!
+//! One task steps the coordinator; the network thread and the replica put events into its queue.
+//! Only the applied state of the catalog is reported. SIGTERM and Ctrl-C shut the process down
+//! cleanly. It acts only while the voters have it as the catalog's primary; otherwise it is the
+//! standby and follows.
+//!
+//! # Layout
+//! - `event_loop`: steps the coordinator and carries out its actions
+//! - `base_backup`: the state of the catalog for a new standby
+//! - `event_log`: events and their causes, for administrators
+
+//! - `agent_connections`: the connections to the hosts
+//! - `partition_maps`: the service's requests to replace the partition map
+//! - `routes`: the routing table for its router
+
+mod agent_connections;
+mod base_backup;
+mod event_log;
+mod event_loop;
+mod partition_maps;
+mod routes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use outrigger_net::rpc::Services;
+use outrigger_net::transport::TransportConfig;
+use outrigger_net::transport::tls::Tls;
+use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts, UNWATCHED_STALL_MILLIS};
+use outrigger_node::identity::{self, Certificates, ProcessKind};
+use outrigger_node::settings::millis;
+use outrigger_node::voter_client::{PrimarySilence, VoterClient, VoterEvent};
+use outrigger_node::{Error, data_dir};
+use outrigger_replica::config::dual_slot_file::FileSlots;
+use outrigger_replica::config::voters::{QuorumOptions, VoterList};
+use outrigger_replica::control::Identity;
+use outrigger_replica::core::Event;
+use outrigger_replica::rules::Rules;
+use outrigger_replica::runtime::{ConfigStore, Replica};
+use outrigger_wal::format::MIN_SEGMENT_BYTES;
+use outrigger_wal::{ClusterId, Micros};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use self::agent_connections::AgentConnections;
+use self::event_log::EventLog;
+use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
+use self::partition_maps::MapRequests;
+use crate::archive::ClusterArchive;
+use crate::catalog::Catalog;
+use crate::config::InstanceConfig;
+use crate::coordinator::{CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Input};
+use crate::daemon::StartMode;
+use crate::daemon::heartbeat_prober::HeartbeatProber;
+use crate::daemon::monitoring::{self, ReplicaReporter};
+use crate::daemon::reserved_ports::ReservedPorts;
+use crate::daemon::signals::{Signals, Stop};
+use crate::service::application::{ClientRouter, OnListening, StartRouter};
+use crate::service::client_port::ClientPort;
+use crate::service::partition_map_writer::PartitionMapWriter;
+use crate::service::routing_table::{RoutingTable, RoutingTablePublisher};
+
+/// Folder below the data directory with the catalog's checkpoints and the register.
+const STORE_DIR: &str = "store";
+
+/// A client with more unread bytes of answers is disconnected. The router lets less than that wait.
+const SEND_WINDOW_BYTES: u64 = 2 << 20;
+
+/// Limit of one client's messages in the queue: some 250 small ones. Heartbeat responses wait in
+/// the same queue.
+const RECEIVE_WINDOW_BYTES: u32 = 64 << 10;
+
+/// Recent log that the catalog retains beyond what its standby needs: some 500 records.
+const RETAIN_BYTES: u64 = 2 << 20;
+
+/// Connections that clients cannot take, because each instance needs one.
+const RESERVED_CONNECTIONS: usize = 256;
+
+/// Runs a coordinator until it is told to stop.
+///
+/// # Errors
+/// The coordinator could not start, or it failed.
+pub fn run(
+    config: &InstanceConfig,
+    begin: StartMode,
+    start_router: StartRouter,
+    on_listening: OnListening,
+) -> Result<Stop, Error> {
+    let runtime = outrigger_node::process::runtime()?;
+    let _within = runtime.enter();
+    let mut signals = Signals::new()?;
+    let dir = &config.data_dir;
+    crate::daemon::known_addresses::inherit();
+    identity::check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
+    let own = ProcessKind::Instance(config.identity.instance);
+    let certificates = Certificates::load(config.agent.tls.as_deref(), own)?;
+    let (tls, client) =
+        (certificates.tls(), certificates.client().for_cluster(config.identity.cluster));
+    // A port in use is reported before any file is created.
+    let ports = ReservedPorts::reserve(&config.listen)?;
+    base_backup::settle_interrupted(dir)?;
+    if begin == StartMode::Init {
+        create(config)?;
+    }
+    let (events, mut queue) = unbounded_channel();
+    let OpenCoordinator { host, catalog, identity: coordinator_identity, routes, voter_client } =
+        open(config, ports.bound(), tls, &events, start_router)?;
+    let catalog_replica = host.replica().clone();
+    on_listening(catalog_replica.local_addr());
+    let mut options = CoordinatorOptions::default();
+    options.copied_from = crate::archive::load(&copied_from_path(dir)).map(ClusterId);
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    options.utc_micros = u64::try_from(since.as_micros()).unwrap_or_default();
+    let started = Instant::now();
+    let coordinator = Coordinator::new(
+        coordinator_identity,
+        Arc::clone(&catalog),
+        data_dir::random()?,
+        options,
+        Micros(0),
+    )
+    .with_voters(config.voters.clone());
+    let tell = events.clone();
+    // With a single address, heartbeats are sent from it. Otherwise the system chooses one for each
+    // route.
+    let source = (config.listen.len() == 1).then(|| catalog_replica.local_addr().ip());
+    let prober = HeartbeatProber::start(source, tls.is_some(), move |event| {
+        // If the queue is closed, the process is ending.
+        drop(tell.send(LoopEvent::Coordinator(event)));
+    })?;
+    let mut event_log = EventLog::new(coordinator_identity.instance);
+    // A standby hears no configuration while its coordinator is down.
+    event_log
+        .set_config(Replica::read_control(dir).ok().and_then(|control| control.config).as_ref());
+    let mut event_loop = EventLoop {
+        host,
+        coordinator,
+        replica: catalog_replica.clone(),
+        started,
+        connections: BTreeMap::new(),
+        event_log,
+        standby_clients: BTreeSet::new(),
+        greetings: BTreeMap::new(),
+        agents: AgentConnections::new(client.clone(), events.clone()),
+        map_requests: MapRequests::default(),
+        events,
+        catalog,
+        identity: coordinator_identity,
+        routes,
+        voter_client,
+        reporter: ReplicaReporter::new(),
+        primary_silence: PrimarySilence::default(),
+        prober,
+        has_automatic_takeover: config.coordinator_takeover.is_some(),
+        archive: ClusterArchive::new(client),
+    };
+    let mut backup_source = None;
+    let ended_by = runtime.block_on(async {
+        tokio::select! {
+            failed = event_loop.run(&mut queue) => Err(Error::path(&dir, failed, "check the disk, then start the coordinator again")),
+            removed = data_dir::removed(dir) => Err(removed),
+            stop = signals.next() => Ok(stop),
+            from = base_backup::needed_from(&catalog_replica) => {
+                backup_source = Some(from);
+                Ok(Stop::Terminated)
+            }
+        }
+    });
+    if ended_by.is_ok() {
+        runtime.block_on(event_loop.report_last_events(&mut queue));
+    }
+    let closed = event_loop.host.close();
+    let stop: Stop = ended_by?;
+    closed?;
+    if let Some(from) = backup_source {
+        runtime.block_on(base_backup::fetch(config, tls, from))?;
+    }
+    Ok(stop)
+}
+
+/// Returns the file that names the cluster from which the catalog in `dir` was copied.
+pub(crate) fn copied_from_path(dir: &std::path::Path) -> std::path::PathBuf {
+    dir.join(STORE_DIR).join("copied-from.json")
+}
+
+/// Creates the data directory.
+fn create(config: &InstanceConfig) -> Result<(), Error> {
+    data_dir::create(&config.data_dir, config.identity)?;
+    data_dir::create_dir(&config.data_dir.join(STORE_DIR))
+}
+
+/// Returns the timing of the voters' client. A coordinator that may be replaced shows the voters
+/// more often that it is alive.
+fn quorum_options(takeover: Option<Duration>) -> QuorumOptions {
+    let options = QuorumOptions::default();
+    match takeover.map(|time| u32::try_from(millis(time)).unwrap_or(u32::MAX)) {
+        None => options,
+        Some(limit) => QuorumOptions {
+            watch_millis: (u64::from(limit) / 5).clamp(20, options.watch_millis),
+            takeover_millis: Some(limit),
+            ..options
+        },
+    }
+}
+
+struct OpenCoordinator {
+    host: ReplicaHost,
+    catalog: Arc<Catalog>,
+    identity: CoordinatorIdentity,
+    routes: RoutingTablePublisher,
+    voter_client: Arc<VoterClient>,
+}
+
+fn open(
+    config: &InstanceConfig,
+    listen: &[String],
+    tls: Option<&Tls>,
+    events: &UnboundedSender<LoopEvent>,
+    start_router: StartRouter,
+) -> Result<OpenCoordinator, Error> {
+    let dir = &config.data_dir;
+    let identity = data_dir::read_identity(dir, config.identity)?;
+    if identity.shard != CATALOG {
+        return Err(Error::path(
+            &dir,
+            format!("belongs to an instance of content {}", identity.shard),
+            "choose another directory for the coordinator",
+        ));
+    }
+    let mut settings = config.settings;
+    settings.retain_bytes = RETAIN_BYTES;
+    settings.checkpoint_bytes = MIN_SEGMENT_BYTES;
+
+    let locked = LockedReplica::lock(dir, settings)?;
+    data_dir::finish(dir)?;
+    let advice = "use the other replica of the catalog, or `outrigger rebuild-catalog`";
+    let failed = |error| Error::slots(dir, error, advice);
+    let slots = |stem| Box::new(FileSlots::new(dir.join(STORE_DIR), stem));
+    let catalog = Arc::new(Catalog::open(slots("catalog"), Rules::all()).map_err(failed)?);
+    let voter_events = events.clone();
+    let voter_client = VoterClient::start(
+        identity,
+        quorum_options(config.coordinator_takeover),
+        tls.cloned(),
+        data_dir::random()?,
+        Box::new(move |event| {
+            let event = match event {
+                VoterEvent::Recorded(value) => {
+                    let config = value.config.clone();
+                    drop(voter_events.send(LoopEvent::Coordinator(Input::Voters(value))));
+                    LoopEvent::Coordinator(Input::CatalogConfig { config })
+                }
+                VoterEvent::Deposed(text) => {
+                    return tracing::warn!(
+                        %text,
+                        "another process has become the coordinator; send commands to that \
+                         one, and see `outrigger state -e`"
+                    );
+                }
+                VoterEvent::NotAReplica(text) => LoopEvent::NotACatalogReplica(text),
+                VoterEvent::RolledBack(_) => return,
+            };
+            // If the queue is closed, the process is ending.
+            drop(voter_events.send(event));
+        }),
+    );
+    let voters = VoterList::new(config.voters.iter().cloned());
+    voter_client.begin(voters, None, BTreeMap::new());
+    let config_store = Arc::clone(&voter_client) as Arc<dyn ConfigStore>;
+    let Identity { cluster, instance, log, segment_bytes, .. } = identity;
+    let coordinator_identity = CoordinatorIdentity { cluster, instance, log, segment_bytes };
+    let routes = RoutingTablePublisher::new(RoutingTable::not_serving(cluster, instance));
+    let map_events = events.clone();
+    let map_writer = PartitionMapWriter::new(move |request| {
+        // If the queue is closed, the process is ending.
+        drop(map_events.send(LoopEvent::PartitionMap(request)));
+    });
+    let network = Arc::new(NetworkEvents { events: events.clone() });
+    let ClientRouter { requests, task } =
+        start_router(routes.subscribe(), map_writer, tls.cloned());
+    let port = ClientPort::new(routes.subscribe(), requests, Some(network));
+    let mut options = locked.options(listen, tls, config.agent.tcp);
+    options.core.replica_stall_millis = UNWATCHED_STALL_MILLIS;
+    // No grace period: failovers wait for the catalog's commits, and a standby that was dropped
+    // comes back by itself.
+    options.core.startup_grace_millis = 0;
+    // The only stream is that of the catalog, to the standby. A standby that is behind gets no more
+    // at once than may wait beside the answers.
+    options.net.send_window_bytes = SEND_WINDOW_BYTES;
+    options.core.window_bytes = SEND_WINDOW_BYTES / 2;
+    options.net.receive_window_bytes = RECEIVE_WINDOW_BYTES;
+    options.net.reserved_connections = RESERVED_CONNECTIONS;
+    // All clients of the cluster connect here, so the limit for an instance does not apply.
+    options.net.max_clients = TransportConfig::default().max_clients;
+    let host = locked.open(ReplicaParts {
+        options,
+        store: Arc::clone(&catalog) as _,
+        config_store,
+        services: Services::default(),
+        connections: Some(Arc::new(port)),
+    })?;
+    let catalog_replica = host.replica();
+
+    let tell = events.clone();
+    catalog_replica.on_event(move |event| {
+        let serving = match event {
+            Event::Serving { epoch } => Some(Some(*epoch)),
+            Event::SteppedDown { .. } => Some(None),
+            Event::NeedsBaseBackup { text, .. } => {
+                return tell.send(LoopEvent::StandbyCannotFollow(text.clone())).is_ok();
+            }
+            _ => None,
+        };
+        serving.is_none_or(|epoch| tell.send(LoopEvent::Coordinator(Input::Serving(epoch))).is_ok())
+    });
+    // The replica may have started to serve before the event handler was installed.
+    if let Some(epoch) = catalog_replica.status().serving_epoch {
+        drop(events.send(LoopEvent::Coordinator(Input::Serving(Some(epoch)))));
+    }
+    catalog_replica.spawn(task);
+    Ok(OpenCoordinator { host, catalog, identity: coordinator_identity, routes, voter_client })
+}

@@ -1,0 +1,377 @@
+//! An instance's client of the coordinator: one connection, re-established whenever it is lost.
+//!
+//! No call waits. Messages that cannot be sent are dropped, because the replica core asks again. A
+//! reported truncation is repeated on each new connection while its epoch is current. The
+//! coordinator keeps reports only in memory until a configuration change records them.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use outrigger_net::frame::{Limits, encode};
+use outrigger_net::handshake::{LocalIdentity, check_welcome};
+use outrigger_net::message::{
+    Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId,
+};
+use outrigger_net::path_monitor::PathOptions;
+use outrigger_net::rpc::{Encoding, Service};
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::transport::tls::Tls;
+use outrigger_net::transport::{Dialer, Outbox, PeerEvent, TransportConfig, dial};
+use outrigger_replica::control::Identity;
+use outrigger_replica::runtime::{AcceptedVersion, ConfigSink, ConfigStore, SwitchoverRequest};
+use outrigger_wal::{Epoch, InstanceId, Lsn};
+use parking_lot::Mutex;
+
+use crate::daemon::heartbeat_responder::HeartbeatAnswers;
+use crate::detect::DiskVerdict;
+
+/// A connection that delivers nothing for this long is abandoned. An idle coordinator sends a
+/// keepalive every second.
+const IDLE_TIMEOUT_MILLIS: u64 = 3_000;
+/// Time limit for connecting to one address of a coordinator or its standby, and again for the TLS
+/// handshake: the host may be far away. The next address is tried long before that.
+const CONNECT_TIMEOUT_MILLIS: u64 = 3_000;
+/// When an address is given up in favour of another one. The coordinator keeps a connection to each
+/// instance and must answer on all of them. Half a second of silence and two round trips suffice if
+/// another address answers.
+const PATH_OPTIONS: PathOptions =
+    PathOptions { quiet_millis: 200, probe_timeout_millis: 300, retry_millis: 300 };
+
+/// The coordinator, as the configuration store of this instance.
+pub(crate) struct CoordinatorClient {
+    identity: Identity,
+    state: Mutex<State>,
+    heartbeats: OnceLock<HeartbeatAnswers>,
+}
+
+#[derive(Default)]
+struct State {
+    config_sink: Option<ConfigSink>,
+    connection: Option<CoordinatorConnection>,
+    last_op: u64,
+    version: ConfigVersion,
+    coordinator_epoch: u64,
+    /// The coordinator epoch that was accepted durably. Reports carry this one.
+    durable_coordinator_epoch: u64,
+    truncation: Option<(Epoch, Message)>,
+}
+
+struct CoordinatorConnection {
+    outbox: Outbox,
+    hello: (Envelope, Message),
+    is_open: bool,
+}
+
+impl CoordinatorClient {
+    /// Returns a client without a connection. It starts from the configuration version and the
+    /// coordinator epoch that this instance has accepted. A coordinator with an older catalog must
+    /// not count this replica as its follower (S8).
+    pub(crate) fn new(identity: Identity, accepted: AcceptedVersion) -> Arc<Self> {
+        let AcceptedVersion { version, coordinator_epoch } = accepted;
+        let obeys = coordinator_epoch;
+        let state = State {
+            version,
+            coordinator_epoch,
+            durable_coordinator_epoch: obeys,
+            ..State::default()
+        };
+        Arc::new(Self { identity, state: Mutex::new(state), heartbeats: OnceLock::new() })
+    }
+
+    /// Answers the heartbeat requests that arrive over the connection from now on.
+    pub(crate) fn answer_heartbeats(&self, answers: HeartbeatAnswers) {
+        // There is only one responder in a process.
+        drop(self.heartbeats.set(answers));
+    }
+
+    /// Keeps a connection to one of the coordinators until the dialer is dropped. Must be called
+    /// within a tokio runtime.
+    pub(crate) fn connect(
+        self: &Arc<Self>,
+        coordinators: Vec<String>,
+        tls: Option<&Tls>,
+    ) -> Dialer {
+        let me = Arc::downgrade(self);
+        let on_event = Arc::new(move |event| {
+            if let Some(me) = Weak::upgrade(&me) {
+                me.on_event(event);
+            }
+        });
+        // A coordinator that is cut off is abandoned long before TCP would notice, so that the
+        // instance soon hears from the next one.
+        let settings = TransportConfig {
+            idle_millis: IDLE_TIMEOUT_MILLIS,
+            connect_millis: CONNECT_TIMEOUT_MILLIS,
+            tls: tls.cloned(),
+            path_failover: Some(PATH_OPTIONS),
+            ..TransportConfig::default()
+        };
+        dial(coordinators, settings, on_event)
+    }
+
+    /// Returns whether a coordinator has accepted this instance.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.state.lock().connection.as_ref().is_some_and(|connection| connection.is_open)
+    }
+
+    fn on_event(&self, event: PeerEvent) {
+        match event {
+            PeerEvent::Connected { outbox, .. } => self.send_hello(outbox),
+            PeerEvent::Frame { frame, .. } => self.on_message(&frame.envelope, frame.message),
+            PeerEvent::Closed { error, .. } => {
+                let why = error.map_or_else(
+                    || "it closed the connection".to_owned(),
+                    |error| error.to_string(),
+                );
+                tracing::info!(%why, "lost the connection to the coordinator; reconnecting");
+                self.state.lock().connection = None;
+            }
+            PeerEvent::Unreachable { address, error } => {
+                tracing::debug!(%address, %error, "the coordinator cannot be reached");
+            }
+            _ => {}
+        }
+    }
+
+    fn send_hello(&self, outbox: Outbox) {
+        let state = &mut *self.state.lock();
+        let session = SessionId(outbox.id().0 ^ getrandom::u64().unwrap_or(0));
+        let envelope = Envelope {
+            cluster: self.identity.cluster,
+            shard: self.identity.shard,
+            epoch: Epoch::NONE,
+            coordinator_epoch: state.coordinator_epoch,
+            version: state.version,
+            session,
+        };
+        let hello = Message::Hello {
+            role: Role::Instance,
+            from: self.identity.instance,
+            to: InstanceId::default(),
+            log: self.identity.log,
+            capabilities: Capabilities::CURRENT,
+            history: History::default(),
+        };
+        let connection =
+            CoordinatorConnection { outbox, hello: (envelope, hello.clone()), is_open: false };
+        send(&connection, &envelope, &hello);
+        state.connection = Some(connection);
+    }
+
+    fn on_message(&self, envelope: &Envelope, message: Message) {
+        match message {
+            Message::Welcome { .. } => self.on_welcome(envelope, &message),
+            Message::Request { service: Service::DiskVerdict, body, .. } => {
+                if let (Ok(DiskVerdict(mirror)), Some(sink)) =
+                    (DiskVerdict::decode(&body), self.config_sink(envelope))
+                {
+                    sink.mirror_disk_failed(mirror);
+                }
+            }
+            Message::Request { op, service: Service::Heartbeat, body }
+                if self.is_for_this_connection(envelope) =>
+            {
+                let beat = self.heartbeats.get().and_then(|answers| answers(&body));
+                if let Some(body) = beat {
+                    let response = |_| Message::Response { op, body };
+                    self.send(&mut self.state.lock(), Epoch::NONE, response);
+                }
+            }
+            Message::ConfigUpdate { config: Some(config), .. }
+            | Message::CompareAndSwapResult { current: config, .. } => {
+                self.on_config(envelope, config);
+            }
+            Message::Switchover { to, timeout_millis: at_most_millis } => {
+                let request = switchover_request(envelope, to, at_most_millis);
+                if let Some(sink) = self.config_sink(envelope) {
+                    sink.request_switchover(request);
+                }
+            }
+            Message::StepDown { to, timeout_millis: at_most_millis } => {
+                let request = switchover_request(envelope, to, at_most_millis);
+                if let Some(sink) = self.config_sink(envelope) {
+                    sink.request_step_down(request);
+                }
+            }
+            // A standby answers like this whenever the instance looks for the coordinator.
+            Message::Refuse { reason: RefusalReason::NotReady, .. } => self.disconnect(),
+            Message::Refuse { reason, text } => {
+                tracing::warn!(
+                    ?reason, %text,
+                    "the coordinator refused this instance; it cannot serve, see `outrigger state \
+                     -e`"
+                );
+                self.disconnect();
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the replica's configuration sink, if the message belongs to the current connection.
+    fn config_sink(&self, envelope: &Envelope) -> Option<ConfigSink> {
+        let sink = self.state.lock().config_sink.clone();
+        sink.filter(|_| self.is_for_this_connection(envelope))
+    }
+
+    fn on_welcome(&self, envelope: &Envelope, welcome: &Message) {
+        let state = &mut *self.state.lock();
+        let Some(connection) = &mut state.connection else { return };
+        let me = LocalIdentity {
+            cluster: self.identity.cluster,
+            shard: self.identity.shard,
+            instance: self.identity.instance,
+            log: self.identity.log,
+            capabilities: Capabilities::CURRENT,
+        };
+        let (sent, hello) = &connection.hello;
+        if let Err((reason, text)) = check_welcome(&me, sent, hello, envelope, welcome) {
+            tracing::warn!(?reason, %text, "the coordinator's answer does not match this \
+                                            instance; disconnecting");
+            connection.outbox.close();
+            return;
+        }
+        connection.is_open = true;
+        connection.outbox.open(Limits::REQUESTS);
+        let sent = Envelope { epoch: Epoch::NONE, ..*sent };
+        if let Ok(keepalive) = encode(&sent, &Message::Keepalive) {
+            connection.outbox.set_keepalive(keepalive);
+        }
+        tracing::info!("connected to the coordinator");
+        let truncation = state.truncation.clone();
+        self.send(state, Epoch::NONE, |op| Message::ReadConfig { op });
+        if let Some((epoch, report)) = truncation {
+            self.send_report(state, epoch, report);
+        }
+    }
+
+    fn on_config(&self, envelope: &Envelope, config: ShardConfig) {
+        if !self.is_for_this_connection(envelope) {
+            return;
+        }
+        let sink = {
+            let mut state = self.state.lock();
+            state.version = state.version.max(config.version);
+            state.coordinator_epoch = state.coordinator_epoch.max(envelope.coordinator_epoch);
+            if state
+                .truncation
+                .as_ref()
+                .is_some_and(|(epoch, _)| epoch.number < config.epoch.number)
+            {
+                state.truncation = None;
+            }
+            state.config_sink.clone()
+        };
+        if let Some(sink) = sink {
+            sink.config_recorded(config, envelope.coordinator_epoch);
+        }
+    }
+
+    /// Returns whether a message is for this shard and belongs to the current connection.
+    fn is_for_this_connection(&self, envelope: &Envelope) -> bool {
+        let state = self.state.lock();
+        let session = state.connection.as_ref().map(|connection| connection.hello.0.session);
+        (envelope.cluster, envelope.shard) == (self.identity.cluster, self.identity.shard)
+            && session == Some(envelope.session)
+    }
+
+    fn disconnect(&self) {
+        if let Some(connection) = &self.state.lock().connection {
+            connection.outbox.close();
+        }
+    }
+
+    /// Sends a report. It proves that this replica follows a coordinator (S8), so it carries the
+    /// coordinator epoch that was accepted durably, not the latest one received.
+    fn send_report(&self, state: &State, epoch: Epoch, report: Message) {
+        let Some(connection) = state.connection.as_ref().filter(|connection| connection.is_open)
+        else {
+            return;
+        };
+        let (version, coordinator_epoch) = (state.version, state.durable_coordinator_epoch);
+        let envelope = Envelope { epoch, version, coordinator_epoch, ..connection.hello.0 };
+        send(connection, &envelope, &report);
+    }
+
+    fn send(&self, state: &mut State, epoch: Epoch, message: impl FnOnce(u64) -> Message) {
+        state.last_op += 1;
+        let op = state.last_op;
+        let Some(connection) = state.connection.as_ref().filter(|connection| connection.is_open)
+        else {
+            return;
+        };
+        let (version, coordinator_epoch) = (state.version, state.coordinator_epoch);
+        let envelope = Envelope { epoch, version, coordinator_epoch, ..connection.hello.0 };
+        send(connection, &envelope, &message(op));
+    }
+}
+
+const fn switchover_request(
+    envelope: &Envelope,
+    to: InstanceId,
+    at_most_millis: u64,
+) -> SwitchoverRequest {
+    SwitchoverRequest {
+        to,
+        max_pause_millis: at_most_millis,
+        epoch: envelope.epoch,
+        version: envelope.version,
+        coordinator_epoch: envelope.coordinator_epoch,
+    }
+}
+
+fn send(connection: &CoordinatorConnection, envelope: &Envelope, message: &Message) {
+    match encode(envelope, message) {
+        Ok(head) => {
+            if connection.outbox.try_send(head, Vec::new()).is_err() {
+                tracing::debug!("the coordinator does not read; dropped a message");
+            }
+        }
+        Err(error) => tracing::error!(%error, "a message to the coordinator is too large for a \
+                                               frame; it was not sent"),
+    }
+}
+
+impl ConfigStore for CoordinatorClient {
+    fn attach(&self, sink: ConfigSink) {
+        let mut state = self.state.lock();
+        state.config_sink = Some(sink);
+        self.send(&mut state, Epoch::NONE, |op| Message::ReadConfig { op });
+    }
+
+    fn read(&self) {
+        self.send(&mut self.state.lock(), Epoch::NONE, |op| Message::ReadConfig { op });
+    }
+
+    fn compare_and_swap(&self, seen: ConfigVersion, new: ShardConfig) {
+        // The envelope names the accepted version, not the proposed one.
+        let swap = |op| Message::CompareAndSwap { op, expected: seen, new };
+        self.send(&mut self.state.lock(), Epoch::NONE, swap);
+    }
+
+    fn report_coordinator_epoch(&self, coordinator_epoch: u64) {
+        self.state.lock().durable_coordinator_epoch = coordinator_epoch;
+    }
+
+    fn report(
+        &self,
+        epoch: Epoch,
+        durable: Lsn,
+        commit: Lsn,
+        applied: Lsn,
+        truncated_at: Option<Lsn>,
+    ) {
+        let report = Message::Report { durable, commit, applied, truncated_to: truncated_at };
+        let mut state = self.state.lock();
+        if truncated_at.is_some() {
+            state.truncation = Some((epoch, report.clone()));
+        }
+        self.send_report(&state, epoch, report);
+    }
+
+    fn report_step_down(&self, epoch: Epoch, at: Lsn) {
+        self.send(&mut self.state.lock(), epoch, |_| Message::SteppedDown { epoch, at });
+    }
+
+    fn report_switchover_failed(&self, to: InstanceId, why: &str) {
+        tracing::info!(%to, %why, "the switchover did not take place");
+    }
+}

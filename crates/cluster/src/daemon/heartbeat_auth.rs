@@ -1,0 +1,225 @@
+//! Authentication of heartbeats under TLS: HMAC-SHA256 and a replay window.
+//!
+//! An instance creates a key for each coordinator that uses none it knows, and sends it over TLS.
+//! This works before the log is recovered, and again when another process becomes the coordinator.
+//! Every datagram carries an increasing sequence number and a tag that only the key can produce. An
+//! instance does not answer unsigned requests; they make it create at most ten keys a second.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread;
+use std::time::Duration;
+
+use outrigger_net::heartbeat::DATAGRAM_BYTES;
+use outrigger_node::Error;
+use parking_lot::Mutex;
+use ring::hmac;
+
+const TAG_BYTES: usize = 32;
+const SEQUENCE_BYTES: usize = 8;
+/// The length of a heartbeat with its direction, sequence number and tag.
+pub(crate) const SIGNED_BYTES: usize = DATAGRAM_BYTES + 1 + SEQUENCE_BYTES + TAG_BYTES;
+/// Keys that an instance remembers: that of the coordinator, that of the one before, and two spare
+/// ones.
+const MAX_KEYS: usize = 4;
+/// Minimum time between two new keys.
+const KEY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The direction of a heartbeat. It is signed, so that a reflected request does not pass for a
+/// response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Direction {
+    Request = 1,
+    Response = 2,
+}
+
+/// The key that one coordinator process and one instance share.
+pub(crate) struct HeartbeatKey {
+    key: hmac::Key,
+    /// The last sequence number that was used.
+    last_sequence: AtomicU64,
+    replay_window: Mutex<ReplayWindow>,
+}
+
+/// The sequence numbers that were received. Requests travel over several networks at once and may
+/// arrive out of order.
+#[derive(Clone, Copy, Default, Debug)]
+struct ReplayWindow {
+    highest: u64,
+    /// Bit n: whether the number `highest` - n was received.
+    seen: u16,
+}
+
+impl ReplayWindow {
+    /// Records a number and returns whether it is new. Numbers more than 15 below the highest are
+    /// refused.
+    fn accept(&mut self, number: u64) -> bool {
+        if number > self.highest {
+            let ahead = u32::try_from(number - self.highest).unwrap_or(u32::MAX);
+            // The previous highest number moves to its place in the window.
+            self.seen = self.seen.checked_shl(ahead).unwrap_or(0) | 1;
+            self.highest = number;
+            return true;
+        }
+        let bit = u32::try_from(self.highest - number).ok().and_then(|n| 1_u16.checked_shl(n));
+        let fresh = bit.is_some_and(|bit| self.seen & bit == 0) && number > 0;
+        self.seen |= bit.unwrap_or(0);
+        fresh
+    }
+}
+
+impl HeartbeatKey {
+    pub(crate) fn new(key: u128) -> Arc<Self> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &key.to_le_bytes());
+        Arc::new(Self { key, last_sequence: AtomicU64::new(0), replay_window: Mutex::default() })
+    }
+
+    /// Signs a request with the next sequence number.
+    pub(crate) fn sign_request(&self, question: &[u8; DATAGRAM_BYTES]) -> Vec<u8> {
+        let number = self.last_sequence.fetch_add(1, Ordering::SeqCst).saturating_add(1);
+        self.sign(Direction::Request, question, number)
+    }
+
+    /// Signs a datagram with this sequence number.
+    pub(crate) fn sign(
+        &self,
+        way: Direction,
+        datagram: &[u8; DATAGRAM_BYTES],
+        number: u64,
+    ) -> Vec<u8> {
+        let mut sealed = Vec::with_capacity(SIGNED_BYTES);
+        sealed.extend_from_slice(datagram);
+        sealed.push(way as u8);
+        sealed.extend_from_slice(&number.to_le_bytes());
+        let mark = hmac::sign(&self.key, &sealed);
+        sealed.extend_from_slice(mark.as_ref());
+        sealed
+    }
+
+    /// Returns the datagram and its sequence number, unless it was forged, replayed, reflected or
+    /// is too old.
+    pub(crate) fn verify<'a>(&self, way: Direction, sealed: &'a [u8]) -> Option<(&'a [u8], u64)> {
+        if sealed.len() != SIGNED_BYTES {
+            return None;
+        }
+        let (message, mark) = sealed.split_last_chunk::<TAG_BYTES>()?;
+        // In constant time.
+        hmac::verify(&self.key, message, mark).ok()?;
+        let (rest, number) = message.split_last_chunk::<SEQUENCE_BYTES>()?;
+        let (found, datagram) = rest.split_last()?;
+        let number = u64::from_le_bytes(*number);
+        let fresh = *found == way as u8 && self.replay_window.lock().accept(number);
+        fresh.then_some((datagram, number))
+    }
+}
+
+/// The keys that an instance has created.
+#[derive(Clone)]
+pub(crate) struct HeartbeatKeyring {
+    keys: Arc<Mutex<VecDeque<Arc<HeartbeatKey>>>>,
+    key_requests: SyncSender<()>,
+}
+
+impl HeartbeatKeyring {
+    /// Starts without keys. Whenever a request is signed with an unknown key, `send_key` gets a new
+    /// one and returns whether a coordinator accepted it. It may block: it runs on a thread of its
+    /// own, which ends with the keyring.
+    ///
+    /// # Errors
+    /// No thread is available.
+    pub(crate) fn start(send_key: impl Fn(u128) -> bool + Send + 'static) -> Result<Self, Error> {
+        let known = Arc::new(Mutex::new(VecDeque::<Arc<HeartbeatKey>>::new()));
+        let (wanted, queue) = sync_channel(1);
+        let all = Arc::clone(&known);
+        let work = move || {
+            while queue.recv().is_ok() {
+                match outrigger_node::data_dir::random() {
+                    Ok(key) => {
+                        let seal = HeartbeatKey::new(key);
+                        // ORDER: the key is known here before it is sent, because the next request
+                        // may use it at once.
+                        all.lock().push_back(Arc::clone(&seal));
+                        let taken = send_key(key);
+                        let mut all = all.lock();
+                        if !taken {
+                            // A key that no coordinator accepted must not displace one that is in
+                            // use.
+                            all.retain(|known| !Arc::ptr_eq(known, &seal));
+                        } else if all.len() > MAX_KEYS {
+                            all.pop_front();
+                        }
+                    }
+                    Err(error) => tracing::error!(%error, "a new heartbeat key cannot be \
+                                                           created; retrying later"),
+                }
+                thread::park_timeout(KEY_INTERVAL);
+            }
+        };
+        outrigger_node::process::spawn_thread("heartbeat-key", work)?;
+        Ok(Self { keys: known, key_requests: wanted })
+    }
+
+    /// Verifies a request. Returns its datagram, its sequence number and the key that signed it.
+    pub(crate) fn verify<'a>(
+        &self,
+        sealed: &'a [u8],
+    ) -> Option<(&'a [u8], u64, Arc<HeartbeatKey>)> {
+        let known = self.keys.lock();
+        let found = known.iter().rev().find_map(|seal| {
+            let (datagram, number) = seal.verify(Direction::Request, sealed)?;
+            Some((datagram, number, Arc::clone(seal)))
+        });
+        if found.is_none() {
+            // If the queue is full, a new key is due already.
+            self.key_requests.try_send(()).ok();
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DATAGRAM: [u8; DATAGRAM_BYTES] = [7; DATAGRAM_BYTES];
+
+    #[test]
+    fn modified_replayed_and_reflected_datagrams_are_rejected() {
+        let (here, there) = (HeartbeatKey::new(5), HeartbeatKey::new(5));
+        let first = here.sign_request(&DATAGRAM);
+        for at in 0..first.len() {
+            let mut changed = first.clone();
+            changed[at] ^= 1;
+            assert_eq!(there.verify(Direction::Request, &changed), None, "byte {at}");
+        }
+        assert_eq!(HeartbeatKey::new(6).verify(Direction::Request, &first), None, "another key");
+        assert_eq!(here.verify(Direction::Response, &first), None, "a reflected request");
+        let second = here.sign_request(&DATAGRAM);
+        assert_eq!(there.verify(Direction::Request, &second), Some((&DATAGRAM[..], 2)));
+        assert_eq!(there.verify(Direction::Request, &second), None, "twice");
+        assert_eq!(
+            there.verify(Direction::Request, &first),
+            Some((&DATAGRAM[..], 1)),
+            "over a slower network"
+        );
+        assert_eq!(
+            there.verify(Direction::Request, &first),
+            None,
+            "repeated over a slower network"
+        );
+        (3..20).for_each(|_| drop(here.sign_request(&DATAGRAM)));
+        let last = here.sign_request(&DATAGRAM);
+        assert_eq!(there.verify(Direction::Request, &last), Some((&DATAGRAM[..], 20)));
+        let (late, too_late) =
+            [5, 4].map(|number| here.sign(Direction::Request, &DATAGRAM, number)).into();
+        assert_eq!(there.verify(Direction::Request, &late), Some((&DATAGRAM[..], 5)));
+        assert_eq!(there.verify(Direction::Request, &too_late), None, "too far behind");
+        assert_eq!(there.verify(Direction::Request, &DATAGRAM), None, "without a tag");
+        let answer = there.sign(Direction::Response, &DATAGRAM, 2);
+        assert_eq!(answer.len(), SIGNED_BYTES);
+        let back = HeartbeatKey::new(5);
+        assert_eq!(back.verify(Direction::Response, &answer), Some((&DATAGRAM[..], 2)));
+    }
+}

@@ -1,0 +1,160 @@
+//! The probe of one address of an instance, over a connected UDP socket.
+//!
+//! Under TLS only datagrams signed with the instance's key count ([`crate::daemon::heartbeat_auth`]).
+
+use std::future::pending;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use outrigger_net::heartbeat::{DATAGRAM_BYTES, Heartbeat};
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc::Receiver;
+
+use super::InstanceKeys;
+use super::reachability::{MAX_UNANSWERED, Reachability};
+use crate::coordinator::Input;
+use crate::daemon::datagram;
+use crate::daemon::heartbeat_auth::{self, HeartbeatKey, SIGNED_BYTES};
+
+pub(super) struct AddressProbe {
+    reachability: Arc<Reachability>,
+    index: usize,
+    source: Option<IpAddr>,
+    /// Requests on this socket since the last response.
+    unanswered: u32,
+    socket: Option<UdpSocket>,
+    keys: Option<InstanceKeys>,
+}
+
+impl AddressProbe {
+    pub(super) const fn new(
+        reachability: Arc<Reachability>,
+        index: usize,
+        source: Option<IpAddr>,
+        keys: Option<InstanceKeys>,
+    ) -> Self {
+        Self { reachability, index, source, unanswered: 0, socket: None, keys }
+    }
+
+    /// Sends the requests and receives the responses, until the queue is closed.
+    pub(super) async fn run(mut self, mut requests: Receiver<[u8; DATAGRAM_BYTES]>) {
+        let mut buffer = [0; SIGNED_BYTES + 1];
+        loop {
+            tokio::select! {
+                request = requests.recv() => match request {
+                    Some(request) => self.send_request(&request).await,
+                    None => return,
+                },
+                got = receive(self.socket.as_ref(), &mut buffer) => match got {
+                    Ok(len) => self.on_response(buffer.get(..len).unwrap_or_default()),
+                    Err(error) => self.on_error(&error),
+                },
+            }
+        }
+    }
+
+    fn key(&self) -> Option<Arc<HeartbeatKey>> {
+        self.keys.as_ref().and_then(|keys| keys.lock().get(&self.reachability.instance).cloned())
+    }
+
+    async fn send_request(&mut self, request: &[u8; DATAGRAM_BYTES]) {
+        // The instance does not answer an unsigned request, but sends a new key.
+        let signed = self.key().map(|key| key.sign_request(request));
+        let request = signed.as_deref().unwrap_or(request);
+        if self.unanswered >= MAX_UNANSWERED {
+            self.reset_socket();
+        }
+        self.unanswered = self.unanswered.saturating_add(1);
+        self.reachability.record_request(self.index);
+        let socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => match self.connect() {
+                Ok(socket) => socket,
+                Err(error) => return self.on_error(&error),
+            },
+        };
+        let mut sent = socket.send(request).await;
+        if sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+            // The error belongs to the previous request; this one was not sent.
+            self.on_refused();
+            sent = socket.send(request).await;
+        }
+        self.socket = Some(socket);
+        if let Err(error) = sent {
+            self.on_error(&error);
+        }
+    }
+
+    fn on_response(&mut self, mut datagram: &[u8]) {
+        let instance = self.reachability.instance;
+        if self.keys.is_some() {
+            let key = self.key();
+            let opened = key
+                .as_ref()
+                .and_then(|key| key.verify(heartbeat_auth::Direction::Response, datagram));
+            let Some((inside, _)) = opened else {
+                outrigger_net::limited!(
+                    tracing::debug!(%instance, "ignored a heartbeat that is forged, repeated or too old")
+                );
+                return;
+            };
+            datagram = inside;
+        }
+        match Heartbeat::decode(datagram) {
+            Ok(beat) => {
+                self.unanswered = 0;
+                self.reachability.record_heartbeat(self.index, beat.incarnation, beat.phase);
+                (self.reachability.on_event)(Input::Heartbeat { from: instance, heartbeat: beat });
+            }
+            Err(error) => {
+                outrigger_net::limited!(
+                    tracing::debug!(%instance, %error, "received an invalid heartbeat")
+                )
+            }
+        }
+    }
+
+    fn on_error(&mut self, error: &io::Error) {
+        if error.kind() == ErrorKind::ConnectionRefused {
+            self.on_refused();
+        } else {
+            // A missing route or name says nothing about the instance, which therefore counts as
+            // silent.
+            let instance = self.reachability.instance;
+            tracing::debug!(%instance, %error, "a heartbeat request could not be sent");
+            self.reset_socket();
+        }
+    }
+
+    fn on_refused(&mut self) {
+        self.reachability.record_refusal(self.index);
+    }
+
+    fn reset_socket(&mut self) {
+        self.socket = None;
+        self.unanswered = 0;
+    }
+
+    fn connect(&self) -> io::Result<UdpSocket> {
+        let to = self.reachability.addresses.get(self.index).and_then(|(_, to)| *to);
+        let to = to.ok_or_else(|| io::Error::other("the host name has no address"))?;
+        let any = if to.is_ipv4() {
+            IpAddr::from(Ipv4Addr::UNSPECIFIED)
+        } else {
+            IpAddr::from(Ipv6Addr::UNSPECIFIED)
+        };
+        let source = self.source.filter(|source| source.is_ipv4() == to.is_ipv4());
+        let socket = datagram::bind_shared(SocketAddr::new(source.unwrap_or(any), 0))?;
+        socket.set_nonblocking(true)?;
+        socket.connect(to)?;
+        UdpSocket::from_std(socket)
+    }
+}
+
+async fn receive(socket: Option<&UdpSocket>, buffer: &mut [u8]) -> io::Result<usize> {
+    match socket {
+        Some(socket) => socket.recv(buffer).await,
+        None => pending().await,
+    }
+}

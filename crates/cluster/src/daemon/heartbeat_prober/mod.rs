@@ -1,0 +1,342 @@
+//! The coordinator's side of the heartbeats: one connected UDP socket for each address of each
+//! instance.
+//!
+//! One thread serves all sockets, each with its own task. A request goes to every last known
+//! address of every name at once. So neither a look-up nor a lost network costs time.
+//!
+//! The coordinator's detector decides whom to probe and what a heartbeat means.
+//!
+//! # Layout
+//! - `address_probe`: the datagrams to and from one address
+//! - `reachability`: which addresses of an instance answer, on UDP and on TCP
+
+mod address_probe;
+mod reachability;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use outrigger_net::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
+use outrigger_net::transport::Resolver;
+use outrigger_node::Error;
+use outrigger_wal::InstanceId;
+use parking_lot::Mutex;
+use tokio::sync::mpsc::{Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
+
+use self::address_probe::AddressProbe;
+use self::reachability::Reachability;
+use crate::coordinator::Input;
+use crate::daemon::heartbeat_auth::HeartbeatKey;
+
+/// Requests that may wait for one socket. Further ones are dropped, as the network might do.
+const MAX_QUEUED_REQUESTS: usize = 4;
+/// Receives the events for the coordinator.
+type EventSink = Arc<dyn Fn(Input) + Send + Sync>;
+
+/// The heartbeat keys of the instances, under TLS.
+type InstanceKeys = Arc<Mutex<BTreeMap<InstanceId, Arc<HeartbeatKey>>>>;
+
+/// The thread that sends heartbeat requests. It ends when this is dropped.
+pub(crate) struct HeartbeatProber {
+    requests: UnboundedSender<ProbeRequest>,
+    keys: Option<InstanceKeys>,
+}
+
+struct ProbeRequest {
+    addresses: Vec<String>,
+    ping: HeartbeatRequest,
+}
+
+/// An address as it is configured, and one of its IP addresses if any is known.
+type Target = (String, Option<SocketAddr>);
+
+/// An instance that is being probed.
+struct ProbedInstance {
+    addresses: Vec<Target>,
+    /// One queue for each address.
+    senders: Vec<Sender<[u8; DATAGRAM_BYTES]>>,
+}
+
+impl HeartbeatProber {
+    /// Starts the thread, which sends from `source`, or from any address if there is none or it is
+    /// unspecified. `tell` receives heartbeats and refusals on that thread and must not block. If
+    /// `sealed` is set, only instances with a known key are heard.
+    ///
+    /// # Errors
+    /// No thread or no network is available.
+    pub(crate) fn start(
+        source: Option<IpAddr>,
+        sealed: bool,
+        tell: impl Fn(Input) + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        let runtime = outrigger_node::process::runtime()?;
+        let (requests, queue) = unbounded_channel();
+        let source = source.filter(|source| !source.is_unspecified());
+        let keys = sealed.then(InstanceKeys::default);
+        let task = ProberTask {
+            source,
+            on_event: Arc::new(tell),
+            instances: BTreeMap::new(),
+            keys: keys.clone(),
+        };
+        outrigger_node::process::spawn_thread("probe", move || {
+            runtime.block_on(task.run(queue));
+            // A pending name resolution must not keep the thread alive.
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { requests, keys })
+    }
+
+    /// Sets the key that an instance has sent; later requests are signed with it.
+    pub(crate) fn set_key(&self, instance: InstanceId, key: u128) {
+        if let Some(keys) = &self.keys {
+            keys.lock().insert(instance, HeartbeatKey::new(key));
+        }
+    }
+
+    /// Sends a request to an instance at these addresses (`host:port`).
+    pub(crate) fn probe(&self, addresses: Vec<String>, ping: &HeartbeatRequest) {
+        if self.requests.send(ProbeRequest { addresses, ping: *ping }).is_err() {
+            tracing::error!(
+                "the heartbeat thread has ended, so failures are no longer detected; \
+                             restart the coordinator"
+            );
+        }
+    }
+}
+
+struct ProberTask {
+    source: Option<IpAddr>,
+    on_event: EventSink,
+    instances: BTreeMap<InstanceId, ProbedInstance>,
+    keys: Option<InstanceKeys>,
+}
+
+impl ProberTask {
+    async fn run(mut self, mut queue: UnboundedReceiver<ProbeRequest>) {
+        while let Some(ProbeRequest { addresses, ping }) = queue.recv().await {
+            let probed = self.instance(ping.to, targets(addresses));
+            for sender in &probed.senders {
+                if sender.try_send(ping.encode()).is_err() {
+                    tracing::debug!(to = %ping.to, "dropped a heartbeat request, because earlier \
+                                                    ones are still waiting");
+                }
+            }
+        }
+    }
+
+    fn instance(&mut self, instance: InstanceId, addresses: Vec<Target>) -> &ProbedInstance {
+        let same =
+            self.instances.get(&instance).is_some_and(|probed| probed.addresses == addresses);
+        if !same && self.instances.remove(&instance).is_some() {
+            (self.on_event)(Input::UnreachableAddresses { instance, addresses: Vec::new() });
+        }
+        let (source, on_event, keys) = (self.source, &self.on_event, &self.keys);
+        self.instances.entry(instance).or_insert_with(|| {
+            let reachability = Reachability::new(instance, addresses.clone(), Arc::clone(on_event));
+            let senders = (0..addresses.len()).map(|index| {
+                let (sender, queue) = channel(MAX_QUEUED_REQUESTS);
+                let probe =
+                    AddressProbe::new(Arc::clone(&reachability), index, source, keys.clone());
+                let dials = Arc::clone(&reachability).dial(index);
+                // The task ends with its queue, which the `ProbedInstance` owns.
+                tokio::spawn(async {
+                    tokio::select! { () = probe.run(queue) => {}, () = dials => {} }
+                });
+                sender
+            });
+            ProbedInstance { senders: senders.collect(), addresses }
+        })
+    }
+}
+
+fn targets(addresses: Vec<String>) -> Vec<Target> {
+    let mut targets = Vec::new();
+    for address in addresses {
+        let mut known = Resolver::system().last_known(&address).unwrap_or_default();
+        if Resolver::system().is_retired(&address) {
+            known.clear();
+        }
+        // A name service may rotate its answers.
+        known.sort_unstable();
+        targets.extend(known.iter().map(|at| (address.clone(), Some(*at))));
+        targets.extend(known.is_empty().then_some((address, None)));
+    }
+    targets
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, UdpSocket as Plain};
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use outrigger_net::heartbeat::Heartbeat;
+    use outrigger_replica::control::Identity;
+    use outrigger_wal::{ClusterId, LogId, ShardId};
+
+    use super::*;
+    use crate::daemon::heartbeat_auth::{self, HeartbeatKeyring, SIGNED_BYTES};
+    use crate::daemon::heartbeat_responder::HeartbeatResponder;
+
+    const A: InstanceId = InstanceId(3);
+    const SHARD: ShardId = ShardId(2);
+    const CLUSTER: ClusterId = ClusterId(1);
+
+    fn identity(cluster: ClusterId) -> Identity {
+        Identity { cluster, shard: SHARD, instance: A, log: LogId(4), segment_bytes: 1 << 20 }
+    }
+
+    fn start(sealed: bool) -> (HeartbeatProber, mpsc::Receiver<Input>) {
+        let (inputs, heard) = mpsc::channel();
+        let inputs = Mutex::new(inputs);
+        let tell = move |event| {
+            inputs.lock().send(event).ok();
+        };
+        (
+            HeartbeatProber::start(Some(IpAddr::from(Ipv4Addr::LOCALHOST)), sealed, tell).unwrap(),
+            heard,
+        )
+    }
+
+    fn ping(counter: u64) -> HeartbeatRequest {
+        let (cluster, shard) = (CLUSTER, SHARD);
+        HeartbeatRequest {
+            cluster,
+            shard,
+            from: InstanceId(9),
+            to: A,
+            counter,
+            coordinator_epoch: 1,
+        }
+    }
+
+    /// Returns an address on which nobody listens.
+    fn unused_address() -> String {
+        Plain::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    }
+
+    #[test]
+    fn a_closed_port_reports_a_refused_instance() {
+        let at = unused_address();
+        let beating =
+            HeartbeatResponder::start(&[&at], identity(CLUSTER), 7, None, Arc::default(), None)
+                .unwrap();
+        let (pinging, heard) = start(false);
+        pinging.probe(vec![at.clone()], &ping(1));
+        let Input::Heartbeat { from, heartbeat: beat } = heard.recv().unwrap() else { panic!() };
+        assert_eq!((from, beat.incarnation, beat.counter), (A, 7, 1));
+        drop(beating);
+        pinging.probe(vec![at], &ping(2));
+        assert!(matches!(heard.recv().unwrap(), Input::ConnectionRefused { instance: A }));
+    }
+
+    #[test]
+    fn one_answering_address_suffices_and_silent_ones_are_reported() {
+        let at = unused_address();
+        let _beating =
+            HeartbeatResponder::start(&[&at], identity(CLUSTER), 7, None, Arc::default(), None)
+                .unwrap();
+        let (pinging, heard) = start(false);
+        // One refuses, the other does not resolve.
+        let silent = vec![unused_address(), "no.such.host.invalid:1".to_owned()];
+        let addresses = [silent.clone(), vec![at]].concat();
+        let (mut counter, mut beats) = (0, 0);
+        let reported = loop {
+            counter += 1;
+            pinging.probe(addresses.clone(), &ping(counter));
+            match heard.recv_timeout(Duration::from_millis(50)) {
+                Ok(Input::Heartbeat { heartbeat: beat, .. }) => {
+                    beats += u64::from(beat.incarnation == 7)
+                }
+                Ok(Input::UnreachableAddresses { instance: A, addresses: reported })
+                    if reported.len() == silent.len() =>
+                {
+                    break reported;
+                }
+                Ok(Input::ConnectionRefused { .. }) => panic!("the instance is alive"),
+                _ => {}
+            }
+        };
+        assert_eq!(reported, silent);
+        assert!(beats > 0);
+    }
+
+    #[test]
+    fn one_request_reaches_every_last_known_address_of_a_name() {
+        let first = Plain::bind("127.0.0.2:0").unwrap();
+        let port = first.local_addr().unwrap().port();
+        let sockets = [first, Plain::bind(("127.0.0.3", port)).unwrap()];
+        let ips = sockets.iter().map(|socket| socket.local_addr().unwrap().ip());
+        Resolver::system().remember("two.invalid", ips.collect());
+        let (prober, _heard) = start(false);
+        prober.probe(vec![format!("two.invalid:{port}")], &ping(1));
+        for socket in sockets {
+            socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+            assert_eq!(socket.recv(&mut [0; SIGNED_BYTES]).unwrap(), DATAGRAM_BYTES);
+        }
+    }
+
+    #[test]
+    fn with_tls_only_requests_signed_with_a_known_key_are_answered() {
+        let at = unused_address();
+        let (pinging, heard) = start(true);
+        let pinging = Arc::new(pinging);
+        // Replaces the TLS connection over which keys are sent.
+        let (coordinator, keys) = (Arc::downgrade(&pinging), mpsc::channel());
+        let tell = move |key| {
+            keys.0.send(key).ok();
+            coordinator.upgrade().is_some_and(|pinging| {
+                pinging.set_key(A, key);
+                true
+            })
+        };
+        let keyring = HeartbeatKeyring::start(tell).unwrap();
+        let _beating = HeartbeatResponder::start(
+            &[&at],
+            identity(CLUSTER),
+            7,
+            None,
+            Arc::default(),
+            Some(keyring),
+        )
+        .unwrap();
+        pinging.probe(vec![at.clone()], &ping(1));
+        let key = keys.1.recv().unwrap();
+        // The first request only triggered the key; the later ones are answered.
+        let mut counter = 1;
+        let beat = loop {
+            counter += 1;
+            pinging.probe(vec![at.clone()], &ping(counter));
+            if let Ok(Input::Heartbeat { heartbeat: beat, .. }) =
+                heard.recv_timeout(Duration::from_millis(50))
+            {
+                break beat;
+            }
+        };
+        assert_eq!(beat.incarnation, 7);
+
+        // A stranger sends an unsigned request and a replayed one. Only new requests under the key
+        // are answered.
+        let stranger = Plain::bind("127.0.0.1:0").unwrap();
+        stranger.connect(&at).unwrap();
+        stranger.send(&ping(70).encode()).unwrap();
+        let seal = HeartbeatKey::new(key);
+        let last = seal.sign(heartbeat_auth::Direction::Request, &ping(71).encode(), 1_000_000);
+        stranger.send(&last).unwrap();
+        stranger.send(&last).unwrap();
+        stranger
+            .send(&seal.sign(heartbeat_auth::Direction::Request, &ping(72).encode(), 1_000_001))
+            .unwrap();
+        let mut buffer = [0; 300];
+        let counters = [71, 72].map(|_| {
+            let len = stranger.recv(&mut buffer).unwrap();
+            let (inside, _) = HeartbeatKey::new(key)
+                .verify(heartbeat_auth::Direction::Response, &buffer[..len])
+                .unwrap();
+            Heartbeat::decode(inside).unwrap().counter
+        });
+        assert_eq!(counters, [71, 72]);
+    }
+}

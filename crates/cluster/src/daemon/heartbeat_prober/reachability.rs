@@ -1,0 +1,252 @@
+//! The reachability of one instance: which of its addresses answer, on UDP and on TCP.
+//!
+//! A closed UDP port is reported only if every other address refuses too or is silent. An address
+//! that is silent while another one answers is reported, and so is its return.
+//!
+//! Clients and replicas use TCP, which a firewall may close alone. So an address that answers
+//! datagrams is dialled every few seconds, and is reported as well if that fails.
+
+use std::future::pending;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_net::heartbeat::InstancePhase;
+use outrigger_wal::InstanceId;
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::{EventSink, Target};
+use crate::coordinator::Input;
+
+/// Unanswered requests after which an address gets a new socket and no longer counts as alive.
+pub(super) const MAX_UNANSWERED: u32 = 3;
+/// Unanswered requests after which an address is reported as silent, if another one answers.
+const SILENT_AFTER: u32 = 5;
+/// The pause between two TCP connections to an address, and the time limit of each.
+const DIAL_INTERVAL: Duration = Duration::from_secs(2);
+/// Failed connections in a row after which an address is reported.
+const CLOSED_AFTER: u32 = 2;
+
+/// The known state of one address of an instance.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+struct AddressStatus {
+    /// Requests since the last response.
+    unanswered: u32,
+    /// The host has answered that the port is closed.
+    refused: bool,
+}
+
+impl AddressStatus {
+    const fn answers(&self) -> bool {
+        self.unanswered < MAX_UNANSWERED && !self.refused
+    }
+}
+
+/// Returns whether the instance counts as refused: at least one address refuses, and all others
+/// refuse or are silent.
+fn is_refused(statuses: &[AddressStatus]) -> bool {
+    statuses.iter().any(|status| status.refused)
+        && statuses.iter().all(|status| status.refused || status.unanswered >= MAX_UNANSWERED)
+}
+
+/// Returns the addresses that are silent while another one answers.
+fn silent_addresses(statuses: &[AddressStatus]) -> Vec<usize> {
+    let answers = statuses.iter().any(AddressStatus::answers);
+    let silent = statuses
+        .iter()
+        .enumerate()
+        .filter(|(_, status)| answers && status.unanswered >= SILENT_AFTER);
+    silent.map(|(at, _)| at).collect()
+}
+
+/// State shared by the probes of all addresses of an instance.
+pub(super) struct Reachability {
+    pub(super) instance: InstanceId,
+    pub(super) addresses: Vec<Target>,
+    pub(super) on_event: EventSink,
+    status: Mutex<ProbeStatus>,
+}
+
+struct ProbeStatus {
+    statuses: Vec<AddressStatus>,
+    dials: Vec<DialStatus>,
+    reported_silent: Vec<String>,
+}
+
+/// The TCP connections to one address.
+#[derive(Clone, Copy, Default)]
+struct DialStatus {
+    /// The process that has answered the last datagram. Failures count for one process only.
+    incarnation: u64,
+    /// An open instance has answered a datagram since the last connection.
+    is_due: bool,
+    /// Failed connections in a row.
+    failures: u32,
+}
+
+impl Reachability {
+    pub(super) fn new(
+        instance: InstanceId,
+        addresses: Vec<Target>,
+        on_event: EventSink,
+    ) -> Arc<Self> {
+        let status = Mutex::new(ProbeStatus {
+            statuses: vec![AddressStatus::default(); addresses.len()],
+            dials: vec![DialStatus::default(); addresses.len()],
+            reported_silent: Vec::new(),
+        });
+        Arc::new(Self { instance, addresses, on_event, status })
+    }
+
+    pub(super) fn record_request(&self, at: usize) {
+        self.update(at, |status| status.unanswered = status.unanswered.saturating_add(1));
+    }
+
+    pub(super) fn record_refusal(&self, at: usize) {
+        self.update(at, |status| status.refused = true);
+    }
+
+    pub(super) fn record_heartbeat(&self, at: usize, incarnation: u64, phase: InstancePhase) {
+        if let Some(dials) = self.status.lock().dials.get_mut(at) {
+            if dials.incarnation != incarnation {
+                *dials = DialStatus { incarnation, ..DialStatus::default() };
+            }
+            // An instance listens on TCP only between the recovery of its log and its shutdown.
+            dials.is_due = !matches!(phase, InstancePhase::Recovering | InstancePhase::Down);
+        }
+        self.update(at, |status| *status = AddressStatus::default());
+    }
+
+    /// Dials an address for as long as an open instance answers datagrams there. The next datagram
+    /// reports the result.
+    pub(super) async fn dial(self: Arc<Self>, at: usize) {
+        let Some((_, Some(to))) = self.addresses.get(at) else { return pending().await };
+        loop {
+            sleep(DIAL_INTERVAL).await;
+            let is_due =
+                self.status.lock().dials.get_mut(at).is_some_and(|it| take(&mut it.is_due));
+            let has_failed = is_due
+                && !matches!(timeout(DIAL_INTERVAL, TcpStream::connect(to)).await, Ok(Ok(_)));
+            if let Some(dials) = self.status.lock().dials.get_mut(at) {
+                dials.failures = if has_failed { dials.failures.saturating_add(1) } else { 0 };
+            }
+        }
+    }
+
+    /// Returns the configured names whose IP addresses all have one of these indexes.
+    fn names(&self, among: &[usize]) -> Vec<String> {
+        let all = self.addresses.iter().map(|(name, _)| name);
+        let is_among = |name: &&String| {
+            all.clone().enumerate().all(|(at, other)| other != *name || among.contains(&at))
+        };
+        let mut names: Vec<_> = all.clone().filter(is_among).cloned().collect();
+        names.dedup();
+        names
+    }
+
+    /// Updates the status of one address and reports the consequences.
+    fn update(&self, at: usize, change: impl FnOnce(&mut AddressStatus)) {
+        let probe = &mut *self.status.lock();
+        if let Some(status) = probe.statuses.get_mut(at) {
+            change(status);
+        }
+        if is_refused(&probe.statuses) {
+            // Only new refusals count from now on.
+            probe.statuses.iter_mut().for_each(|status| status.refused = false);
+            (self.on_event)(Input::ConnectionRefused { instance: self.instance });
+        }
+        let silent = silent_addresses(&probe.statuses);
+        let mut names = self.names(&silent);
+        let is_closed = |at: &usize| {
+            probe.dials.get(*at).is_some_and(|it| it.failures >= CLOSED_AFTER)
+                && probe.statuses.get(*at).is_some_and(AddressStatus::answers)
+        };
+        let closed: Vec<_> = (0..self.addresses.len()).filter(is_closed).chain(silent).collect();
+        for name in self.names(&closed) {
+            if !names.contains(&name) {
+                names.push(format!("{name} (TCP; it answers on UDP)"));
+            }
+        }
+        if names != probe.reported_silent {
+            tracing::warn!(
+                instance = %self.instance, silent = ?names,
+                "the set of addresses at which an instance does not answer has changed; check \
+                 their networks, see `outrigger state -e`"
+            );
+            (self.on_event)(Input::UnreachableAddresses {
+                instance: self.instance,
+                addresses: names.clone(),
+            });
+            probe.reported_silent = names;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    const ANSWERS: AddressStatus = AddressStatus { unanswered: 1, refused: false };
+    const REFUSES: AddressStatus = AddressStatus { unanswered: 1, refused: true };
+    const LATE: AddressStatus = AddressStatus { unanswered: MAX_UNANSWERED, refused: false };
+    const SAYS_NOTHING: AddressStatus = AddressStatus { unanswered: SILENT_AFTER, refused: false };
+
+    #[test]
+    fn a_refusal_counts_only_if_no_other_address_may_answer() {
+        assert!(is_refused(&[REFUSES]));
+        assert!(is_refused(&[REFUSES, REFUSES]));
+        assert!(is_refused(&[SAYS_NOTHING, REFUSES]), "on a lost network no host can refuse");
+        assert!(!is_refused(&[ANSWERS, REFUSES]));
+        assert!(!is_refused(&[SAYS_NOTHING, SAYS_NOTHING]), "silence is not a refusal");
+    }
+
+    #[test]
+    fn an_address_is_silent_only_while_another_one_answers() {
+        assert_eq!(silent_addresses(&[ANSWERS, SAYS_NOTHING]), [1]);
+        assert_eq!(silent_addresses(&[ANSWERS, LATE]), [0; 0]);
+        assert_eq!(
+            silent_addresses(&[LATE, SAYS_NOTHING]),
+            [0; 0],
+            "the instance is silent, not a network"
+        );
+        assert_eq!(silent_addresses(&[REFUSES, SAYS_NOTHING]), [0; 0]);
+    }
+
+    /// Returns an instance whose TCP port refuses connections for as long as the socket lives.
+    fn with_closed_port() -> (Arc<Reachability>, TcpSocket) {
+        let port = TcpSocket::new_v4().unwrap();
+        port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let addresses = vec![("sdw1:6000".to_owned(), port.local_addr().ok())];
+        (Reachability::new(InstanceId(3), addresses, Arc::new(drop)), port)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn processes_that_end_one_after_the_other_are_no_closed_tcp_port() {
+        let (shared, _port) = with_closed_port();
+        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0));
+        for incarnation in 1..20 {
+            shared.record_heartbeat(0, incarnation, InstancePhase::Mirror);
+            assert_eq!(shared.status.lock().reported_silent, [""; 0]);
+            timeout(DIAL_INTERVAL / 2, &mut dials).await.unwrap_err();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_open_instance_is_reported_for_a_closed_tcp_port() {
+        let (shared, _port) = with_closed_port();
+        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0));
+        for (is_open, reports) in [(false, 0), (true, 1), (false, 0)] {
+            for _ in 0..20 {
+                shared.status.lock().dials[0].is_due = is_open;
+                timeout(DIAL_INTERVAL / 2, &mut dials).await.unwrap_err();
+            }
+            shared.update(0, |_| {});
+            let expected = vec!["sdw1:6000 (TCP; it answers on UDP)"; reports];
+            assert_eq!(shared.status.lock().reported_silent, expected);
+        }
+    }
+}

@@ -1,0 +1,409 @@
+//! An instance's side of the heartbeats: a thread for each address answers requests, from before
+//! the log is recovered.
+//!
+//! The threads wait only for their sockets and for a lock that nobody holds for long. Values that
+//! are not known yet are reported as unknown. Each request gets at most one response, which is
+//! never longer than the request. A misaddressed request is answered with the identity of this
+//! instance. Under TLS only requests signed with a known key are answered
+//! ([`super::heartbeat_auth`]).
+
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_net::heartbeat::{
+    FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
+};
+use outrigger_net::shard_config::ConfigVersion;
+use outrigger_node::Error;
+use outrigger_node::host::ProbeAge;
+use outrigger_replica::control::Identity;
+use outrigger_replica::core::Role;
+use outrigger_replica::runtime::{Replica, Status};
+use outrigger_wal::Lsn;
+
+use crate::daemon::datagram;
+use crate::daemon::heartbeat_auth::{Direction, HeartbeatKeyring, SIGNED_BYTES};
+use crate::daemon::port_holder::{self, Protocol};
+
+/// How often a thread checks whether it has to stop, in case the datagram that wakes it is lost.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the answer to an encoded heartbeat request.
+pub(crate) type HeartbeatAnswers = Box<dyn Fn(&[u8]) -> Option<Bytes> + Send + Sync>;
+
+/// The threads that answer heartbeats. They stop when this is dropped.
+#[derive(Debug)]
+pub(crate) struct HeartbeatResponder {
+    state: Arc<ResponderState>,
+    listeners: Vec<HeartbeatListener>,
+}
+
+/// The thread that listens on one address.
+#[derive(Debug)]
+struct HeartbeatListener {
+    address: SocketAddr,
+    thread: JoinHandle<()>,
+}
+
+/// The values from which responses are made.
+struct ResponderState {
+    identity: Identity,
+    incarnation: u64,
+    probe: Option<ProbeAge>,
+    replica: OnceLock<Replica>,
+    /// How far the log has been recovered, while there is no replica yet.
+    progress: Arc<AtomicU64>,
+    stopping: AtomicBool,
+    /// Only under TLS.
+    keys: Option<HeartbeatKeyring>,
+}
+
+impl std::fmt::Debug for ResponderState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ResponderState")
+            .field("incarnation", &self.incarnation)
+            .finish_non_exhaustive()
+    }
+}
+
+impl HeartbeatResponder {
+    /// Starts to answer on `listen`, the addresses of the instance's port. `incarnation` is a
+    /// random number that is new for each process.
+    ///
+    /// # Errors
+    /// An address is in use, or no thread is available.
+    pub(crate) fn start(
+        listen: &[impl AsRef<str>],
+        identity: Identity,
+        incarnation: u64,
+        probe: Option<ProbeAge>,
+        progress: Arc<AtomicU64>,
+        keys: Option<HeartbeatKeyring>,
+    ) -> Result<Self, Error> {
+        let ends = AtomicBool::new(false);
+        let state = Arc::new(ResponderState {
+            identity,
+            incarnation,
+            probe,
+            replica: OnceLock::new(),
+            progress,
+            stopping: ends,
+            keys,
+        });
+        let mut responder = Self { state, listeners: Vec::new() };
+        for address in listen {
+            let listener = HeartbeatListener::open(address.as_ref(), &responder.state);
+            responder.listeners.push(listener.map_err(|cause| {
+                Error::peer(
+                    address.as_ref().to_owned(),
+                    "cannot be bound for heartbeats (UDP)",
+                    cause,
+                    "stop the process that uses it, or choose another address",
+                )
+            })?);
+        }
+        Ok(responder)
+    }
+
+    /// Returns a function that answers requests which arrive over a connection. It answers nothing
+    /// after this responder is dropped.
+    pub(crate) fn over_connections(&self) -> HeartbeatAnswers {
+        let state = Arc::downgrade(&self.state);
+        Box::new(move |request| {
+            let beat = state.upgrade()?.heartbeat_for(request)?;
+            Some(Bytes::copy_from_slice(&beat.encode()))
+        })
+    }
+
+    /// Reports the state of this replica from now on.
+    pub(crate) fn set_replica(&self, replica: &Replica) {
+        // There is only one replica in a process.
+        self.state.replica.set(replica.clone()).ok();
+    }
+}
+
+impl Drop for HeartbeatResponder {
+    fn drop(&mut self) {
+        self.state.stopping.store(true, Ordering::SeqCst);
+        for listener in &self.listeners {
+            let wake_up = datagram::bind_shared(SocketAddr::new(listener.address.ip(), 0));
+            // If the datagram is lost, the thread stops at its next check.
+            wake_up.and_then(|socket| socket.send_to(&[], listener.address)).ok();
+        }
+        for listener in self.listeners.drain(..) {
+            if listener.thread.join().is_err() {
+                tracing::error!(
+                    "a heartbeat thread panicked; this instance may have looked dead, report this \
+                     defect"
+                );
+            }
+        }
+    }
+}
+
+impl HeartbeatListener {
+    fn open(listen: &str, state: &Arc<ResponderState>) -> std::io::Result<Self> {
+        let socket = bind(listen)?;
+        let mut wake = socket.local_addr()?;
+        if wake.ip().is_unspecified() {
+            let own = if wake.is_ipv4() {
+                Ipv4Addr::LOCALHOST.into()
+            } else {
+                Ipv6Addr::LOCALHOST.into()
+            };
+            wake.set_ip(own);
+        }
+        socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
+        let state = Arc::clone(state);
+        let thread = thread::Builder::new();
+        let thread = thread.name("heartbeat".to_owned()).spawn(move || state.serve(&socket))?;
+        Ok(Self { address: wake, thread })
+    }
+}
+
+impl ResponderState {
+    fn serve(&self, socket: &UdpSocket) {
+        // One byte more than a request has, so that a longer datagram is recognized.
+        let mut buffer = [0; SIGNED_BYTES + 1];
+        while !self.stopping.load(Ordering::SeqCst) {
+            match socket.recv_from(&mut buffer) {
+                Ok((len, from)) => {
+                    let request = buffer.get(..len).unwrap_or_default();
+                    if let Some(answer) = self.response_to(request)
+                        && let Err(cause) = socket.send_to(&answer, from)
+                    {
+                        outrigger_net::limited!(
+                            tracing::debug!(%from, %cause, "a heartbeat response could not be sent")
+                        );
+                    }
+                }
+                Err(error) => match error.kind() {
+                    ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted => {}
+                    // The error belongs to an earlier response, whose receiver is gone.
+                    ErrorKind::ConnectionRefused => {}
+                    _ => {
+                        tracing::warn!(%error, "heartbeats cannot be received; retrying");
+                        thread::park_timeout(STOP_CHECK_INTERVAL);
+                    }
+                },
+            }
+        }
+    }
+
+    /// Returns the response to a request, signed with the key of the request where there are keys.
+    fn response_to(&self, request: &[u8]) -> Option<Vec<u8>> {
+        let Some(keys) = &self.keys else {
+            return self.heartbeat_for(request).map(|beat| beat.encode().to_vec());
+        };
+        let (request, number, key) = keys.verify(request)?;
+        let beat = self.heartbeat_for(request)?;
+        Some(key.sign(Direction::Response, &beat.encode(), number))
+    }
+
+    /// Returns the heartbeat that answers a request; `None` if it is invalid. A request for another
+    /// instance or another cluster gets this instance's identity, so that the coordinator
+    /// recognizes the mistake.
+    fn heartbeat_for(&self, request: &[u8]) -> Option<Heartbeat> {
+        let ping = match HeartbeatRequest::decode(request) {
+            Ok(ping) => ping,
+            Err(error) => {
+                outrigger_net::limited!(
+                    tracing::debug!(%error, "ignored an invalid heartbeat request")
+                );
+                return None;
+            }
+        };
+        let status = self.replica.get().map(Replica::status);
+        Some(self.heartbeat(ping.counter, status.as_ref()))
+    }
+
+    fn heartbeat(&self, counter: u64, status: Option<&Status>) -> Heartbeat {
+        let Identity { cluster, shard, instance, .. } = self.identity;
+        Heartbeat {
+            cluster,
+            shard,
+            instance,
+            counter,
+            incarnation: self.incarnation,
+            phase: status.map_or(InstancePhase::Recovering, phase),
+            progress: status.map(replica_progress),
+            oldest_write_micros: status.map(|status| {
+                status
+                    .unsynced_since_micros
+                    .map_or(0, |since| status.at_micros.saturating_sub(since))
+            }),
+            stream_age_micros: status.and_then(|status| {
+                let heard = status.primary_heard_micros?;
+                Some(status.at_micros.saturating_sub(heard))
+            }),
+            recovering_at: match status {
+                // Relaxed: the number is only displayed; nothing depends on its order.
+                None => Some(Lsn(self.progress.load(Ordering::Relaxed))),
+                Some(_) => None,
+            },
+            probe_age_micros: self.probe.as_ref().map(ProbeAge::micros),
+            flapping: status
+                .and_then(|status| status.flapping)
+                .map(|(replica, attempts)| FlappingReplica { replica, attempts }),
+            liveness_counter: status.map_or(0, |status| status.ticks),
+            free_mib: status
+                .and_then(|status| status.free_bytes)
+                .map(|free| u32::try_from(free >> 20).unwrap_or(u32::MAX).min(u32::MAX - 1)),
+        }
+    }
+}
+
+fn bind(listen: &str) -> std::io::Result<UdpSocket> {
+    let mut last = std::io::Error::other("the host name has no address");
+    for address in listen.to_socket_addrs()? {
+        match datagram::bind_shared(address) {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last = port_holder::explain(error, Protocol::Udp, address),
+        }
+    }
+    Err(last)
+}
+
+const fn phase(status: &Status) -> InstancePhase {
+    if status.failed.is_some() {
+        return InstancePhase::Down;
+    }
+    match status.role {
+        Role::Mirror => InstancePhase::Mirror,
+        Role::Promoting => InstancePhase::Promoting,
+        Role::Primary => InstancePhase::Primary,
+        Role::Down => InstancePhase::Down,
+        // The replica has no role yet, or one that heartbeats do not distinguish.
+        _ => InstancePhase::Waiting,
+    }
+}
+
+fn replica_progress(status: &Status) -> ReplicaProgress {
+    ReplicaProgress {
+        epoch: status.epoch,
+        version: status.config.as_ref().map_or(ConfigVersion(0), |config| config.version),
+        durable: status.durable,
+        commit: status.commit,
+        applied: status.applied,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
+
+    const IDENTITY: Identity = Identity {
+        cluster: ClusterId(1),
+        shard: ShardId(2),
+        instance: InstanceId(3),
+        log: LogId(4),
+        segment_bytes: 1 << 20,
+    };
+
+    fn request(counter: u64) -> HeartbeatRequest {
+        HeartbeatRequest {
+            cluster: ClusterId(1),
+            shard: ShardId(2),
+            from: InstanceId(9),
+            to: InstanceId(3),
+            counter,
+            coordinator_epoch: 1,
+        }
+    }
+
+    fn client(to: SocketAddr) -> UdpSocket {
+        let socket = datagram::bind_shared("127.0.0.1:0".parse().unwrap()).unwrap();
+        socket.connect(to).unwrap();
+        socket
+    }
+
+    #[test]
+    fn heartbeats_are_answered_before_log_recovery() {
+        let responder =
+            HeartbeatResponder::start(&["127.0.0.1:0"], IDENTITY, 7, None, Arc::default(), None)
+                .unwrap();
+        let socket = client(responder.listeners[0].address);
+        let mut buffer = [0; 300];
+        for counter in [1, 2, 3] {
+            // An invalid request gets no response and does not disturb the valid one.
+            socket.send(b"hello").unwrap();
+            socket.send(&request(counter).encode()).unwrap();
+            let len = socket.recv(&mut buffer).unwrap();
+            let beat = Heartbeat::decode(&buffer[..len]).unwrap();
+            assert_eq!((beat.counter, beat.incarnation), (counter, 7));
+            assert_eq!((beat.phase, beat.progress), (InstancePhase::Recovering, None));
+            assert_eq!((beat.probe_age_micros, beat.recovering_at), (None, Some(Lsn(0))));
+        }
+    }
+
+    #[test]
+    fn heartbeats_are_answered_on_every_network() {
+        let networks = ["127.0.0.1:0", "127.0.1.1:0"];
+        let responder =
+            HeartbeatResponder::start(&networks, IDENTITY, 7, None, Arc::default(), None).unwrap();
+        for (listener, network) in responder.listeners.iter().zip(networks) {
+            assert!(network.starts_with(&listener.address.ip().to_string()));
+            let socket = client(listener.address);
+            socket.send(&request(5).encode()).unwrap();
+            let mut buffer = [0; 300];
+            let len = socket.recv(&mut buffer).unwrap();
+            assert_eq!(Heartbeat::decode(&buffer[..len]).unwrap().counter, 5);
+        }
+        let all: Vec<_> =
+            responder.listeners.iter().map(|listener| client(listener.address)).collect();
+        drop(responder);
+        for socket in all {
+            socket.send(&request(6).encode()).unwrap();
+            let refused = socket.recv(&mut [0; 300]).unwrap_err();
+            assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+        }
+    }
+
+    #[test]
+    fn a_misaddressed_request_gets_the_actual_identity() {
+        let responder =
+            HeartbeatResponder::start(&["127.0.0.1:0"], IDENTITY, 7, None, Arc::default(), None)
+                .unwrap();
+        let socket = client(responder.listeners[0].address);
+        let wrong = HeartbeatRequest { to: InstanceId(77), cluster: ClusterId(66), ..request(1) };
+        socket.send(&wrong.encode()).unwrap();
+        let mut buffer = [0; 300];
+        let len = socket.recv(&mut buffer).unwrap();
+        let beat = Heartbeat::decode(&buffer[..len]).unwrap();
+        assert_eq!((beat.cluster, beat.instance), (ClusterId(1), InstanceId(3)));
+    }
+
+    #[test]
+    fn a_stopped_responder_releases_its_port() {
+        let responder =
+            HeartbeatResponder::start(&["127.0.0.1:0"], IDENTITY, 7, None, Arc::default(), None)
+                .unwrap();
+        let socket = client(responder.listeners[0].address);
+        drop(responder);
+        socket.send(&request(1).encode()).unwrap();
+        let refused = socket.recv(&mut [0; 300]).unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+    }
+
+    #[test]
+    fn a_prober_on_the_same_port_does_not_block_startup() {
+        let other =
+            HeartbeatResponder::start(&["127.0.0.1:0"], IDENTITY, 7, None, Arc::default(), None)
+                .unwrap();
+        let taken = client(other.listeners[0].address);
+        let port = taken.local_addr().unwrap().to_string();
+        let responder =
+            HeartbeatResponder::start(&[&port], IDENTITY, 8, None, Arc::default(), None).unwrap();
+        let socket = client(responder.listeners[0].address);
+        socket.send(&request(1).encode()).unwrap();
+        let mut buffer = [0; 300];
+        let len = socket.recv(&mut buffer).unwrap();
+        assert_eq!(Heartbeat::decode(&buffer[..len]).unwrap().incarnation, 8);
+    }
+}

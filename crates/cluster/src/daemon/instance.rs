@@ -1,0 +1,341 @@
+//! An instance: one replica of one shard, and its clients.
+//!
+//! Nothing in the data directory is opened before its lock is held. SIGTERM and Ctrl-C shut the
+//! instance down cleanly, and it ends by itself when its replica fails. It answers heartbeats from
+//! before its log is recovered until it is closed.
+
+use std::path::Path;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use outrigger_archive::restore;
+use outrigger_net::message::Role as PeerRole;
+use outrigger_net::rpc::{RpcClient, RpcTarget};
+use outrigger_net::transport::tls::Tls;
+use outrigger_node::comparison::compare;
+use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use outrigger_node::identity::{self, Certificates, ProcessKind};
+use outrigger_node::process::replica_error;
+use outrigger_node::{Error, data_dir};
+use outrigger_replica::compare::Comparison;
+use outrigger_replica::core::{Event, Role};
+use outrigger_replica::runtime::Replica;
+use outrigger_wal::{InstanceId, Lsn};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use crate::admin::{Answer, Request};
+use crate::admin_rpc;
+use crate::archive::{InstanceArchive, Order};
+use crate::config::InstanceConfig;
+use crate::daemon::StartMode;
+use crate::daemon::coordinator_client::CoordinatorClient;
+use crate::daemon::heartbeat_auth::HeartbeatKeyring;
+use crate::daemon::heartbeat_responder::HeartbeatResponder;
+use crate::daemon::monitoring::{self, ReplicaReporter};
+use crate::daemon::reserved_ports::ReservedPorts;
+use crate::daemon::signals::{Signals, Stop};
+use crate::service::application::{Application, OnListening, OpenApplication};
+
+/// Limit of client writes that are not durable yet. Together with the limits on requests it keeps
+/// an instance below 256 MiB of memory.
+const MAX_PENDING_BYTES: u64 = 16 << 20;
+/// How often an instance checks whether it is still connected to a coordinator.
+const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Time limit for locating the point where two logs diverge. The rebuild of the replica waits for
+/// it.
+const DIVERGENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit of one request to the coordinator.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs an instance until it is told to stop. `incarnation` identifies this process in its
+/// heartbeats; without one a random number is used.
+///
+/// # Errors
+/// The instance could not start, or it failed.
+pub fn run(
+    config: &InstanceConfig,
+    config_path: &Path,
+    mode: StartMode,
+    incarnation: Option<u64>,
+    open_application: OpenApplication<'_>,
+    on_listening: OnListening,
+) -> Result<Stop, Error> {
+    let runtime = outrigger_node::process::runtime()?;
+    let _within = runtime.enter();
+    let mut signals = Signals::new()?;
+    let dir = &config.data_dir;
+    crate::daemon::known_addresses::inherit();
+    identity::check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
+    let own = ProcessKind::Instance(config.identity.instance);
+    let certificates = Certificates::load(config.agent.tls.as_deref(), own)?;
+    let tls = certificates.tls();
+    // A port in use is reported before any file is created.
+    let ports = ReservedPorts::reserve(&config.listen)?;
+    if mode == StartMode::Init {
+        create(config)?;
+    }
+    let running = open(config, config_path, &ports, tls, incarnation, open_application)?;
+    let replica = running.host.replica();
+    on_listening(replica.local_addr());
+    let ended_by = runtime.block_on(async {
+        tokio::select! {
+            () = keep_connected(config, config_path, &running.coordinator, tls) => Ok(Stop::Terminated),
+            () = outrigger_node::set_aside::remove_when_in_sync(dir, replica) => Ok(Stop::Terminated),
+            removed = data_dir::removed(dir) => Err(removed),
+            () = keep_reporting(&running.host) => Ok(Stop::Terminated),
+            failed = wait_for_failure(dir, replica) => Err(failed),
+            needs = running.rebuild_signal.wait(config, replica, tls) => Err(needs),
+            stop = signals.next() => Ok(stop),
+        }
+    });
+    // ORDER: the follower appends to the log, so it exits before the log is closed.
+    running.archive.stop();
+    let closed = running.host.close();
+    let stop = ended_by?;
+    closed?;
+    Ok(stop)
+}
+
+struct Running {
+    host: Arc<ReplicaHost>,
+    coordinator: Arc<CoordinatorClient>,
+    rebuild_signal: RebuildSignal,
+    archive: Arc<InstanceArchive>,
+    _heartbeat: HeartbeatResponder,
+}
+
+/// Wakes the instance when its primary says that this replica must be rebuilt.
+struct RebuildSignal {
+    notify: Arc<Notify>,
+}
+
+impl RebuildSignal {
+    /// Returns the reason once the primary demands a rebuild.
+    async fn wait(&self, config: &InstanceConfig, replica: &Replica, tls: Option<&Tls>) -> Error {
+        loop {
+            let status = replica.status();
+            // The primary may have said so before the event handler was installed.
+            if status.role == Role::Mirror
+                && let Some(mut cause) = status.needs_base_backup.map(|need| need.reason)
+            {
+                if let Some(difference) = describe_divergence(replica, tls).await {
+                    cause.push_str(&format!("; {difference}"));
+                }
+                return Error::path(
+                    &config.data_dir,
+                    cause,
+                    "this replica must be rebuilt from its primary: run `outrigger \
+                             recover`",
+                );
+            }
+            self.notify.notified().await;
+        }
+    }
+}
+
+/// Describes where this replica's log diverges from its primary's. Running hashes also show a
+/// divergence within one epoch.
+async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<String> {
+    let (status, identity) = (replica.status(), replica.identity());
+    let primary = status.config.as_ref().and_then(|config| config.replica(config.primary))?;
+    let target = |instance, addresses: Vec<String>| RpcTarget {
+        addresses,
+        cluster: identity.cluster,
+        shard: identity.shard,
+        instance,
+        role: PeerRole::Operator,
+    };
+    let one = target(primary.instance, primary.addresses.clone());
+    let other = target(identity.instance, vec![replica.local_addr().to_string()]);
+    let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
+    let found = compare(&client, Comparison::logs_only(), [&one, &other], DIVERGENCE_TIMEOUT);
+    let report = tokio::time::timeout(DIVERGENCE_TIMEOUT, found).await.ok()?.ok()?;
+    Some(report.difference?.describe(["the primary", "this replica"]))
+}
+
+fn open(
+    config: &InstanceConfig,
+    config_path: &Path,
+    ports: &ReservedPorts,
+    tls: Option<&Tls>,
+    incarnation: Option<u64>,
+    open_application: OpenApplication<'_>,
+) -> Result<Running, Error> {
+    let dir = &config.data_dir;
+    let listen = ports.bound();
+    let failed = |error| replica_error(dir, error);
+    let identity = data_dir::read_identity(dir, config.identity)?;
+    let locked = LockedReplica::lock(dir, config.settings)?;
+    data_dir::finish(dir)?;
+    let incarnation = match incarnation {
+        Some(incarnation) => incarnation,
+        None => u64::try_from(data_dir::random()? >> 64).unwrap_or_default(),
+    };
+    // ORDER: heartbeats are answered before the log is recovered, which may take long.
+    let progress = Arc::new(AtomicU64::new(0));
+    let keys = tls
+        .map(|tls| {
+            heartbeat_keys(
+                RpcClient::new(Some(tls.clone())).for_cluster(identity.cluster),
+                config,
+                config_path,
+            )
+        })
+        .transpose()?;
+    let (age, read) = (Some(locked.probe_age()), Arc::clone(&progress));
+    let heartbeat = HeartbeatResponder::start(listen, identity, incarnation, age, read, keys)?;
+    let folder = locked.store_dir();
+    let Application { store, requests, follow_marks } =
+        open_application(&folder, config).map_err(|error| Error::at(folder, error))?;
+    let coordinator =
+        CoordinatorClient::new(identity, Replica::read_accepted_version(dir).map_err(failed)?);
+    coordinator.answer_heartbeats(heartbeat.over_connections());
+    let mut options = locked.options(listen, tls, config.agent.tcp);
+    options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
+    options.recovery_progress = Some(progress);
+    let archive_settings = InstanceArchive::saved_settings(dir);
+    options.is_archived = archive_settings.location.is_some();
+    let archive_slot = Arc::new(OnceLock::<Weak<InstanceArchive>>::new());
+    let slot = Arc::clone(&archive_slot);
+    let services = Arc::clone(&requests).services().serve(move |order: Order, reply| {
+        match slot.get().and_then(Weak::upgrade) {
+            Some(archive) => archive.request(order, reply),
+            None => reply.caller().hang_up(),
+        }
+    });
+    let config_store = Arc::clone(&coordinator) as _;
+    let host = Arc::new(locked.open(ReplicaParts {
+        options,
+        store,
+        config_store,
+        services,
+        connections: None,
+    })?);
+    let replica = host.replica();
+    requests.set_replica(replica);
+    heartbeat.set_replica(replica);
+
+    let rebuild_needed = Arc::new(Notify::new());
+    let signal = Arc::clone(&rebuild_needed);
+    replica.on_event(move |event| {
+        if matches!(event, Event::NeedsBaseBackup { .. }) {
+            signal.notify_one();
+        }
+        true
+    });
+    let archive = InstanceArchive::start(dir, Arc::clone(&host), follow_marks, archive_settings);
+    archive_slot.get_or_init(|| Arc::downgrade(&archive));
+    let rebuild_signal = RebuildSignal { notify: rebuild_needed };
+    Ok(Running { host, coordinator, rebuild_signal, archive, _heartbeat: heartbeat })
+}
+
+/// Returns the instance's heartbeat keys. Each new key is sent over TLS to whichever coordinator is
+/// active.
+fn heartbeat_keys(
+    client: RpcClient,
+    config: &InstanceConfig,
+    config_path: &Path,
+) -> Result<HeartbeatKeyring, Error> {
+    let (configured, config_path) = (config.coordinators.clone(), config_path.to_owned());
+    let runtime = outrigger_node::process::runtime()?;
+    HeartbeatKeyring::start(move |key| {
+        // A standby may have been added, or a coordinator moved, since the file was read.
+        let now = InstanceConfig::read(&config_path);
+        let coordinators = now.map_or_else(|_| configured.clone(), |now| now.coordinators);
+        runtime.block_on(async {
+            let mut telling = tokio::task::JoinSet::new();
+            for coordinator in coordinators {
+                let client = client.clone();
+                telling.spawn(async move {
+                    let request = Request::HeartbeatKey { key };
+                    admin_rpc::ask_once(&client, &coordinator, &request, REQUEST_TIMEOUT).await
+                });
+            }
+            // All are asked at once, so that an unreachable coordinator does not delay the active
+            // one.
+            while let Some(answer) = telling.join_next().await {
+                if matches!(answer, Ok(Ok(Answer::Done { .. }))) {
+                    return true;
+                }
+            }
+            false
+        })
+    })
+}
+
+/// Creates the data directory, with the identity that the agent has assigned.
+fn create(config: &InstanceConfig) -> Result<(), Error> {
+    let (dir, identity) = (&config.data_dir, config.identity);
+    if u32::try_from(identity.shard.0).is_ok_and(|shard| shard < config.restored_contents) {
+        if restore::is_staged(dir) {
+            return Ok(restore::create_replica(dir, identity)?);
+        }
+        // An empty primary would hide that the restored rows are gone.
+        if Replica::read_identity(dir).is_err() {
+            return Err(Error::path(
+                &dir,
+                "has lost its restored data",
+                "run `outrigger recover`, or restore again",
+            ));
+        }
+    }
+    data_dir::create(dir, identity)
+}
+
+/// Keeps the instance connected to a coordinator; never returns. While there is no connection, the
+/// addresses are read again from the file at `config_path`.
+async fn keep_connected(
+    config: &InstanceConfig,
+    config_path: &Path,
+    coordinator: &Arc<CoordinatorClient>,
+    tls: Option<&Tls>,
+) {
+    let mut coordinators = config.coordinators.clone();
+    let mut dialer = coordinator.connect(coordinators.clone(), tls);
+    loop {
+        sleep(RECONNECT_CHECK_INTERVAL).await;
+        if coordinator.is_connected() {
+            continue;
+        }
+        // A standby may have been added, or a coordinator moved, since the file was read.
+        match InstanceConfig::read(config_path) {
+            Ok(now) if now.coordinators != coordinators => {
+                coordinators = now.coordinators;
+                drop(std::mem::replace(
+                    &mut dialer,
+                    coordinator.connect(coordinators.clone(), tls),
+                ));
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "the configuration file cannot be read again"),
+        }
+    }
+}
+
+/// Reports the health of this instance; never returns.
+async fn keep_reporting(host: &ReplicaHost) {
+    let mut reporter = ReplicaReporter::new();
+    loop {
+        reporter.report(host, &host.replica().status(), None);
+        sleep(monitoring::INTERVAL).await;
+    }
+}
+
+/// Returns the reason when the replica fails.
+async fn wait_for_failure(dir: &Path, replica: &Replica) -> Error {
+    // Nothing is ever applied up to this LSN, so the wait ends only with the replica.
+    let ended = replica.applied(Lsn(u64::MAX)).await;
+    let failure = replica.status().failed;
+    Error::path(
+        dir,
+        failure.or_else(|| ended.err().map(|error| error.to_string())).unwrap_or_default(),
+        "check the disk, then start the instance again",
+    )
+}
+
+/// Returns the first eight digits of an instance id, for people.
+pub fn short_id(instance: InstanceId) -> String {
+    instance.to_string().chars().take(8).collect()
+}

@@ -1,0 +1,147 @@
+//! The last known addresses of the cluster's host names, in a file of the agent.
+//!
+//! With it the agent and its instances can start while the name service is down. A second file
+//! lists the addresses from which the cluster has moved away. The catalog and the voters still have
+//! those for a while, and no process may contact them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use outrigger_net::rpc::Encoding;
+use outrigger_net::transport::{Resolver, join_address, split_address};
+use outrigger_node::Error;
+use outrigger_wal::disk::{plain, private};
+
+use crate::agent::AgentState;
+use crate::archive::{load, save};
+use crate::catalog::CatalogBackup;
+
+const FILE_NAME: &str = "addresses.json";
+const RETIRED_FILE_NAME: &str = "retired.json";
+/// Set by an agent for the processes it starts: the path of the file.
+const VARIABLE: &str = "OUTRIGGER_KNOWN_ADDRESSES";
+/// Calls of [`KnownAddresses::update`] after which all names are looked up again.
+const UPDATES_PER_REFRESH: u32 = 10;
+/// Time after which an instance reads the file again.
+const READ_INTERVAL: Duration = Duration::from_secs(2);
+
+type Names = BTreeMap<String, Vec<IpAddr>>;
+
+/// The file, as the agent keeps it.
+pub(crate) struct KnownAddresses {
+    path: PathBuf,
+    saved: Names,
+    updates: u32,
+}
+
+impl KnownAddresses {
+    /// Gives the resolver of this process what the file in the agent's directory has.
+    pub(crate) fn load(dir: &Path) -> Self {
+        let path = dir.join(FILE_NAME);
+        Self { saved: read(&path, &Names::new()), path, updates: 0 }
+    }
+
+    /// Saves the addresses of all hosts if they have changed. It waits for no look-up.
+    pub(crate) fn update(&mut self, state: &AgentState) {
+        let Ok(backup) = CatalogBackup::decode(&state.catalog_backup.body) else { return };
+        self.updates = self.updates.wrapping_add(1);
+        // The first call starts the look-ups, and the second one finds their results.
+        let is_due = self.updates % UPDATES_PER_REFRESH < 2;
+        let mut names = self.saved.clone();
+        for host in backup.rows.hosts.values() {
+            let agents = host.agent_addresses.iter().filter_map(|at| Some(split_address(at)?.0));
+            for name in agents.chain(host.addresses.iter().map(String::as_str)) {
+                if name.parse::<IpAddr>().is_err()
+                    && (is_due || !names.contains_key(name))
+                    && let Ok(found) = Resolver::system().last_known(&join_address(name, 0))
+                {
+                    names.insert(name.to_owned(), found.iter().map(SocketAddr::ip).collect());
+                }
+            }
+        }
+        if names != self.saved {
+            match self.write(&names) {
+                Ok(()) => self.saved = names,
+                Err(error) => tracing::warn!(
+                    %error,
+                    "the addresses of the hosts cannot be saved; a start would need the name \
+                     service, so check the disk"
+                ),
+            }
+        }
+    }
+
+    fn write(&self, names: &Names) -> Result<(), Box<dyn std::error::Error>> {
+        let new = self.path.with_extension("new");
+        private::write(&new, serde_json::to_vec(names)?)?;
+        Ok(plain::replace(&new, &self.path)?)
+    }
+}
+
+/// Retires the `old` addresses for the agent in `dir` and its instances, and takes those that are
+/// `in_use` out of retirement.
+pub(crate) fn retire(
+    dir: &Path,
+    old: BTreeSet<String>,
+    in_use: &BTreeSet<String>,
+) -> Result<(), Error> {
+    let path = dir.join(RETIRED_FILE_NAME);
+    let before: BTreeSet<String> = load(&path).unwrap_or_default();
+    let retired = &(&before | &old) - in_use;
+    if retired != before {
+        save(&path, &retired)?;
+        Resolver::system().set_retired(retired);
+    }
+    Ok(())
+}
+
+/// Tells a process that is about to start where the file of the agent in `dir` is.
+pub(crate) fn pass_on(dir: &Path, command: &mut Command) {
+    command.env(VARIABLE, dir.join(FILE_NAME));
+}
+
+/// Gives the resolver of this process what its agent knows, now and later. An instance may not look
+/// a name up for months, and then need it while the name service is down.
+pub(crate) fn inherit() {
+    let Some(path) = std::env::var_os(VARIABLE).map(PathBuf::from) else { return };
+    let mut known = read(&path, &Names::new());
+    let follow = move || loop {
+        std::thread::sleep(READ_INTERVAL);
+        known = read(&path, &known);
+    };
+    if let Err(error) = std::thread::Builder::new().name("addresses".to_owned()).spawn(follow) {
+        tracing::warn!(%error, "the agent's addresses are not followed; check the thread limit");
+    }
+}
+
+/// Returns the file's addresses, and gives the resolver those that differ from `known`.
+fn read(path: &Path, known: &Names) -> Names {
+    if let Some(retired) = load(&path.with_file_name(RETIRED_FILE_NAME)) {
+        Resolver::system().set_retired(retired);
+    }
+    let bytes = std::fs::read(path).unwrap_or_default();
+    let names: Names = serde_json::from_slice(&bytes).unwrap_or_default();
+    for (name, addresses) in names.iter().filter(|(name, now)| known.get(*name) != Some(now)) {
+        Resolver::system().remember(name, addresses.clone());
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instance_follows_its_agents_addresses_while_names_do_not_resolve() {
+        let (file, mut known) = (tempfile::NamedTempFile::new().unwrap(), Names::new());
+        for address in ["10.0.0.1", "10.0.0.2"] {
+            std::fs::write(&file, format!(r#"{{"moved.invalid": ["{address}"]}}"#)).unwrap();
+            known = read(file.path(), &known);
+            let found = Resolver::system().last_known("moved.invalid:1").unwrap();
+            assert_eq!(found[0].ip().to_string(), address);
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! The processes of a cluster: the agent of a host, the coordinator, and the instances.
+//!
+//! They do the I/O for the step functions in [`crate::agent`] and [`crate::coordinator`].
+
+pub mod agent;
+pub mod coordinator;
+mod coordinator_client;
+mod datagram;
+pub mod exit_report;
+mod heartbeat_auth;
+mod heartbeat_prober;
+mod heartbeat_responder;
+pub mod instance;
+pub(crate) mod instance_program;
+pub(crate) mod known_addresses;
+pub mod monitoring;
+mod port_holder;
+pub mod rebuild;
+mod reserved_ports;
+pub mod signals;
+
+/// Stands for `--init` when an agent starts this program. An option would show in `ps` for the
+/// whole life of the process, and from there find its way into service units.
+pub const INIT_VARIABLE: &str = "OUTRIGGER_AGENT_CREATES_INSTANCE";
+
+/// How a process treats its data directory at startup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StartMode {
+    /// Create the data directory first (`--init`).
+    Init,
+    /// Use the existing data directory.
+    Existing,
+}

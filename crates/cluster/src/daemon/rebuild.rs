@@ -1,0 +1,35 @@
+//! The process that rebuilds a stopped instance.
+
+use outrigger_node::Error;
+use outrigger_node::identity::{Certificates, ProcessKind};
+use outrigger_node::rebuild::{Options, claim_directory, rebuild};
+
+use super::exit_report::is_child_of_agent;
+use super::reserved_ports::ReservedPorts;
+use super::signals::{Signals, Stop};
+use crate::config::InstanceConfig;
+
+/// Rebuilds the replica in the data directory of `config`. Returns when the instance can be
+/// started.
+///
+/// # Errors
+/// The rebuild failed. The fetched data is kept, and the next attempt resumes.
+pub fn run(config: &InstanceConfig, options: &Options) -> Result<Stop, Error> {
+    let runtime = outrigger_node::process::runtime()?;
+    let _within = runtime.enter();
+    let mut signals = Signals::new()?;
+    let (dir, instance) = (&config.data_dir, config.identity.instance);
+    super::known_addresses::inherit();
+    // Each attempt of a recovery would copy the data again, only to fail at the port.
+    let _ports = is_child_of_agent().then(|| ReservedPorts::reserve(&config.listen)).transpose()?;
+    let _lock = claim_directory(dir, instance)?;
+    let certificates =
+        Certificates::load(config.agent.tls.as_deref(), ProcessKind::Instance(instance))?;
+    runtime.block_on(async {
+        tokio::select! {
+            done = rebuild(dir, certificates.tls(), options) => done.map(|()| Stop::Terminated),
+            // An agent takes exit code 0 for a finished rebuild, whichever signal has stopped it.
+            _ = signals.next() => Ok(Stop::Interrupted),
+        }
+    })
+}

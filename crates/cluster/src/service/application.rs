@@ -1,0 +1,58 @@
+//! The part of a server that its author writes: the store of an instance, the handler of its
+//! clients' requests, and the router of clients at the coordinator's port.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use outrigger_archive::MarkCodec;
+use outrigger_net::rpc::Services;
+use outrigger_net::transport::tls::Tls;
+use outrigger_replica::runtime::Replica;
+use outrigger_replica::store::{StateStore, StoreError};
+use tokio::sync::watch;
+
+use crate::config::InstanceConfig;
+use crate::service::client_port::RoutedRequests;
+use crate::service::partition_map_writer::PartitionMapWriter;
+use crate::service::routing_table::RoutingTable;
+
+/// An open application.
+pub struct Application {
+    /// The state that the log drives.
+    pub store: Arc<dyn StateStore>,
+    /// Answers the requests of clients.
+    pub requests: Arc<dyn ApplicationRequests>,
+    /// Without it, the instance cannot be part of a second site.
+    pub follow_marks: Option<MarkCodec>,
+}
+
+/// Answers the requests of an instance's clients.
+pub trait ApplicationRequests: Send + Sync {
+    /// Receives the instance's replica, once, before the instance serves.
+    fn set_replica(&self, replica: &Replica);
+
+    /// Returns the services of the application.
+    fn services(self: Arc<Self>) -> Services;
+}
+
+/// Opens the application in the folder `store/` of a data directory.
+pub type OpenApplication<'a> =
+    &'a dyn Fn(&Path, &InstanceConfig) -> Result<Application, StoreError>;
+
+/// Called with the address on which a process listens, once it does.
+pub type OnListening = fn(SocketAddr);
+
+/// The router of clients at the coordinator's port.
+pub struct ClientRouter {
+    /// Receives the requests of clients.
+    pub requests: Arc<dyn RoutedRequests>,
+    /// Runs until the coordinator's process ends.
+    pub task: Pin<Box<dyn Future<Output = ()> + Send>>,
+}
+
+/// Starts the router, with the routing tables, the place of the partition map, and the certificate
+/// for its connections.
+pub type StartRouter =
+    fn(watch::Receiver<Arc<RoutingTable>>, PartitionMapWriter, Option<Tls>) -> ClientRouter;

@@ -1,0 +1,41 @@
+//! What `archive` does for a node that is built without the feature `archive`.
+
+use std::path::Path;
+
+use outrigger_replica::control::Identity;
+
+use super::NodeConfig;
+use super::directory::FOUNDING_DIR;
+use crate::error::Error;
+use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use crate::ownership::RESTORED_DIR;
+use crate::rebuild::OpenStore;
+
+pub(super) fn open_host(
+    _: &NodeConfig,
+    locked: LockedReplica,
+    parts: ReplicaParts,
+) -> Result<ReplicaHost, Error> {
+    locked.open(parts)
+}
+
+pub(super) const fn restore_hash(_: &NodeConfig) -> Option<u64> {
+    None
+}
+
+pub(super) fn stage(config: &NodeConfig, _: &OpenStore) -> Result<(), Error> {
+    refuse_restore(&config.data_dir)
+}
+
+pub(super) fn create_restored_replica(dir: &Path, _: Identity) -> Result<bool, Error> {
+    refuse_restore(dir).map(|()| false)
+}
+
+/// A group that was founded without the restored state would hide that it is missing.
+fn refuse_restore(dir: &Path) -> Result<(), Error> {
+    if [FOUNDING_DIR, RESTORED_DIR].iter().any(|name| dir.join(name).exists()) {
+        let advice = "finish it with a program that has the feature `archive`";
+        return Err(Error::path(dir, "holds an unfinished restore", advice));
+    }
+    Ok(())
+}

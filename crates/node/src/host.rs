@@ -1,0 +1,342 @@
+//! The one way to run a replica, with everything that keeps it healthy.
+//!
+//! A node of a group, an instance of a cluster and a coordinator all open a [`ReplicaHost`]. They
+//! differ in their store, in the [`ConfigStore`] that decides who is the primary, and in the
+//! requests that they answer.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use outrigger_net::rpc::{ConnectionHandler, Services};
+use outrigger_net::transport::TcpOptions;
+use outrigger_net::transport::tls::Tls;
+use outrigger_replica::control::Identity;
+use outrigger_replica::core::{Event, Role};
+use outrigger_replica::runtime::{
+    ClientService, ConfigStore, Replica, ReplicaError, ReplicaOptions, Status,
+};
+use outrigger_replica::store::StateStore;
+use outrigger_wal::disk::lock::DirLock;
+use parking_lot::Mutex;
+
+use crate::backup_service::{BackupThread, RequestDispatcher};
+use crate::disk_probe::DiskProbe;
+use crate::error::{Error, ErrorKind};
+use crate::process::{replica_error, runtime};
+use crate::release;
+use crate::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};
+use crate::settings::ReplicaSettings;
+use crate::store_check::{self, StoreCheck};
+
+#[cfg(feature = "archive")]
+use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Archiver};
+
+pub use crate::disk_probe::ProbeAge;
+
+/// A disk or a primary that makes no progress for this long makes a replica [`Unhealthy`].
+pub const HANG_LIMIT: Duration = Duration::from_secs(5);
+/// How long a mirror may make no progress if no coordinator watches its disk.
+pub const UNWATCHED_STALL_MILLIS: u64 = 2_000;
+/// At a lower rate, a response to a base backup would take longer than its time limit.
+const MIN_BACKUP_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// The locked directory of a replica that is about to open. Its disk is probed already, so that a
+/// process can report on it while the log is recovered, which may take long.
+#[derive(Debug)]
+pub struct LockedReplica {
+    dir: PathBuf,
+    lock: DirLock,
+    identity: Identity,
+    settings: ReplicaSettings,
+    probe: DiskProbe,
+}
+
+/// What distinguishes one replica's process from another's.
+pub struct ReplicaParts {
+    /// From [`LockedReplica::options`].
+    pub options: ReplicaOptions,
+    /// Opened in [`LockedReplica::store_dir`].
+    pub store: Arc<dyn StateStore>,
+    /// Records who is the primary, and who is in sync.
+    pub config_store: Arc<dyn ConfigStore>,
+    /// The requests of this kind of process. The host adds those that every replica answers.
+    pub services: Services,
+    /// Takes whole connections instead, and passes requests on to [`ReplicaHost::services`].
+    pub connections: Option<Arc<dyn ConnectionHandler>>,
+}
+
+impl LockedReplica {
+    /// Locks a directory that holds a replica.
+    ///
+    /// # Errors
+    /// It is in use, holds no replica, or was used by a newer release.
+    pub fn lock(dir: &Path, settings: ReplicaSettings) -> Result<Self, Error> {
+        let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
+        release::check(dir)?;
+        let identity = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
+        release::record(dir);
+        let probed = vec![dir.to_owned(), dir.join("wal")];
+        let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
+        Ok(Self { dir: dir.to_owned(), lock, identity, settings, probe })
+    }
+
+    /// Returns the identity in the control file.
+    #[must_use]
+    pub const fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    /// Returns the directory of the store.
+    #[must_use]
+    pub fn store_dir(&self) -> PathBuf {
+        self.dir.join("store")
+    }
+
+    /// Returns the time since the disk last accepted a write, which stays up to date.
+    #[must_use]
+    pub fn probe_age(&self) -> ProbeAge {
+        self.probe.age()
+    }
+
+    /// Returns the options that follow from the settings.
+    #[must_use]
+    pub fn options(&self, listen: &[String], tls: Option<&Tls>, tcp: TcpOptions) -> ReplicaOptions {
+        let mut listen = listen.iter().cloned();
+        let mut options = ReplicaOptions::new(&self.dir, listen.next().unwrap_or_default());
+        options.extra_listen = listen.collect();
+        options.net.tls = tls.cloned();
+        options.net.tcp = tcp;
+        self.settings.apply_to(&mut options);
+        options
+    }
+
+    /// Recovers the log, starts to listen, and starts the threads that look after the replica. A
+    /// corrupt log is repaired from the other replicas if none of them can take its place.
+    ///
+    /// # Errors
+    /// The files cannot be used, the port is taken, or no thread is available.
+    pub fn open(self, parts: ReplicaParts) -> Result<ReplicaHost, Error> {
+        let Self { dir, lock, settings, probe, .. } = self;
+        let ReplicaParts { mut options, store, config_store, services, connections } = parts;
+        options.store_corruption = store_check::check_before_open(&dir, &*store);
+        let tls = options.net.tls.as_ref();
+        let dispatcher = Arc::new(RequestDispatcher::default());
+        let services = dispatcher.add_to(services);
+        let clients = connections.map_or_else(
+            || ClientService::Requests(Arc::clone(&services)),
+            ClientService::Connections,
+        );
+        let open = |lock| {
+            let (store, config_store) = (Arc::clone(&store), Arc::clone(&config_store));
+            Replica::open_locked(lock, options.clone(), store, config_store, clients.clone())
+                .map_err(|error| replica_error(&dir, error))
+        };
+        let replica = match open(lock) {
+            Err(error) if error.kind() == ErrorKind::CorruptLog && is_sole_in_sync(&dir) => {
+                open(repair_log(&dir, tls, &error)?)?
+            }
+            opened => opened?,
+        };
+
+        let scrub_rate = settings.scrub_bytes_per_second;
+        let repairs = RepairWorker::start(&replica, scrub_rate, tls)?;
+        let queue = repairs.queue();
+        replica.on_event(move |event| {
+            if let Event::CorruptLog { at, .. } = event {
+                queue.check_block(*at);
+            }
+            true
+        });
+        let backup_rate = match settings.backup_bytes_per_second {
+            0 => 0,
+            rate => rate.max(MIN_BACKUP_BYTES_PER_SECOND),
+        };
+        let readers = Readers {
+            #[cfg(feature = "archive")]
+            archiver: None,
+            _backups: dispatcher.start_backups(
+                &replica,
+                Arc::clone(&store),
+                repairs.queue(),
+                backup_rate,
+            )?,
+            _store_check: StoreCheck::start(&dir, &replica, Arc::clone(&store), scrub_rate)?,
+            _repairs: repairs,
+        };
+        Ok(ReplicaHost {
+            dir,
+            replica,
+            store: Arc::downgrade(&store),
+            services,
+            probe_age: probe.age(),
+            threads: Mutex::new(Some((readers, probe))),
+        })
+    }
+}
+
+/// Repairs a log from replicas that are behind, which may still have the lost range.
+fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<DirLock, Error> {
+    tracing::error!(
+        %corruption,
+        "the log is corrupt and no in-sync replica can take over; repairing it from the others"
+    );
+    let lock = DirLock::acquire(dir)?;
+    runtime()?.block_on(repair_offline(dir, &[], tls)).map_err(|cause| {
+        let cause = format!("{corruption}; it could not be repaired: {cause}");
+        Error::path(dir, cause, "start the other replicas, then this one again")
+            .with_kind(ErrorKind::CorruptLog)
+    })?;
+    Ok(lock)
+}
+
+/// An open replica with its disk probe, scrub and repair of the log, check of the store, service
+/// for rebuilds and comparisons, and archiver.
+pub struct ReplicaHost {
+    dir: PathBuf,
+    replica: Replica,
+    /// Weak, so that a closed host keeps no database open.
+    store: Weak<dyn StateStore>,
+    services: Arc<Services>,
+    probe_age: ProbeAge,
+    /// `None` once the host is closed.
+    threads: Mutex<Option<(Readers, DiskProbe)>>,
+}
+
+/// The threads that read the log or the store. They exit when this is dropped.
+struct Readers {
+    #[cfg(feature = "archive")]
+    archiver: Option<Arc<Archiver>>,
+    _backups: BackupThread,
+    _store_check: StoreCheck,
+    _repairs: RepairWorker,
+}
+
+/// Why a replica does not do its work.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Unhealthy {
+    /// Its disk is full, fails or hangs.
+    #[error("the disk accepts no writes")]
+    DiskUnwritable,
+    /// It waits for a configuration, is being promoted, or has failed.
+    #[error("the replica is neither a mirror nor a serving primary")]
+    NotServing,
+    /// Commits do not wait for it.
+    #[error("the mirror is not in sync")]
+    NotInSync,
+    /// No primary streams to it.
+    #[error("the mirror does not hear its primary")]
+    PrimarySilent,
+}
+
+impl ReplicaHost {
+    /// Returns the replica.
+    #[must_use]
+    pub const fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// Returns the store, unless everybody has let go of it.
+    #[must_use]
+    pub fn store(&self) -> Option<Arc<dyn StateStore>> {
+        self.store.upgrade()
+    }
+
+    /// Returns the handlers of all requests.
+    #[must_use]
+    pub fn services(&self) -> &Services {
+        &self.services
+    }
+
+    /// Returns for how long the disk probe is overdue.
+    #[must_use]
+    pub fn probe_delay(&self) -> Duration {
+        self.probe_age.delay()
+    }
+
+    /// Returns for how long a write of the log or of the probe has waited for the disk.
+    #[must_use]
+    pub fn disk_wait(&self, status: &Status) -> Duration {
+        let unsynced = status.unsynced_since_micros.map(|since| age(status, since));
+        unsynced.unwrap_or_default().max(self.probe_delay())
+    }
+
+    /// Checks that the replica does its work.
+    ///
+    /// # Errors
+    /// Why it does not.
+    pub fn health(&self, status: &Status) -> Result<(), Unhealthy> {
+        if status.disk_full.is_some() || self.disk_wait(status) > HANG_LIMIT {
+            return Err(Unhealthy::DiskUnwritable);
+        }
+        let me = self.replica.instance();
+        let is_in_sync = status.config.as_ref().is_some_and(|config| config.is_in_sync(me));
+        let is_heard = status.primary_heard_micros.is_some_and(|at| age(status, at) <= HANG_LIMIT);
+        match status.role {
+            Role::Primary if status.serving_epoch.is_some() => Ok(()),
+            Role::Mirror if !is_in_sync => Err(Unhealthy::NotInSync),
+            Role::Mirror if !is_heard => Err(Unhealthy::PrimarySilent),
+            Role::Mirror => Ok(()),
+            _ => Err(Unhealthy::NotServing),
+        }
+    }
+
+    /// Closes the replica: what is pending becomes durable, and the state is saved. Records in
+    /// doubt are no failure, because no client was told that they are committed.
+    ///
+    /// # Errors
+    /// Something could not be written. The next start then replays the log.
+    pub fn close(&self) -> Result<(), Error> {
+        // ORDER: the threads that read the log exit before it is closed.
+        let threads = self.threads.lock().take();
+        drop(threads);
+        match self.replica.close() {
+            Err(error @ ReplicaError::InDoubt { .. }) => {
+                tracing::warn!(
+                    %error,
+                    "closed the replica while writes were waiting for another one; their clients \
+                     must ask whether they took effect"
+                );
+                Ok(())
+            }
+            closed => closed.map_err(|error| replica_error(&self.dir, error)),
+        }
+    }
+}
+
+#[cfg(feature = "archive")]
+impl ReplicaHost {
+    /// Starts to archive. With `claims`, the replica takes an empty archive for itself; the
+    /// archive of a cluster is claimed by its coordinator.
+    ///
+    /// # Errors
+    /// The options are invalid, or no thread is available.
+    pub fn start_archiver(
+        &self,
+        archive: Archive,
+        options: ArchiveOptions,
+        claims: bool,
+    ) -> Result<(), ArchiveError> {
+        if let (Some((readers, _)), Some(store)) = (&mut *self.threads.lock(), self.store()) {
+            let archiver = Archiver::start_with(&self.replica, store, archive, options, claims)?;
+            readers.archiver = Some(Arc::new(archiver));
+        }
+        Ok(())
+    }
+
+    /// Uploads the rest of the log, and stops archiving.
+    pub fn stop_archiver(&self) {
+        let archiver = self.threads.lock().as_mut().and_then(|(it, _)| it.archiver.take());
+        drop(archiver);
+    }
+
+    /// Returns the archiver, if one runs.
+    #[must_use]
+    pub fn archiver(&self) -> Option<Arc<Archiver>> {
+        self.threads.lock().as_ref()?.0.archiver.clone()
+    }
+}
+
+const fn age(status: &Status, since_micros: u64) -> Duration {
+    Duration::from_micros(status.at_micros.saturating_sub(since_micros))
+}

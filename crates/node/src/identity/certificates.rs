@@ -1,0 +1,210 @@
+//! The certificate of a running party, and the thread that renews it.
+
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use outrigger_net::rpc::RpcClient;
+use outrigger_net::transport::tls::{Credentials, Tls};
+use parking_lot::Mutex;
+
+use super::ProcessKind;
+use super::expiry::Expiry;
+use super::folder::{FileStamps, IdentityFolder};
+use crate::error::Error;
+
+/// The interval between checks of the files.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The validity of a certificate that a process signs for itself. It is renewed after half of this
+/// time.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+
+/// The certificate of one party, renewed for as long as a clone of this exists. The default has
+/// none, and stands for plaintext.
+#[derive(Clone, Default, Debug)]
+pub struct Certificates(Option<Arc<Loaded>>);
+
+#[derive(Debug)]
+struct Loaded {
+    tls: Tls,
+    expiry: Mutex<Option<Expiry>>,
+}
+
+impl Certificates {
+    /// Loads the certificate from a directory, if one is given.
+    ///
+    /// # Errors
+    /// The directory has no usable certificate for this kind of process.
+    pub fn load(dir: Option<&Path>, kind: ProcessKind) -> Result<Self, Error> {
+        let Some(dir) = dir else { return Ok(Self::default()) };
+        let (loaded, renewer) = CertificateRenewer::load(dir, kind)?;
+        if kind != ProcessKind::Command {
+            tracing::info!(identity = %loaded.tls.identity(), dir = %dir.display(), "connections use TLS 1.3");
+            loaded.warn_before_expiry();
+            crate::process::spawn_thread("identity", || renewer.run())?;
+        }
+        Ok(Self(Some(loaded)))
+    }
+
+    /// Returns the TLS context; `None` for plaintext.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.0.as_ref().map(|loaded| &loaded.tls)
+    }
+
+    /// Returns a client that presents this certificate.
+    #[must_use]
+    pub fn client(&self) -> RpcClient {
+        RpcClient::new(self.tls().cloned())
+    }
+
+    /// Returns when the certificate expires, as of its last renewal.
+    #[must_use]
+    pub fn expiry(&self) -> Option<Expiry> {
+        self.0.as_ref()?.expiry.lock().clone()
+    }
+}
+
+/// Returns the credentials of a `kind` of process, for benchmarks that act as several processes.
+///
+/// # Errors
+/// The directory has no usable identity.
+pub fn credentials(folder: &Path, kind: ProcessKind) -> Result<Credentials, Error> {
+    IdentityFolder::new(folder).read()?.credentials(kind, CERTIFICATE_LIFETIME)
+}
+
+impl Loaded {
+    fn warn_before_expiry(&self) {
+        if let Some(expiry) = self.expiry.lock().as_ref().filter(|it| it.is_near(SystemTime::now()))
+        {
+            tracing::warn!("{expiry}; {}", expiry.advice());
+        }
+    }
+
+    fn report_expiry(&self) {
+        if let Some(Ok(at)) = self.expiry.lock().as_ref().map(|it| it.at.duration_since(UNIX_EPOCH))
+        {
+            metrics::gauge!("outrigger_certificate_expiry_timestamp_seconds").set(at);
+        }
+    }
+}
+
+/// Renews the certificate of a process while it runs.
+struct CertificateRenewer {
+    loaded: Weak<Loaded>,
+    folder: IdentityFolder,
+    kind: ProcessKind,
+    /// The stamps of the files from which the certificate was made.
+    stamp: FileStamps,
+    created: SystemTime,
+    /// The last logged error, with the stamps of the files at that time.
+    last_error: Option<(FileStamps, String)>,
+}
+
+impl CertificateRenewer {
+    fn load(dir: &Path, kind: ProcessKind) -> Result<(Arc<Loaded>, Self), Error> {
+        let folder = IdentityFolder::new(dir);
+        // ORDER: the stamps are taken before the files are read, so that the next check notices a
+        // concurrent change.
+        let stamp = folder.stamp();
+        let files = folder.read()?;
+        let expiry = Mutex::new(files.expiry());
+        let tls = Tls::new(files.credentials(kind, CERTIFICATE_LIFETIME)?);
+        let owner = Arc::new(Loaded { tls: tls.map_err(|error| folder.unusable(&error))?, expiry });
+        let (loaded, created) = (Arc::downgrade(&owner), SystemTime::now());
+        Ok((owner, Self { loaded, folder, kind, stamp, created, last_error: None }))
+    }
+
+    fn run(mut self) {
+        while let Some(loaded) = self.loaded.upgrade() {
+            loaded.report_expiry();
+            thread::park_timeout(CHECK_INTERVAL);
+            match self.renew_if_due(&loaded) {
+                Some(Ok(())) => {
+                    tracing::info!("new connections use a new certificate");
+                    loaded.warn_before_expiry();
+                }
+                Some(Err(error)) => {
+                    tracing::error!(%error, "cannot renew the certificate; the old one remains \
+                                             in use until this is fixed");
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Renews the certificate if it is old or the files have changed. Returns `None` if there is
+    /// nothing to log.
+    fn renew_if_due(&mut self, loaded: &Loaded) -> Option<Result<(), Error>> {
+        let stamp = self.folder.stamp();
+        // If the clock was set back, the age is unknown, and the certificate is renewed.
+        let is_young = self.created.elapsed().is_ok_and(|age| age < CERTIFICATE_LIFETIME / 2);
+        if stamp == self.stamp && is_young {
+            return None;
+        }
+        let renewed = self.folder.read().and_then(|found| {
+            let expiry = found.expiry();
+            let credentials = found.credentials(self.kind, CERTIFICATE_LIFETIME)?;
+            loaded.tls.renew(credentials).map_err(|error| self.folder.unusable(&error))?;
+            *loaded.expiry.lock() = expiry;
+            Ok(())
+        });
+        match renewed {
+            Ok(()) => {
+                (self.stamp, self.created, self.last_error) = (stamp, SystemTime::now(), None);
+                Some(Ok(()))
+            }
+            // The stamps stay outdated, so the next check tries again: a fix such as `chmod` may
+            // not change them.
+            Err(error) => {
+                let error_state = Some((stamp, error.to_string()));
+                let is_new = error_state != self.last_error;
+                self.last_error = error_state;
+                is_new.then_some(Err(error))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{Permissions, set_permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::identity::dev_ca::{CertificateAuthority, Subject};
+    use crate::identity::folder::IDENTITY_FILE;
+
+    #[test]
+    fn a_certificate_is_renewed_after_half_of_its_life() -> Result<(), Error> {
+        let dir = tempfile::tempdir().unwrap();
+        let host = Subject { kind: "host", name: "h1".to_owned() };
+        let path = CertificateAuthority::open(dir.path())?.sign(&host, 365)?;
+        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+        renewer.created -= CERTIFICATE_LIFETIME / 2;
+        assert!(matches!(renewer.renew_if_due(&loaded), Some(Ok(()))));
+        assert!(renewer.renew_if_due(&loaded).is_none());
+        Ok(())
+    }
+
+    #[test]
+    fn unusable_files_are_reported_once_and_used_once_fixed() -> Result<(), Error> {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = CertificateAuthority::open(dir.path())?;
+        let host = Subject { kind: "host", name: "h1".to_owned() };
+        let path = authority.sign(&host, 365)?;
+        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+        assert!(renewer.renew_if_due(&loaded).is_none(), "nothing has changed");
+
+        authority.sign(&host, 365)?;
+        let key = path.join(IDENTITY_FILE);
+        set_permissions(&key, Permissions::from_mode(0o644)).unwrap();
+        assert!(matches!(renewer.renew_if_due(&loaded), Some(Err(_))));
+        assert!(renewer.renew_if_due(&loaded).is_none(), "the error was logged already");
+        set_permissions(&key, Permissions::from_mode(0o600)).unwrap();
+        assert!(matches!(renewer.renew_if_due(&loaded), Some(Ok(()))));
+        assert!(renewer.renew_if_due(&loaded).is_none(), "the new certificate is in use");
+        Ok(())
+    }
+}

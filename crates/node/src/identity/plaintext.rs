@@ -1,0 +1,30 @@
+//! What `certificates` does in a program that is built without the feature `tls`.
+
+use std::path::Path;
+
+use outrigger_net::transport::tls::Tls;
+
+use super::ProcessKind;
+use crate::error::Error;
+
+/// Stands for plaintext.
+#[derive(Clone, Default, Debug)]
+pub struct Certificates(Option<Tls>);
+
+impl Certificates {
+    /// Accepts only the absence of a certificate directory.
+    ///
+    /// # Errors
+    /// A directory is given, so the caller expects TLS.
+    pub fn load(dir: Option<&Path>, _: ProcessKind) -> Result<Self, Error> {
+        let Some(dir) = dir else { return Ok(Self(None)) };
+        Err(Error::config(dir, 0, "this program cannot use certificates")
+            .with_advice("build it with the feature `tls` of `outrigger`"))
+    }
+
+    /// Returns `None`.
+    #[must_use]
+    pub const fn tls(&self) -> Option<&Tls> {
+        self.0.as_ref()
+    }
+}

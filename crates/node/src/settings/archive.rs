@@ -1,0 +1,45 @@
+//! The keys of an archive, which the files of clusters and of nodes share.
+
+use std::time::Duration;
+
+use outrigger_archive::ArchiveOptions;
+use serde::{Deserialize, Deserializer, de};
+
+/// Returns the default pause between two uploads.
+pub fn interval() -> Duration {
+    ArchiveOptions::default().interval
+}
+
+/// Returns the default retention.
+pub fn keep() -> Duration {
+    ArchiveOptions::default().keep
+}
+
+/// Returns the default number of snapshots that stay.
+pub fn keep_snapshots() -> usize {
+    ArchiveOptions::default().keep_snapshots
+}
+
+/// Reads a retention as [`parse_retention`] does.
+pub fn retention<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+    parse_retention(&String::deserialize(from)?).map_err(de::Error::custom)
+}
+
+/// Parses how long an archive keeps its history, such as `14d`.
+///
+/// # Errors
+/// The text is no duration, or has the unit `m`. That means months in other backup tools, and
+/// taking it for minutes would delete the history.
+pub fn parse_retention(text: &str) -> Result<Duration, String> {
+    if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "m") {
+        return Err(format!("{text:?} is ambiguous; write `min` for minutes, or `months`"));
+    }
+    humantime::parse_duration(text).map_err(|error| error.to_string())
+}
+
+/// Combines the keys.
+pub fn options(interval: Duration, keep: Duration, keep_snapshots: usize) -> ArchiveOptions {
+    let mut options = ArchiveOptions::default();
+    (options.interval, options.keep, options.keep_snapshots) = (interval, keep, keep_snapshots);
+    options
+}
