@@ -1,5 +1,5 @@
 # What .ci/run and .ci/soak share: where things are, timed parts, the demo's proof, the fuzzer.
-# Sourced, not run.
+# Sourced, not run. Each script sets `bin` to the directory of its executables.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
@@ -7,10 +7,6 @@ exec </dev/null
 
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$root/target}
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
-# Nobody looks at these builds with a debugger, and nobody measures with them: they are made sooner
-# without what those need.
-export CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_RELEASE_DEBUG=false CARGO_PROFILE_BENCH_DEBUG=false
-export CARGO_PROFILE_RELEASE_LTO=off
 [[ -d ${CARGO_HOME:-$HOME/.cargo}/bin ]] && PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
 
 scratch=$CARGO_TARGET_DIR/ci
@@ -30,14 +26,13 @@ mkdir -p "$tmp"
 
 # The crates for embedders, in the order in which they are published.
 published=(-p outrigger-wal -p outrigger-net -p outrigger-replica -p outrigger-archive
-  -p outrigger-cluster -p outrigger-node -p outrigger)
+  -p outrigger-node -p outrigger-cluster -p outrigger)
 
 report=()
 failed=()
 failures=0
 
-# part NAME COMMAND...: runs a part, times it, remembers how it ended; what comes behind it runs
-# anyway.
+# part NAME COMMAND...: runs a part, times it, remembers how it ended; the later ones run anyway.
 part() {
   local name=$1 began=$SECONDS code=0
   shift
@@ -122,27 +117,10 @@ need_tools() {
     DEBIAN_FRONTEND=noninteractive $sudo apt-get install -y -qq --no-install-recommends \
       gcc g++ libc6-dev
   fi
-  # Hosts as network namespaces: where they cannot be had, the part that needs them says so loudly.
-  if [[ $(id -u) -eq 0 ]] && command -v apt-get >/dev/null && ! { command -v nft && command -v ip; } >/dev/null; then
-    { apt-get update -qq && DEBIAN_FRONTEND=noninteractive limit 120 apt-get install -y -qq \
-      --no-install-recommends nftables iproute2; } >/dev/null 2>&1 || echo "nft or ip cannot be installed"
-  fi
-  # File systems whose power is cut: the same.
-  if [[ $(id -u) -eq 0 ]] && command -v apt-get >/dev/null && ! power_can_be_cut; then
-    { apt-get update -qq && DEBIAN_FRONTEND=noninteractive limit 120 apt-get install -y -qq \
-      --no-install-recommends e2fsprogs xfsprogs mount; } >/dev/null 2>&1 || echo "xfs_io cannot be installed"
-  fi
   cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
   cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
   cargo --version
   rustc --version
-}
-
-# have_packages NAME...: installs the Debian packages that are missing; false if that is impossible.
-have_packages() {
-  dpkg -s "$@" >/dev/null 2>&1 && return
-  [[ $(id -u) -eq 0 ]] && apt-get update -qq &&
-    DEBIAN_FRONTEND=noninteractive limit 600 apt-get install -y -qq --no-install-recommends "$@" >/dev/null
 }
 
 # Processes of this clone's binary; none may outlive what started it.
@@ -150,7 +128,7 @@ processes_left() {
   local exe link left=0
   for exe in /proc/[0-9]*/exe; do
     link=$(readlink "$exe" 2>/dev/null) || continue
-    if [[ ${link% (deleted)} == "$CARGO_TARGET_DIR/release/outrigger" ]]; then
+    if [[ ${link% (deleted)} == "$bin/outrigger" ]]; then
       echo "still running: ${exe//[!0-9]/}"
       left=1
     fi
@@ -175,9 +153,9 @@ expect() {
 # minutes.
 demo_once() {
   local out=$scratch/demo.txt own json missed code=0 ok=0
-  # The demo must leave nothing behind. Other parts share $tmp, so it gets a folder of its own.
+  # The demo must leave nothing behind. Other parts share $tmp, so it gets a directory of its own.
   own=$(mktemp -d -p "$tmp" demo-XXX)
-  TMPDIR=$own limit 120 "$CARGO_TARGET_DIR/release/outrigger" demo --json "$@" >"$out" || code=$?
+  TMPDIR=$own limit 120 "$bin/outrigger" demo --json "$@" >"$out" || code=$?
   if [[ $code -ne 0 ]]; then
     cat "$out"
     echo "demo: exit code $code"
@@ -212,88 +190,60 @@ demo_once() {
   return $ok
 }
 
-# chaos_once ARGUMENTS...: a cluster of processes is hurt; nothing may be lost, nothing left. Its
-# seed is in its line.
-chaos_once() {
-  local code=0
-  TMPDIR=$tmp "$CARGO_TARGET_DIR/release/outrigger-bench" chaos --json "$@" | tee -a "$scratch/chaos.txt" || code=$?
-  processes_left || code=1
-  return $code
-}
-
-# Whether hosts can be network namespaces here.
-namespaces() {
-  [[ $(id -u) -eq 0 ]] && command -v nft >/dev/null && command -v ip >/dev/null
-}
-
-# Whether file systems can be made, mounted and shut down here.
-power_can_be_cut() {
-  [[ $(id -u) -eq 0 && -e /dev/loop-control ]] && command -v mkfs.ext4 >/dev/null && command -v mkfs.xfs >/dev/null \
-    && command -v xfs_io >/dev/null && command -v mount >/dev/null
-}
-
-# power_cuts CYCLES SEED: half of them of ext4, half of XFS, under a log and a store; and a program
-# that acknowledges too early is found out.
-power_cuts() {
-  local code=0
-  if ! power_can_be_cut; then
-    echo "SKIPPED: not root, or no loop device, mkfs or xfs_io, so no file system lost its power"
-    return
-  fi
-  bash tests/power_cut.sh --cycles $(($1 / 2)) --seed "$2" | tee -a "$scratch/power.txt"
-  bash tests/power_cut.sh --cycles 3 --seed "$2" --early >"$scratch/early.txt" 2>&1 || code=$?
-  if [[ $code -ne 1 ]]; then
-    tail -n 20 "$scratch/early.txt"
-    die "acknowledged too early: NOT FOUND, exit code $code"
-  fi
-  echo "acknowledged too early: found"
-}
-
-# A nightly toolchain's name, or nothing: the fuzzer needs one.
-nightly() {
-  rustup toolchain list 2>/dev/null | sed -n 's/^\(nightly[^ ]*\).*/\1/p' | head -n 1
-}
-
-# Installs cargo-fuzz where it is not; false when that cannot be done.
-have_cargo_fuzz() {
-  cargo fuzz --version >/dev/null 2>&1 && return
-  local began=$SECONDS
-  limit 600 cargo install cargo-fuzz --locked --quiet --target-dir "$scratch/cargo-fuzz" || return 1
-  rm -rf "$scratch/cargo-fuzz"
-  echo "cargo-fuzz installed in $((SECONDS - began)) s"
-}
-
-# cargo_fuzz SECONDS build|run ARGUMENTS...: as it is done for runs of so many seconds a target.
-cargo_fuzz() {
-  local seconds=$1 what=$2 at_most=1200 features=()
-  shift 2
-  [[ $what == build ]] || at_most=$((seconds + 120))
-  if [[ $seconds -lt 60 ]]; then
-    # What is built sooner counts for more here than what runs faster.
-    export CARGO_PROFILE_RELEASE_OPT_LEVEL=1
-    features=(--no-default-features)
-  fi
-  CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz limit $at_most cargo "+$(nightly)" fuzz "$what" "${features[@]}" "$@"
-}
-
-# fuzz_all SECONDS: each target for that long. What is found goes to fuzz/artifacts; what is new in
-# reach goes to the first folder, which is scratch: the corpus in the tree changes by hand.
+# fuzz_all SECONDS FUZZER: runs `FUZZER TARGET ARGUMENTS...` for each target. New inputs go to the
+# first directory, which is scratch, because the corpus in the tree changes only by hand.
 fuzz_all() {
-  local seconds=$1 file target bad=0
-  cargo_fuzz "$seconds" build || return 1
+  local seconds=$1 fuzzer=$2 file target bad=0
+  mkdir -p fuzz/artifacts
   for file in fuzz/fuzz_targets/*.rs; do
     target=$(basename "$file" .rs)
-    # Its stories are slow: a short run adds nothing to those that the tests tell.
-    if [[ $target == folder && $seconds -lt 60 ]]; then
-      echo "fuzz folder: left to the tests, and to longer runs"
-      continue
-    fi
     mkdir -p "$scratch/corpus/$target" "fuzz/corpus/$target"
     echo "fuzz $target, $seconds s"
-    cargo_fuzz "$seconds" run "$target" "$scratch/corpus/$target" "fuzz/corpus/$target" -- \
-      -max_total_time="$seconds" -rss_limit_mb=1024 -timeout=10 -print_final_stats=1 \
+    "$fuzzer" "$target" "$scratch/corpus/$target" "fuzz/corpus/$target" -artifact_prefix=fuzz/artifacts/ \
+      -max_total_time="$seconds" -rss_limit_mb=1024 -timeout=60 -print_final_stats=1 \
       >"$scratch/fuzz-$target.txt" 2>&1 || { tail -n 40 "$scratch/fuzz-$target.txt"; bad=1; }
-    grep -E '^stat::(number_of_executed_units|peak_rss_mb)' "$scratch/fuzz-$target.txt" || true
+    grep -E '^stat::(number_of_executed_units|peak_rss_mb)' "$scratch/fuzz-$target.txt" || bad=1
   done
   return $bad
+}
+
+# simulators SEEDS: a shard, a group, a whole cluster and an archive hold under that many seeds.
+simulators() {
+  local world
+  for world in '' --group --cluster --archive; do
+    "$bin/outrigger-sim" $world --seeds "$1"
+  done
+}
+
+# The simulator must fail. Another failure (a panic, a wrong option, too few events) proves nothing,
+# so the line that replays a seed is asked for.
+finds_a_seed() {
+  local out code=0
+  out=$(limit 600 "$bin/outrigger-sim" "$@" 2>&1) || code=$?
+  if [[ $code -ne 1 || $out != *'--seed '[0-9]* ]]; then
+    tail -n 20 <<<"$out"
+    die "$*: NOT FOUND, exit code $code"
+  fi
+  echo "$*: found ($(grep -m 1 -o -- '--seed [0-9]*' <<<"$out"))"
+}
+
+# With any one rule switched off, or any one bug seeded, a simulator must find a seed that shows it.
+# Only the model check of the voters, which is among the tests, finds the loss without S8BothLists.
+rules() {
+  local rule rules
+  rules=$(sed -n '/const ALL/,/];/s/^ *Self::\([SL][0-9][0-9A-Za-z]*\),$/\1/p' crates/replica/src/rules.rs)
+  [[ $(wc -l <<<"$rules") -ge 8 ]] || die "crates/replica/src/rules.rs lists no rules"
+  for rule in $rules; do
+    finds_a_seed --seeds 2000 --rule "$rule"
+  done
+  for rule in S8Majority S8Again S8Start S8OneOpen S8OldEpoch S8OwnEpoch S6Voters; do
+    finds_a_seed --group --seeds 500 --rule "$rule"
+  done
+  for rule in WriteIfAbsent CompareAndSwap FloorBeforeDeletion SameGeneration SameHistory; do
+    finds_a_seed --archive --seeds 2000 --rule "$rule"
+  done
+  for rule in FailoverUnproved ObeyLower RunAgain ForgetForce ForgetVersion TrustImage TrustStandby \
+    AbandonEpoch; do
+    finds_a_seed --cluster --seeds 500 --bug "$rule"
+  done
 }

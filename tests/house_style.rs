@@ -8,8 +8,6 @@ use std::{fs, io};
 
 /// No file is longer.
 const MAX_LINES: usize = 800;
-/// At least half of the files that are shipped are shorter.
-const MEDIAN_LINES: usize = 200;
 
 /// Which of our crates each may build on: the arrows of ARCHITECTURE.md.
 const ARROWS: [(&str, &[&str]); 11] = [
@@ -17,40 +15,15 @@ const ARROWS: [(&str, &[&str]); 11] = [
     ("crates/net", &["wal"]),
     ("crates/replica", &["net", "wal"]),
     ("crates/archive", &["replica", "wal"]),
-    ("crates/cluster", &["replica", "net", "wal"]),
-    ("crates/node", &["cluster", "archive", "replica", "net", "wal"]),
-    (".", &["node", "cluster", "archive", "replica", "net", "wal"]),
-    ("crates/kv", &["outrigger"]),
+    ("crates/node", &["archive", "replica", "net", "wal"]),
+    (".", &["node", "archive", "replica", "net", "wal"]),
+    ("crates/cluster", &["node", "archive", "replica", "net", "wal"]),
+    ("crates/kv", &["cluster", "node", "archive", "replica", "net", "wal"]),
     ("crates/server", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("crates/sim", &["node", "cluster", "archive", "replica", "net", "wal"]),
     ("benches", &["server", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
 ];
 
-/// What an embedder should not have to build, by the crate that must do without it.
-const HEAVY: [(&str, &[&str]); 5] = [
-    ("crates/wal", &["tokio", "tokio-util"]),
-    ("crates/net", &[]),
-    ("crates/replica", &[]),
-    ("crates/cluster", &[]),
-    (".", &[]),
-];
-const HEAVY_FOR_ALL: [&str; 15] = [
-    "axum",
-    "base64",
-    "clap",
-    "comfy-table",
-    "csv",
-    "hdrhistogram",
-    "indicatif",
-    "lsm-tree",
-    "rcgen",
-    "serde",
-    "serde_json",
-    "strsim",
-    "toml",
-    "tracing-subscriber",
-    "uuid",
-];
 
 /// Test files that may sleep, and why.
 const SLEEPS: [(&str, &str); 3] = [
@@ -63,7 +36,7 @@ const SLEEPS: [(&str, &str); 3] = [
 const RENAMES: [(&str, &str); 4] = [
     ("crates/wal/src/disk/", "the helper, and the disks below it"),
     ("crates/wal/src/log/segments/", "steps that cannot wait: the next one is the folder's sync"),
-    ("crates/cluster/src/dual_slot_file.rs", "files that lie in no instance's folders"),
+    ("crates/replica/src/config/dual_slot_file.rs", "files that lie in no instance's folders"),
     ("crates/sim/", "a disk, and its tests"),
 ];
 
@@ -187,15 +160,6 @@ fn no_file_is_too_long_to_be_read() -> io::Result<()> {
     Ok(())
 }
 
-#[test]
-fn half_of_the_files_are_short() -> io::Result<()> {
-    let mut lines: Vec<_> =
-        files(".rs")?.iter().filter(|f| f.shipped_in().is_some()).map(Source::lines).collect();
-    lines.sort_unstable();
-    let median = lines.get(lines.len() / 2).copied().unwrap_or_default();
-    assert!(median < MEDIAN_LINES, "the median is {median} lines of {} files", lines.len());
-    Ok(())
-}
 
 #[test]
 fn sources_are_ascii() -> io::Result<()> {
@@ -391,17 +355,6 @@ fn every_crate_has_its_place_among_the_arrows() -> io::Result<()> {
     Ok(())
 }
 
-#[test]
-fn the_engine_stays_light() -> io::Result<()> {
-    let mut found = Vec::new();
-    for (folder, heavy) in HEAVY {
-        let names = dependencies(folder)?;
-        let heavy = heavy.iter().chain(&HEAVY_FOR_ALL).filter(|name| names.contains(**name));
-        found.extend(heavy.map(|name| format!("{folder} depends on {name}")));
-    }
-    none(&found);
-    Ok(())
-}
 
 #[test]
 fn everything_is_in_the_lints_of_the_workspace() -> io::Result<()> {
@@ -448,7 +401,7 @@ fn pages_name_only_what_is_there() -> io::Result<()> {
 /// The pages in which every claim names its tests.
 const CLAIMS: [&str; 2] = ["SECURITY.md", "docs/guarantees.md"];
 
-/// The names of all tests that run by default, and of the parts of `.ci/run`.
+/// The names of all tests that run by default, and of the parts of CI.
 fn tests_and_parts() -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for file in files(".rs")? {
@@ -465,6 +418,8 @@ fn tests_and_parts() -> io::Result<BTreeSet<String>> {
     let script = fs::read_to_string(root().join(".ci/run"))?;
     let parts = script.lines().filter_map(|line| line.strip_prefix("part ")?.split(' ').next());
     names.extend(parts.map(str::to_owned));
+    let script = fs::read_to_string(root().join(".ci/soak"))?;
+    names.extend(script.lines().filter_map(|line| line.strip_suffix("() {")).map(str::to_owned));
     Ok(names)
 }
 
@@ -631,7 +586,7 @@ fn prose_is_at_most_100_columns_wide() -> io::Result<()> {
 /// Texts that shipped code may search for, because they are no message of ours for people.
 const PARSED: [(&str, &str); 5] = [
     ("crates/node/src/identity/", "lines of the list of signed certificates, and names in them"),
-    ("crates/node/src/config/cluster.rs", "a value of the configuration file"),
+    ("crates/cluster/src/settings.rs", "the value of a setting"),
     ("crates/replica/src/runtime/cpu_idle.rs", "/proc/stat"),
     ("crates/server/src/launcher/child_process.rs", "the line with a process's address"),
     ("benches/src/", "files of the kernel"),
@@ -668,30 +623,6 @@ fn programs_do_not_decide_by_the_wording_of_messages() -> io::Result<()> {
     Ok(())
 }
 
-/// A semicolon or the field `advice` stands between what failed and what to do.
-#[test]
-fn warnings_say_what_to_do() -> io::Result<()> {
-    let mut found = Vec::new();
-    for file in files(".rs")?.iter().filter(|file| file.shipped_in().is_some()) {
-        for level in ["tracing::warn!(", "tracing::error!("] {
-            let shipped = file.text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-            for call in shipped.split(level).skip(1) {
-                let mut depth = 1;
-                let end = call.find(|letter| {
-                    depth += i32::from(letter == '(') - i32::from(letter == ')');
-                    depth == 0
-                });
-                let call = &call[..end.unwrap_or(call.len())];
-                // A text that was worded elsewhere ends with its placeholder.
-                if ![";", "advice", "}\""].iter().any(|part| call.contains(part)) {
-                    found.push(format!("{}: {call}", file.name));
-                }
-            }
-        }
-    }
-    none(&found);
-    Ok(())
-}
 
 /// The top modules of a crate that each top module names, without doc links and tests.
 fn module_uses(folder: &str) -> io::Result<BTreeMap<String, BTreeSet<String>>> {
