@@ -26,6 +26,8 @@ mod founding;
 #[cfg(test)]
 mod founding_model;
 #[cfg(test)]
+mod host_tests;
+#[cfg(test)]
 mod identity_tests;
 mod lifecycle;
 mod local_node;

@@ -561,7 +561,7 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
     let open = |at: usize| {
         let text = format!(
             "data_dir = {:?}\naddress = {:?}\npeers = {:?}\nsync_level = 'applied'\n\
-             compress = 'on'\nslots = {{ at_limit = 'pause_writes', min_free_bytes = 0 }}\n\
+             compress = 'on'\nslot_at_limit = 'pause_writes'\nslot_min_free_bytes = 0\n\
              tcp = {{ keepalive = \"7000ms\" }}",
             group.dir.path().join(at.to_string()),
             group.peers[at],
