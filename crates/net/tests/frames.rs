@@ -46,7 +46,9 @@ fn every_message_survives_its_encoding() {
 fn large_responses_are_encoded_and_decoded_without_copying() {
     for len in [0, 100, 16_000, 16 * 1024, 300_000] {
         let body = Bytes::from((0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>());
-        let (head, behind) = encode_response(&envelope(), 7, body.clone()).unwrap();
+        let (head, behind) =
+            encode_response(&envelope(), 7, vec![body.slice(..len / 2), body.slice(len / 2..)])
+                .unwrap();
         let message = Message::Response { op: 7, body: body.clone() };
         let wire = BytesMut::from(&[head, behind.concat().into()].concat()[..]);
         assert_eq!(wire, encode(&envelope(), &message).unwrap(), "{len}");

@@ -11,13 +11,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
-use outrigger_replica::compare::{self, CompareServer};
-use outrigger_replica::rebuild::protocol::{BackupRequest, BackupResponse};
-use outrigger_replica::rebuild::{BackupServer, BackupServerOptions, ReplicaBackupSource};
+use outrigger_net::rpc::{Reply, Services};
 use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::StateStore;
+use outrigger_replica::transfer::{
+    ReplicaSource, TransferRequest, TransferResponse, TransferServer,
+};
 use outrigger_wal::Micros;
 use parking_lot::Mutex;
 
@@ -25,7 +24,7 @@ use crate::error::Error;
 use crate::repair_worker::RepairQueue;
 
 /// Limit of queued requests. Further ones are refused for the moment.
-const MAX_QUEUED_REQUESTS: usize = 16;
+const MAX_QUEUED_REQUESTS: usize = 64;
 /// A client with more unread bytes of answers is disconnected.
 const MAX_UNSENT_BYTES: u64 = 4 << 20;
 /// Time between two checks for abandoned sessions.
@@ -59,19 +58,27 @@ impl Drop for BackupThread {
     }
 }
 
-struct QueuedRequest {
-    caller: ClientHandle,
-    op: u64,
-    body: Bytes,
-}
+type QueuedRequest = (TransferRequest, Reply<TransferRequest>);
 
 impl RequestDispatcher {
     /// Adds this service, and the one that tells the release.
     pub(crate) fn add_to(self: &Arc<Self>, services: Services) -> Arc<Services> {
-        Arc::new(
-            crate::release::serve(services)
-                .serve_encoded(Service::ReplicaReads, Arc::clone(self) as _),
-        )
+        let dispatcher = Arc::clone(self);
+        let queue = move |request, reply| dispatcher.queue(request, reply);
+        Arc::new(crate::release::serve(services).serve(queue))
+    }
+
+    fn queue(&self, request: TransferRequest, reply: Reply<TransferRequest>) {
+        if reply.caller().queued_bytes() > MAX_UNSENT_BYTES {
+            return reply.caller().hang_up();
+        }
+        let sent = match &*self.backup_queue.lock() {
+            Some(queue) => queue.try_send((request, reply)),
+            None => Err(TrySendError::Full((request, reply))),
+        };
+        if let Err(TrySendError::Full((_, reply)) | TrySendError::Disconnected((_, reply))) = sent {
+            reply.send(&TransferResponse::retry_later("too many requests are queued"));
+        }
     }
 
     /// Starts to serve base backups of this replica, with at most `bytes_per_second` (0:
@@ -87,110 +94,54 @@ impl RequestDispatcher {
         bytes_per_second: u64,
     ) -> Result<BackupThread, Error> {
         let identity = replica.identity();
-        let backup_source = ReplicaBackupSource::new(replica.clone(), store);
+        let source = ReplicaSource::new(replica.clone(), store);
         let seed = crate::data_dir::random()?;
         let seed = u64::try_from(seed >> 64).unwrap_or_default();
-        let mut options = BackupServerOptions::default();
-        options.bytes_per_second = bytes_per_second;
-        let source = BackupServer::new(identity, seed, options);
+        let server = TransferServer::new(identity, seed, bytes_per_second);
         let (questions, queue) = sync_channel(MAX_QUEUED_REQUESTS);
         let stopping = Arc::new(AtomicBool::new(false));
         let thread_stopping = Arc::clone(&stopping);
         let thread = crate::process::spawn_thread("backup", move || {
-            serve(source, backup_source, &repairs, &queue, &thread_stopping)
+            serve(server, source, &repairs, &queue, &thread_stopping)
         })?;
         *self.backup_queue.lock() = Some(questions);
         Ok(BackupThread { dispatcher: Arc::clone(self), stopping, thread: Some(thread) })
     }
 }
 
-impl RequestHandler for RequestDispatcher {
-    fn request(&self, caller: &ClientHandle, op: u64, body: Bytes) {
-        let is_audit = compare::protocol::is_request(&body);
-        if caller.queued_bytes() > MAX_UNSENT_BYTES {
-            return caller.hang_up();
-        }
-        let request = QueuedRequest { caller: caller.clone(), op, body };
-        let sent = match &*self.backup_queue.lock() {
-            Some(questions) => questions.try_send(request),
-            None => Err(TrySendError::Full(request)),
-        };
-        if sent.is_err() {
-            let text = "too many requests are queued; retry later".to_owned();
-            if is_audit {
-                let refusal = compare::protocol::CompareResponse::Refused { reason: text };
-                return caller.respond(op, refusal.encode().unwrap_or_default());
-            }
-            respond(caller, op, &BackupResponse::Refused { retryable: true, reason: text });
-        }
-    }
-}
-
 /// Answers requests until the queue is closed.
 fn serve(
-    mut source: BackupServer,
-    mut backup_source: ReplicaBackupSource,
+    mut server: TransferServer,
+    mut source: ReplicaSource,
     repairs: &RepairQueue,
     queue: &Receiver<QueuedRequest>,
     stopping: &AtomicBool,
 ) {
     let started = Instant::now();
     let now = || Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
-    let mut compare_server = CompareServer::default();
     while !stopping.load(Ordering::Acquire) {
         // While a client processes its last answer, the next one is prepared.
         let next = match queue.try_recv() {
             Ok(request) => Ok(request),
-            Err(_) if source.prefetch() => continue,
+            Err(_) if server.prefetch() => continue,
             Err(_) => queue.recv_timeout(EXPIRY_INTERVAL),
         };
         match next {
-            Ok(QueuedRequest { caller, op, body }) if compare::protocol::is_request(&body) => {
-                let response = match compare::protocol::CompareRequest::decode(body) {
-                    Ok(ask) => {
-                        let response = compare_server.answer(now(), &mut backup_source, &ask);
-                        response
-                            .unreadable()
-                            .into_iter()
-                            .for_each(|bad| repairs.check_block(bad.at));
-                        response
-                    }
-                    Err(error) => {
-                        compare::protocol::CompareResponse::Refused { reason: error.to_string() }
-                    }
-                };
-                caller.respond(op, response.encode().unwrap_or_default());
-            }
-            Ok(QueuedRequest { caller, op, body }) => {
-                // An answer is delayed until the rate permits it.
-                while let wait @ 1.. = source.next_response_at().since(now()) {
+            Ok((request, reply)) => {
+                while let wait @ 1.. = server.not_before(&request).since(now()) {
                     if stopping.load(Ordering::Acquire) {
                         return;
                     }
                     std::thread::park_timeout(Duration::from_micros(wait));
                 }
-                let response = match BackupRequest::decode(body) {
-                    Ok(ask) => source.answer(now(), &mut backup_source, ask),
-                    Err(error) => {
-                        BackupResponse::Refused { retryable: false, reason: error.to_string() }
-                    }
-                };
-                respond(&caller, op, &response);
+                let response = server.answer(now(), &mut source, &request);
+                if let Some(block) = response.unreadable() {
+                    repairs.check_block(block.at);
+                }
+                reply.send_parts(response.encode_parts());
             }
-            Err(RecvTimeoutError::Timeout) => {
-                source.expire(now(), &mut backup_source);
-                compare_server.expire(now());
-            }
+            Err(RecvTimeoutError::Timeout) => server.expire(now(), &mut source),
             Err(RecvTimeoutError::Disconnected) => return,
         }
-    }
-}
-
-fn respond(caller: &ClientHandle, op: u64, response: &BackupResponse) {
-    let too_long = |error: outrigger_net::codec::CodecError| {
-        BackupResponse::Refused { retryable: false, reason: error.to_string() }.encode()
-    };
-    if let Ok(body) = response.encode().or_else(too_long) {
-        caller.respond(op, body);
     }
 }

@@ -5,10 +5,9 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget, Service};
-use outrigger_replica::compare::protocol::{CompareRequest, CompareResponse};
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
 use outrigger_replica::compare::{Comparison, ComparisonReport, NextAction};
+use outrigger_replica::transfer::{TransferRequest, TransferResponse};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
@@ -44,7 +43,7 @@ pub async fn compare(
                 let waits = asks
                     .iter()
                     .flatten()
-                    .any(|ask| matches!(ask, CompareRequest::TakeSnapshot { .. }));
+                    .any(|ask| matches!(ask, TransferRequest::TakeSnapshot(_)));
                 let [a, b] = &asks;
                 let (a, b) = tokio::join!(
                     ask(&lines[0], a.as_ref(), time_limit),
@@ -66,15 +65,12 @@ pub async fn compare(
 
 async fn ask(
     line: &RpcConnection,
-    ask: Option<&CompareRequest>,
+    ask: Option<&TransferRequest>,
     time_limit: Duration,
-) -> Result<Option<CompareResponse>, RpcError> {
+) -> Result<Option<TransferResponse>, RpcError> {
     let Some(ask) = ask else { return Ok(None) };
-    let asked = line.request(Service::ReplicaReads, ask.encode())?;
-    let answer: Bytes = timeout(time_limit, asked.wait())
-        .await
-        .map_err(|_| RpcError(format!("no answer within {} ms", time_limit.as_millis())))??;
-    CompareResponse::decode(answer).map(Some).map_err(|error| RpcError(error.to_string()))
+    let late = |_| RpcError(format!("no answer within {} ms", time_limit.as_millis()));
+    timeout(time_limit, line.call(ask)).await.map_err(late)?.map(Some)
 }
 
 fn comparison_error(target: &RpcTarget, RpcError(cause): RpcError) -> Error {

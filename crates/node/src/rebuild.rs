@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outrigger_net::message::Role;
-use outrigger_net::rpc::{PendingResponse, RpcClient, RpcConnection, RpcTarget, Service};
+use outrigger_net::rpc::{Encoding, PendingResponse, RpcClient, RpcConnection, RpcTarget, Service};
 use outrigger_net::transport::tls::Tls;
 use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{
     Mode, NextAction, Plan, RebuildError, Staging, StagingDir, Step, Target,
 };
 use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_replica::transfer::TransferRequest;
 use outrigger_wal::disk::FileId;
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{InstanceId, Lsn, Micros};
@@ -38,9 +39,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Options {
     /// Addresses of the source, in order of preference.
     pub from: Vec<String>,
-    /// Addresses of the acting primary, if the source is a mirror. Empty if the source is the
-    /// primary.
-    pub primary: Vec<String>,
     /// `None`: differential if there is a store, else full.
     pub mode: Option<Mode>,
     /// Limit of the transfer rate; `None`: unlimited.
@@ -119,10 +117,8 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
     plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
     plan.keep_old = options.keep_old || options.keep_until_in_sync;
-    plan.from_mirror = !options.primary.is_empty();
     let mut target = Target::open(&mut staging, plan).map_err(failed)?;
     let mut source = SourceClient::new(&client, &options.from, identity);
-    let mut primary = SourceClient::new(&client, &options.primary, identity);
     let mut reporter = ProgressReporter::new(options);
     let born = Instant::now();
     let now = || Micros(u64::try_from(born.elapsed().as_micros()).unwrap_or(u64::MAX));
@@ -139,22 +135,18 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &Options) -> Result
             NextAction::Continue => tokio::task::yield_now().await,
             NextAction::Wait(until) => {
                 source.check_timeout(target.waiting_for(), options)?;
-                primary.check_timeout(target.waiting_for(), options)?;
                 tokio::time::sleep(Duration::from_micros(until.since(now()))).await;
             }
-            NextAction::Send(body) => {
+            NextAction::Send(request) => {
                 let mut worked = Ok(());
                 let soon = (1..=PREFETCHED_REQUESTS)
-                    .map_while(|behind| target.prefetch_request(behind))
+                    .map_while(|ahead| target.prefetch_request(ahead))
                     .collect();
-                let answer =
-                    source.ask(body, soon, || worked = target.process_pending(&mut staging)).await;
+                let answer = source
+                    .ask(request, soon, || worked = target.process_pending(&mut staging))
+                    .await;
                 worked.map_err(failed)?;
                 source.on_response(&mut target, now(), &mut staging, answer).map_err(failed)?;
-            }
-            NextAction::SendToPrimary(body) => {
-                let answer = primary.ask(body, Vec::new(), || ()).await;
-                primary.on_response(&mut target, now(), &mut staging, answer).map_err(failed)?;
             }
         }
     }
@@ -234,14 +226,14 @@ fn identity(staging: &mut dyn Staging, dir: &Path, options: &Options) -> Result<
     })
 }
 
-/// The client of the source, or of the primary beside it.
+/// The client of the source.
 struct SourceClient<'a> {
     client: &'a RpcClient,
     addresses: &'a [String],
     identity: Identity,
     connection: Option<RpcConnection>,
     /// Requests that were sent in advance, with their pending answers.
-    prefetched: Vec<(bytes::Bytes, PendingResponse)>,
+    prefetched: Vec<(TransferRequest, PendingResponse)>,
     /// Since when the source has been of no use, and why.
     unavailable: Option<(Instant, String)>,
 }
@@ -262,8 +254,8 @@ impl<'a> SourceClient<'a> {
     /// comes.
     async fn ask(
         &mut self,
-        body: bytes::Bytes,
-        upcoming: Vec<bytes::Bytes>,
+        request: TransferRequest,
+        upcoming: Vec<TransferRequest>,
         meanwhile: impl FnOnce(),
     ) -> Option<bytes::Bytes> {
         // If this request fails, the next connection starts without requests in advance.
@@ -283,18 +275,19 @@ impl<'a> SourceClient<'a> {
                     self.client.connect(&target).await.map_err(|broken| broken.0)?
                 }
             };
-            let mut ask = |body: bytes::Bytes| {
-                let known = before.iter().position(|(asked, _)| *asked == body);
+            let mut ask = |request: &TransferRequest| {
+                let known = before.iter().position(|(asked, _)| asked == request);
                 match known.map(|at| before.swap_remove(at)) {
                     Some((_, asked)) => Ok(asked),
                     None => {
+                        let body = request.encode().map_err(|error| error.to_string())?;
                         connection.request(Service::ReplicaReads, body).map_err(|broken| broken.0)
                     }
                 }
             };
-            let asked = ask(body)?;
-            for body in upcoming {
-                prefetched.push((body.clone(), ask(body)?));
+            let asked = ask(&request)?;
+            for request in upcoming {
+                prefetched.push((request.clone(), ask(&request)?));
             }
             // ORDER: yield first, because the task that sends the request runs on this very thread.
             tokio::task::yield_now().await;

@@ -15,13 +15,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use outrigger_net::message::Role;
-use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
+use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
 use outrigger_net::shard_config::ReplicaInfo;
 use outrigger_net::transport::tls::Tls;
-use outrigger_replica::compare::protocol::CompareResponse;
 use outrigger_replica::control::{ControlFile, Identity};
-use outrigger_replica::repair::{RepairError, RepairJob, UnrepairedRange, find_corrupt_ranges};
+use outrigger_replica::repair::{RepairError, RepairJob, find_corrupt_ranges};
 use outrigger_replica::runtime::{Replica, RetainReason};
+use outrigger_replica::transfer::{TransferRequest, UnrepairedRange};
 use outrigger_wal::disk::plain::{InlineDisk, PlainDisk, PlainOptions};
 use outrigger_wal::disk::{Disk, DiskExt};
 use outrigger_wal::{Lsn, Micros, Scrub, ScrubStep};
@@ -338,12 +338,11 @@ async fn fetch_from(
         RepairError::Refused(why)
     };
     let line = client.connect(target).await.map_err(&mut unasked)?;
-    while let Some(ask) = job.next_request() {
-        let asked = line.request(Service::ReplicaReads, ask.encode()).map_err(&mut unasked)?;
-        let answer = timeout(RESPONSE_TIMEOUT, asked.wait()).await;
+    while let Some(range) = job.missing() {
+        let request = TransferRequest::ReadBlocks { session: None, range };
+        let answer = timeout(RESPONSE_TIMEOUT, line.call(&request)).await;
         let answer = answer.unwrap_or_else(|_| Err(RpcError("no answer in time".to_owned())));
-        let reply = CompareResponse::decode(answer.map_err(&mut unasked)?);
-        job.handle_response(disk, reply.map_err(|error| RepairError::Refused(error.to_string()))?)?;
+        job.handle_response(disk, answer.map_err(&mut unasked)?)?;
     }
     Ok(())
 }

@@ -32,4 +32,4 @@ pub mod rules;
 pub mod runtime;
 pub mod slot;
 pub mod store;
-mod transfer;
+pub mod transfer;

@@ -4,7 +4,6 @@
 mod accepted_state;
 mod address_failover;
 mod compare;
-mod compared_replica;
 mod configs;
 mod conformance_faults;
 mod control_file_config;
@@ -20,7 +19,6 @@ mod read_levels;
 mod rebuild;
 mod rebuild_by_files;
 mod rebuild_folder;
-mod rebuild_from_mirror;
 mod rebuild_support;
 mod register;
 mod register_rules;

@@ -4,18 +4,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::compare::protocol::{CompareRequest, CompareResponse};
-use outrigger_replica::compare::{
-    CompareServer, Comparison, ComparisonReport, Difference, NextAction,
-};
+use outrigger_net::rpc::Encoding;
+use outrigger_replica::compare::{Comparison, ComparisonReport, Difference, NextAction};
 use outrigger_replica::store::{KeyRange, PairStore, StateStore};
+use outrigger_replica::transfer::TransferResponse;
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
 use outrigger_wal::format::Block;
-use outrigger_wal::{Lsn, Micros};
 
-use crate::compared_replica::{ComparedReplica, replica_of};
-use crate::rebuild_support::{Primary, SEGMENT, apply};
+use crate::rebuild_support::{Primary, SEGMENT, Wire, apply, replica_of};
 
 /// Another replica with the same log and state, which continues in an epoch of its own.
 fn twin(primary: &mut Primary, epoch: u64) -> Primary {
@@ -29,25 +27,25 @@ fn twin(primary: &mut Primary, epoch: u64) -> Primary {
 
 fn run(comparison: Comparison, replicas: [&mut Primary; 2], starts: [Lsn; 2]) -> ComparisonReport {
     let mut comparison = comparison;
-    let (mut servers, [one, other]) =
-        ([CompareServer::default(), CompareServer::default()], replicas);
-    let mut asked = [
-        ComparedReplica { replica: one, start: starts[0], held: false },
-        ComparedReplica { replica: other, start: starts[1], held: false },
-    ];
+    let mut wires = [Wire::new(1), Wire::new(2)];
+    (replicas[0].start, replicas[1].start) = starts.into();
     for _ in 0..10_000 {
         let asks = match comparison.next() {
             NextAction::Done => {
-                assert!(asked.iter().all(|asked| !asked.held), "a store is still paused");
+                assert!(
+                    replicas.iter().all(|replica| !replica.is_paused),
+                    "a store is still paused"
+                );
                 return comparison.report().clone();
             }
             NextAction::Wait(_) => continue,
             NextAction::Send(asks) => asks,
         };
         let answers = [0, 1].map(|at| {
-            let ask = CompareRequest::decode(asks[at].as_ref()?.encode()).unwrap();
-            let reply = servers[at].answer(Micros(0), &mut asked[at], &ask);
-            Some(CompareResponse::decode(reply.encode().unwrap()).unwrap())
+            let body = wires[at].carry(replicas[at], asks[at].clone()?);
+            // Only one of the two has the time to work ahead.
+            while at == 0 && wires[at].source.prefetch() {}
+            Some(TransferResponse::decode(&body).unwrap())
         });
         comparison.handle_responses(answers).unwrap();
     }

@@ -5,19 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::core::BackupRefused;
-use outrigger_replica::rebuild::protocol::{BackupRequest, BackupResponse, OpenParams};
-use outrigger_replica::rebuild::{
-    BackupServer, BackupServerOptions, Mode, NextAction, Plan, RebuildError, Staging, Target,
-};
+use outrigger_replica::rebuild::{Mode, NextAction, Plan, RebuildError, Staging, Step, Target};
 use outrigger_replica::store::StateStore;
+use outrigger_replica::transfer::{
+    BlockRange, OpenParams, StateForm, TransferRequest, TransferResponse, TransferServer,
+};
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros};
 
 use crate::rebuild_support::{
-    Folder, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, check_rebuilt, identity, plan,
+    Folder, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, body, check_rebuilt, identity, plan,
     unchanged,
 };
 
@@ -84,14 +85,13 @@ fn run_with_prefetch(
     flipped: Option<usize>,
 ) -> (u32, usize) {
     let mut target = Target::open(folder, plan).unwrap();
-    let mut known: Vec<(Bytes, Bytes)> = Vec::new();
+    let mut known: Vec<(TransferRequest, Bytes)> = Vec::new();
     let (mut used, mut chunks) = (0, 0);
     for _ in 0..100_000 {
         match target.next(wire.now, folder).unwrap() {
             NextAction::Ready => return (used, known.len()),
             NextAction::Continue => {}
             NextAction::Wait(until) => wire.now = until,
-            NextAction::SendToPrimary(_) => panic!("the source is the primary itself"),
             NextAction::Send(body) => {
                 let soon =
                     (1..4).map_while(|behind| target.prefetch_request(behind)).collect::<Vec<_>>();
@@ -107,8 +107,8 @@ fn run_with_prefetch(
                     }
                 }
                 if matches!(
-                    BackupResponse::decode(answer.clone()),
-                    Ok(BackupResponse::ChunkPart { .. })
+                    TransferResponse::decode(&answer),
+                    Ok(TransferResponse::ChunkPart { .. })
                 ) {
                     if flipped == Some(chunks) {
                         let mut bytes = answer.to_vec();
@@ -159,13 +159,13 @@ fn prefetching_the_next_window_does_not_lose_large_ranges() {
 fn an_oversized_range_is_refused_before_allocating() {
     let (mut primary, mut folder, mut wire) = (filled(50), Folder::default(), Wire::new(1));
     let boast = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
-        let BackupResponse::Ranges { window, mut ranges, state_hash: whole } =
-            BackupResponse::decode(answer.clone()).unwrap()
+        let TransferResponse::Ranges { window, mut ranges, state_hash: whole } =
+            TransferResponse::decode(&answer).unwrap()
         else {
             return answer;
         };
         ranges[0].bytes = 1 << 40;
-        BackupResponse::Ranges { window, ranges, state_hash: whole }.encode().unwrap()
+        body(&TransferResponse::Ranges { window, ranges, state_hash: whole })
     };
     let ended = wire.run(&mut primary, &mut folder, plan(), boast);
     assert!(matches!(ended, Err(RebuildError::InvalidResponse(_))), "{ended:?}");
@@ -283,27 +283,25 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
         let (mut primary, mut folder) = (filled(40), Folder::default());
         let (mut count, mut done) = (0, false);
         let flip = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
-            let payload = match BackupResponse::decode(answer.clone()).unwrap() {
-                BackupResponse::ChunkPart { window, index, offset, bytes } => {
+            let payload = match TransferResponse::decode(&answer).unwrap() {
+                TransferResponse::ChunkPart { window, index, offset, bytes } => {
                     let mut bytes = bytes.to_vec();
                     let middle = bytes.len() / 2;
                     bytes[middle] ^= 0x10;
-                    BackupResponse::ChunkPart { window, index, offset, bytes: bytes.into() }
+                    TransferResponse::ChunkPart { window, index, offset, bytes: bytes.into() }
                 }
-                BackupResponse::BlockParts { mut parts } => {
-                    let part = parts.last_mut().unwrap();
-                    let mut bytes = part.bytes.to_vec();
+                TransferResponse::Blocks { bytes, unreadable } => {
+                    let mut bytes = bytes.concat();
                     let middle = bytes.len() / 2;
                     bytes[middle] ^= 0x10;
-                    part.bytes = bytes.into();
-                    BackupResponse::BlockParts { parts }
+                    TransferResponse::Blocks { bytes: vec![bytes.into()], unreadable }
                 }
                 _ => return answer,
             };
             count += 1;
             if count - 1 == victim {
                 done = true;
-                return payload.encode().unwrap();
+                return body(&payload);
             }
             answer
         };
@@ -322,21 +320,18 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
 #[test]
 fn a_corrupt_source_log_ends_the_rebuild() {
     let (mut primary, mut folder, mut wire) = (filled(2000), Folder::default(), Wire::new(1));
-    let (mut asked, primary_end) = (0, primary.log.end().0);
+    let (mut asked, last) = (0, primary.blocks.last().unwrap().stored().clone());
     let rot = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
-        let BackupResponse::BlockParts { mut parts } =
-            BackupResponse::decode(answer.clone()).unwrap()
-        else {
-            return answer;
-        };
-        for part in parts.iter_mut().filter(|part| part.from.0 + 600_000 > primary_end) {
+        let response = TransferResponse::decode(&answer).unwrap();
+        let mut bytes = answer.to_vec();
+        if matches!(response, TransferResponse::Blocks { .. })
+            && bytes.ends_with(&last[last.len() - 8..])
+        {
             asked += 1;
             assert!(asked < 100, "the rebuild does not end");
-            let mut bytes = part.bytes.to_vec();
             *bytes.last_mut().unwrap() ^= 1;
-            part.bytes = bytes.into();
         }
-        BackupResponse::BlockParts { parts }.encode().unwrap()
+        bytes.into()
     };
     let ended = wire.run(&mut primary, &mut folder, plan(), rot);
     assert!(matches!(ended, Err(RebuildError::ChecksumMismatch(_))), "{ended:?}");
@@ -349,10 +344,10 @@ fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
     primary.put("row-00000", b"changed");
     let before = folder.control();
     let lie = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
-        match BackupResponse::decode(answer.clone()).unwrap() {
-            BackupResponse::ChunkPart { window, index, offset, bytes } => {
+        match TransferResponse::decode(&answer).unwrap() {
+            TransferResponse::ChunkPart { window, index, offset, bytes } => {
                 let bytes: Bytes = bytes.iter().map(|byte| byte ^ 1).collect();
-                BackupResponse::ChunkPart { window, index, offset, bytes }.encode().unwrap()
+                body(&TransferResponse::ChunkPart { window, index, offset, bytes })
             }
             _ => answer,
         }
@@ -389,14 +384,14 @@ fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
     let mut wire = Wire::new(1);
     let die = |wire: &mut Wire, primary: &mut Primary, target: &mut Target, answer: Bytes| {
         chunks += u32::from(matches!(
-            BackupResponse::decode(answer.clone()),
-            Ok(BackupResponse::ChunkPart { .. })
+            TransferResponse::decode(&answer),
+            Ok(TransferResponse::ChunkPart { .. })
         ));
         if chunks == 40 && !died {
             died = true;
             primary.put("row-00003", b"changed between the snapshots");
             primary.held.clear();
-            wire.source = BackupServer::new(identity(PRIMARY), 77, BackupServerOptions::default());
+            wire.source = TransferServer::new(identity(PRIMARY), 77, 0);
             target.connection_lost(wire.now);
         }
         answer
@@ -423,7 +418,6 @@ fn differential_moves_only_the_ranges_that_differ() {
     let target = wire.run(&mut primary, &mut folder, plan(), unchanged).unwrap();
     assert_eq!(target.progress().mode, Mode::Differential);
     check_rebuilt(&mut primary, &mut folder);
-    // Three ranges of rows, and the one with the client session.
     assert!(wire.asked["chunk"] <= 4, "{:?}", wire.asked);
     assert!(full.asked["chunk"] > 80, "{:?}", full.asked);
 }
@@ -598,119 +592,119 @@ fn resuming_a_rebuild_as_another_instance_is_refused() {
     );
 }
 
-fn open_request(target: u128) -> BackupRequest {
+fn open_request(target: u128) -> TransferRequest {
     let who = identity(PRIMARY);
-    BackupRequest::Open(OpenParams {
+    TransferRequest::OpenBackup(OpenParams {
         target: InstanceId(target),
         cluster: who.cluster,
         shard: who.shard,
         log: who.log,
         chunk_bytes: 4096,
+        form: StateForm::Pairs,
     })
 }
 
-fn session_of(reply: BackupResponse) -> u64 {
-    let BackupResponse::SessionOpened(opened) = reply else { panic!("{reply:?}") };
+fn session_of(reply: TransferResponse) -> u64 {
+    let TransferResponse::BackupOpened(opened) = reply else { panic!("{reply:?}") };
     opened.session
 }
 
 #[test]
 fn sessions_are_limited_to_one_per_instance_and_expire() {
     let mut primary = filled(20);
-    let mut source = BackupServer::new(identity(PRIMARY), 5, BackupServerOptions::default());
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
     let second = 1_000_000;
-    let first = session_of(source.answer(Micros(0), &mut primary, open_request(1)));
-    let again = session_of(source.answer(Micros(0), &mut primary, open_request(1)));
+    let first = session_of(source.answer(Micros(0), &mut primary, &open_request(1)));
+    let again = session_of(source.answer(Micros(0), &mut primary, &open_request(1)));
     assert_ne!(first, again);
     let reply = source.answer(
         Micros(0),
         &mut primary,
-        BackupRequest::ListRanges { session: first, window: 1 },
+        &TransferRequest::ListRanges { session: first, window: 1 },
     );
     assert!(
-        matches!(reply, BackupResponse::SessionGone { .. }),
+        matches!(reply, TransferResponse::SessionGone(_)),
         "a new session ends the previous one"
     );
-    session_of(source.answer(Micros(10 * second), &mut primary, open_request(2)));
-    let reply = source.answer(Micros(10 * second), &mut primary, open_request(3));
-    assert!(matches!(reply, BackupResponse::Refused { retryable: true, .. }), "{reply:?}");
+    session_of(source.answer(Micros(10 * second), &mut primary, &open_request(2)));
+    let reply = source.answer(Micros(10 * second), &mut primary, &open_request(3));
+    assert!(matches!(reply, TransferResponse::Refused { retryable: true, .. }), "{reply:?}");
     assert_eq!(primary.held.len(), 2);
 
-    assert_eq!(source.deadline(), Some(Micros(60 * second)));
+    source.expire(Micros(60 * second - 1), &mut primary);
+    assert_eq!(primary.held.len(), 2);
     source.expire(Micros(60 * second), &mut primary);
     assert_eq!(primary.held.len(), 1);
-    let third = session_of(source.answer(Micros(61 * second), &mut primary, open_request(3)));
+    let third = session_of(source.answer(Micros(61 * second), &mut primary, &open_request(3)));
     // A session without a snapshot does not count for the limit, and expires later.
     let reply = source.answer(
         Micros(62 * second),
         &mut primary,
-        BackupRequest::ReleaseSnapshot { session: third },
+        &TransferRequest::ReleaseSnapshot { session: third },
     );
-    assert_eq!(reply, BackupResponse::Done);
+    assert_eq!(reply, TransferResponse::Done);
     source.expire(Micros(600 * second), &mut primary);
     assert_eq!(primary.held.len(), 1);
     source.expire(Micros(62 * second + 1_800 * second), &mut primary);
-    assert!(primary.held.is_empty() && source.deadline().is_none());
+    assert!(primary.held.is_empty());
 }
 
 #[test]
 fn concurrent_rebuilds_share_the_rate_limit_of_their_source() {
     let mut primary = filled(2_000);
-    let mut options = BackupServerOptions::default();
-    options.bytes_per_second = 1_000_000;
-    let mut source = BackupServer::new(identity(PRIMARY), 5, options);
-    let both = [1, 2].map(|n| session_of(source.answer(Micros(7), &mut primary, open_request(n))));
-    assert_eq!(
-        source.next_response_at(),
-        Micros(7),
-        "small messages do not count for the rate limit"
-    );
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 1_000_000);
+    let both = [1, 2].map(|n| session_of(source.answer(Micros(7), &mut primary, &open_request(n))));
     let mut given = 0;
     for session in both {
-        source.answer(Micros(7), &mut primary, BackupRequest::ListRanges { session, window: 1 });
-        let chunk = BackupRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
-        let BackupResponse::ChunkPart { bytes, .. } = source.answer(Micros(7), &mut primary, chunk)
+        source.answer(Micros(7), &mut primary, &TransferRequest::ListRanges { session, window: 1 });
+        let chunk = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
+        let TransferResponse::ChunkPart { bytes, .. } =
+            source.answer(Micros(7), &mut primary, &chunk)
         else {
             panic!("the response is no part of a chunk");
         };
         assert!(!bytes.is_empty());
         given += bytes.len() as u64;
-        assert_eq!(source.next_response_at(), Micros(7 + given));
+        assert_eq!(source.not_before(&chunk), Micros(7 + given));
+        assert_eq!(source.not_before(&TransferRequest::Summary), Micros(0));
     }
 }
 
 #[test]
 fn invalid_requests_are_refused_and_do_not_block() {
     let mut primary = filled(20);
-    let mut source = BackupServer::new(identity(PRIMARY), 5, BackupServerOptions::default());
-    let session = session_of(source.answer(Micros(0), &mut primary, open_request(1)));
-    let mut reply = |ask| source.answer(Micros(0), &mut primary, ask);
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
+    let session = session_of(source.answer(Micros(0), &mut primary, &open_request(1)));
+    let mut reply = |ask| source.answer(Micros(0), &mut primary, &ask);
     for window in [0, 2, u32::MAX] {
         assert!(matches!(
-            reply(BackupRequest::ListRanges { session, window }),
-            BackupResponse::SessionGone { .. }
+            reply(TransferRequest::ListRanges { session, window }),
+            TransferResponse::SessionGone(_)
         ));
     }
-    let chunk = BackupRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
+    let chunk = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
     assert!(
-        matches!(reply(chunk), BackupResponse::SessionGone { .. }),
+        matches!(reply(chunk), TransferResponse::SessionGone(_)),
         "no window was requested yet"
     );
     assert!(matches!(
-        reply(BackupRequest::ListRanges { session, window: 1 }),
-        BackupResponse::Ranges { .. }
+        reply(TransferRequest::ListRanges { session, window: 1 }),
+        TransferResponse::Ranges { .. }
     ));
-    let twice = reply(BackupRequest::ListRanges { session, window: 1 });
+    let twice = reply(TransferRequest::ListRanges { session, window: 1 });
     assert!(
-        matches!(twice, BackupResponse::Ranges { .. }),
+        matches!(twice, TransferResponse::Ranges { .. }),
         "a lost response can be requested again"
     );
-    let behind = BackupRequest::ReadChunk { session, window: 1, index: 0, offset: u64::MAX };
-    assert!(matches!(reply(behind), BackupResponse::ChunkPart { bytes, .. } if bytes.is_empty()));
-    let wrong = [(Lsn(1), 0), (Lsn(u64::MAX), 0), (Lsn(2 * SEGMENT), u32::MAX)];
-    for (from, skip) in wrong {
-        let answer = reply(BackupRequest::ReadLog { session, from, skip });
-        assert!(matches!(answer, BackupResponse::Refused { .. }), "{from} {skip}: {answer:?}");
+    let behind = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: u64::MAX };
+    assert!(matches!(reply(behind), TransferResponse::ChunkPart { bytes, .. } if bytes.is_empty()));
+    for (from, skip) in [(Lsn(1), 0), (Lsn(u64::MAX), 0), (Lsn(SEGMENT), u32::MAX)] {
+        let range = BlockRange { from, skip, to: Lsn(u64::MAX) };
+        let answer = reply(TransferRequest::ReadBlocks { session: Some(session), range });
+        assert!(
+            matches!(answer, TransferResponse::Blocks { bytes, .. } if bytes.is_empty()),
+            "{from}"
+        );
     }
 }
 
@@ -739,4 +733,39 @@ fn the_old_files_are_kept_when_requested() {
     assert!(folder.aside.blocking().len(FileId::Segment(0)).unwrap().is_some());
     assert_ne!(old.applied(), folder.store.as_ref().unwrap().applied());
     check_rebuilt(&mut primary, &mut folder);
+}
+
+#[test]
+fn the_old_files_are_kept_if_an_interrupted_attempt_was_told_to_keep_them() {
+    for step in [Step::Fetching, Step::Placing, Step::Clearing] {
+        let (mut primary, mut wire) = (filled(20), Wire::new(1));
+        let mut folder = Folder::replica_of(&mut primary);
+        let mut keep = plan();
+        keep.keep_old = true;
+        let mut target = Target::open(&mut folder, keep).unwrap();
+        while target.progress().step < step {
+            if let NextAction::Send(request) = target.next(wire.now, &mut folder).unwrap() {
+                let answer = wire.carry(&mut primary, request);
+                target.handle_response(wire.now, &mut folder, answer).unwrap();
+            }
+        }
+        Wire::new(2).run(&mut primary, &mut folder, plan(), unchanged).unwrap();
+        assert!(folder.aside_store.is_some(), "interrupted while {step:?}");
+    }
+}
+
+#[test]
+fn a_corrupt_block_of_the_source_is_named_and_the_rebuild_stops() {
+    let mut primary = filled(20);
+    primary.put("last", b"row");
+    let at = primary.blocks.last().unwrap().lsn();
+    let (file, parts) = (FileId::Segment(at.0 / SEGMENT), vec!["corrupt".into()]);
+    primary
+        .disk
+        .blocking()
+        .run(DiskOp::Write { file, at: at.0 % SEGMENT, parts, dsync: true })
+        .unwrap();
+    let ended = Wire::new(1).run(&mut primary, &mut Folder::default(), plan(), unchanged);
+    let Err(RebuildError::Refused(reason)) = ended else { panic!("{ended:?}") };
+    assert!(reason.contains(&at.to_string()), "{reason}");
 }

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use outrigger_replica::rebuild::protocol::BackupResponse;
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::rebuild::{Mode, RebuildError, StagingDir, Step, Target};
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_replica::transfer::TransferResponse;
 
 use crate::rebuild_support::folder::{check, live, open_store, run_in};
-use crate::rebuild_support::{Primary, REPLICA, Wire, plan};
+use crate::rebuild_support::{Primary, REPLICA, Wire, body, plan};
 
 /// A primary whose store is on disk, and the folder of a replica.
 struct Fixture {
@@ -176,7 +177,7 @@ fn a_disk_failure_at_the_end_keeps_the_fetched_files() {
     let (mut staging, mut first) = (fixture.staging(), Wire::new(1));
     let mut lost = false;
     let lose_one = |_: &mut Primary, answer: Bytes| {
-        if matches!(BackupResponse::decode(answer.clone()), Ok(BackupResponse::Done)) && !lost {
+        if matches!(TransferResponse::decode(&answer), Ok(TransferResponse::Done)) && !lost {
             lost = true;
             std::fs::remove_file(made.join("current")).unwrap();
         }
@@ -206,18 +207,18 @@ fn a_source_that_cannot_list_its_files_sends_pairs() {
 fn each_corrupt_file_chunk_is_refetched() {
     let mut fixture = Fixture::new(30);
     let (mut pieces, mut wire) = (0, Wire::new(1));
-    let flip_every_other =
-        |_: &mut Primary, answer: Bytes| match BackupResponse::decode(answer.clone()) {
-            Ok(BackupResponse::ChunkPart { window, index, offset, bytes }) => {
-                pieces += 1;
-                if pieces % 2 == 0 {
-                    return answer;
-                }
-                let bytes: Bytes = bytes.iter().map(|byte| byte ^ 1).collect();
-                BackupResponse::ChunkPart { window, index, offset, bytes }.encode().unwrap()
+    let flip_every_other = |_: &mut Primary, answer: Bytes| match TransferResponse::decode(&answer)
+    {
+        Ok(TransferResponse::ChunkPart { window, index, offset, bytes }) => {
+            pieces += 1;
+            if pieces % 2 == 0 {
+                return answer;
             }
-            _ => answer,
-        };
+            let bytes: Bytes = bytes.iter().map(|byte| byte ^ 1).collect();
+            body(&TransferResponse::ChunkPart { window, index, offset, bytes })
+        }
+        _ => answer,
+    };
     let mut staging = fixture.staging();
     let ended =
         run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), flip_every_other, never);

@@ -4,16 +4,15 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use outrigger_replica::compare::CompareServer;
-use outrigger_replica::compare::protocol::{CompareRequest, CompareResponse};
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::repair::{RepairError, RepairJob, find_corrupt_ranges};
+use outrigger_replica::transfer::{TransferResponse, read_blocks};
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
 use outrigger_wal::format::{Block, CleanMark};
 use outrigger_wal::{Lsn, Micros};
 
-use crate::compared_replica::{ComparedReplica, bytes_of, replica_of};
-use crate::rebuild_support::{PRIMARY, Primary, SEGMENT, identity};
+use crate::rebuild_support::{PRIMARY, Primary, SEGMENT, body, bytes_of, identity, replica_of};
 
 /// A disk whose process is killed before one of its write operations.
 struct KilledDisk {
@@ -56,14 +55,9 @@ fn repair_range(
 ) -> Result<u64, RepairError> {
     let log = (identity(PRIMARY).log, SEGMENT);
     let mut job = RepairJob::start(disk, log, range.clone())?;
-    let (mut witness, mut asked) = (
-        CompareServer::default(),
-        ComparedReplica { replica: from, start: Lsn::ZERO, held: false },
-    );
-    while let Some(ask) = job.next_request() {
-        let reply =
-            witness.answer(Micros(0), &mut asked, &CompareRequest::decode(ask.encode()).unwrap());
-        job.handle_response(disk, CompareResponse::decode(reply.encode().unwrap()).unwrap())?;
+    while let Some(missing) = job.missing() {
+        let response = TransferResponse::decode(&body(&read_blocks(from, missing)));
+        job.handle_response(disk, response.unwrap())?;
     }
     job.install(disk)?;
     Ok(job.received_bytes())

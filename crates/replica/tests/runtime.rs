@@ -137,38 +137,12 @@ fn an_acknowledged_commit_survives_a_promotion_and_the_old_primary_returns() {
 }
 
 #[test]
-fn a_mirror_grants_base_backups_only_in_the_epoch_it_follows() {
-    // A mirror may know an old in-sync set, and may follow a primary that was deposed. So a backup
-    // from a mirror requires a grant of a primary, which names its epoch.
-    let dirs = tempfile::tempdir().expect("a folder");
-    let register = Arc::new(Register::default());
-    let [a, b] = mirrored(&homes(dirs.path()), &register);
-    let end = a.append(put("k", "v", 1)).expect("serves").wait();
-    let CommitOutcome::Committed { epoch, end } = end else { panic!("{end:?}") };
-    assert!(b.wait_until(TIMEOUT, |status| status.commit >= end));
-
-    let (other, third) = (Epoch { nonce: epoch.nonce + 1, ..epoch }, InstanceId(3));
-    let grant = b.grant_backup_as_mirror(third, epoch).expect("the mirror follows this epoch");
-    assert!(grant.epoch == epoch && grant.commit >= end, "{grant:?}");
-    assert_eq!(b.grant_backup(third), Err(BackupRefused::NotServing));
-    assert_eq!(b.grant_backup_as_mirror(third, other), Err(BackupRefused::NotFollowing(other)));
-    assert_eq!(b.grant_backup_as_mirror(b.instance(), epoch), Err(BackupRefused::SameInstance));
-    assert_eq!(
-        a.grant_backup_as_mirror(third, epoch),
-        Err(BackupRefused::NotFollowing(epoch)),
-        "it is the primary"
-    );
-
-    register.change(|config| {
-        config.primary = InstanceId(2);
-        config.epoch = Epoch { number: config.epoch.number + 1, nonce: 2 };
-    });
-    assert!(b.wait_serving(TIMEOUT), "{:?}", b.status());
-    assert_eq!(
-        b.grant_backup_as_mirror(third, epoch),
-        Err(BackupRefused::NotFollowing(epoch)),
-        "it has become the primary"
-    );
+fn a_mirror_grants_no_base_backup() {
+    // It may know an old in-sync set, and may follow a primary that was deposed.
+    let dirs = tempfile::tempdir().expect("a directory");
+    let [primary, mirror] = mirrored(&homes(dirs.path()), &Arc::new(Register::default()));
+    assert_eq!(mirror.grant_backup(InstanceId(3)), Err(BackupRefused::NotServing));
+    assert_eq!(primary.grant_backup(primary.instance()), Err(BackupRefused::SameInstance));
 }
 
 #[test]

@@ -242,7 +242,7 @@ fn running_and_in_sync_mirrors_are_not_rebuilt() {
 }
 
 #[test]
-fn a_mirror_serves_a_base_backup_only_with_its_primarys_permission() {
+fn a_mirror_serves_no_base_backup() {
     let cluster = Cluster::start();
     load(&cluster, "first.csv", 0..12_000);
     let [_, to, log] = identity(&cluster.home.path().join("two"));
@@ -253,27 +253,4 @@ fn a_mirror_serves_a_base_backup_only_with_its_primarys_permission() {
     let arguments = ["rebuild", "-a", "--config", &text, "--from", from, "--timeout", "1"];
     let error = run(&[&arguments[..], &who].concat()).error(2);
     assert!(error.contains("does not serve as primary"), "{error}");
-
-    // By now the mirror has applied everything.
-    let under = ["--primary", &cluster.primary.address];
-    let told = rebuild(&third, &cluster.mirror, &[&under[..], &who].concat());
-    let last = told.last().unwrap();
-    assert_eq!((&last["step"], &last["mode"]), (&"ready".into(), &"full".into()), "{last}");
-    // The mirror serves nothing that the primary does not permit.
-    let [instance, ..] = identity(&cluster.home.path().join("one"));
-    let clone = config(cluster.home.path(), "clone", &instance_keys(&cluster.coordinator));
-    let text = clone.display().to_string();
-    let who = ["--instance", &instance, "--cluster", &to, "--log", &log, "--timeout", "1"];
-    let arguments = ["rebuild", "-a", "--config", &text, "--from", from, "--progress", "none"];
-    let error = run(&[&arguments[..], &under, &who].concat()).error(2);
-    assert!(error.contains("cannot be rebuilt from itself"), "{error}");
-
-    let Cluster { home, coordinator, primary, mirror } = cluster;
-    assert_eq!(primary.stop(), Some(0));
-    assert_eq!(mirror.stop(), Some(0));
-    assert_eq!(coordinator.stop(), Some(0));
-    let dir = |name: &str| home.path().join(name).display().to_string();
-    assert!(rows(&dir("three")) == rows(&dir("two")), "not the mirror's rows");
-    let report = run(&["wal", "verify", &dir("three"), "--json"]).json();
-    assert_eq!(report[0]["sound"], true, "{report:?}");
 }

@@ -197,7 +197,6 @@ fn rebuild_replica(
     let seen = Arc::clone(&steps);
     let options = Options {
         from: vec![primary.local_addr().to_string()],
-        primary: Vec::new(),
         mode: Some(Mode::Full),
         bytes_per_second: None,
         repair: false,

@@ -247,7 +247,6 @@ impl Arguments {
     fn rebuild_options<S: ReplicatedState>(&self, config: &InstanceConfig) -> rebuild::Options {
         rebuild::Options {
             from: self.from.clone(),
-            primary: Vec::new(),
             mode: Some(if self.full { Mode::Full } else { Mode::Differential }),
             bytes_per_second: self.max_rate,
             repair: self.repair,

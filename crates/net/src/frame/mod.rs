@@ -55,26 +55,29 @@ pub struct Frame {
 pub fn encode(envelope: &Envelope, message: &Message) -> Result<Bytes, Error> {
     let mut out = start_frame(envelope);
     meta::put_message(&mut out, message);
-    finish_frame(out, &[], message)
+    finish_frame(out, &[], message).map(BytesMut::freeze)
 }
 
-/// Like [`encode`], for a response whose large body is not copied. Returns the head and the buffers
-/// that must follow it.
+/// Like [`encode`], for a response whose body is in parts, which are not copied if it is large.
+/// Returns the head and the buffers that must follow it.
 ///
 /// # Errors
 /// As for [`encode`].
 pub fn encode_response(
     envelope: &Envelope,
     op: u64,
-    body: Bytes,
+    body: Vec<Bytes>,
 ) -> Result<(Bytes, Vec<Bytes>), Error> {
-    let message = Message::Response { op, body: body.clone() };
-    if body.len() < SEPARATE_BODY_BYTES {
-        return encode(envelope, &message).map(|head| (head, Vec::new()));
-    }
+    let len = body.iter().map(Bytes::len).fold(0, usize::saturating_add);
     let mut out = start_frame(envelope);
-    meta::put_before_body(&mut out, op, body.len());
-    Ok((finish_frame(out, &body, &message)?, vec![body]))
+    meta::put_before_body(&mut out, op, len);
+    let head = finish_frame(out, &body, &Message::Response { op, body: Bytes::new() })?;
+    if len >= SEPARATE_BODY_BYTES {
+        return Ok((head.freeze(), body));
+    }
+    let mut whole = head;
+    body.iter().for_each(|part| whole.extend_from_slice(part));
+    Ok((whole.freeze(), Vec::new()))
 }
 
 fn start_frame(envelope: &Envelope) -> FieldWriter {
@@ -86,11 +89,11 @@ fn start_frame(envelope: &Envelope) -> FieldWriter {
 }
 
 /// Completes a frame: writes the head in front of the meta part, which ends with `rest`.
-fn finish_frame(out: FieldWriter, rest: &[u8], message: &Message) -> Result<Bytes, Error> {
+fn finish_frame(out: FieldWriter, rest: &[Bytes], message: &Message) -> Result<BytesMut, Error> {
     let mut out = out.finish_mut()?;
     let (head, meta) = out.split_at_mut(HEAD_BYTES);
     let too_long = |what, len, cap: u32| Error::TooLong { what, len, cap: u64::from(cap) };
-    let found = meta.len().saturating_add(rest.len());
+    let found = rest.iter().map(Bytes::len).fold(meta.len(), usize::saturating_add);
     let meta_len = u32::try_from(found)
         .ok()
         .filter(|len| *len <= MAX_META_BYTES)
@@ -99,12 +102,12 @@ fn finish_frame(out: FieldWriter, rest: &[u8], message: &Message) -> Result<Byte
     let body_len = u32::try_from(body).map_err(|_| too_long("a frame's body", body, u32::MAX))?;
     let mut meta_crc = crc32fast::Hasher::new();
     meta_crc.update(meta);
-    meta_crc.update(rest);
+    rest.iter().for_each(|part| meta_crc.update(part));
     let meta_crc = meta_crc.finalize();
     head.copy_from_slice(
         &head::Head { kind: meta::kind(message), meta_len, body_len, meta_crc }.encode(),
     );
-    Ok(out.freeze())
+    Ok(out)
 }
 
 /// Returns the number of bytes in the blocks that follow `message`.

@@ -88,6 +88,11 @@ impl<C: Call> Reply<C> {
         &self.caller
     }
 
+    /// Sends a response that is already encoded, without copying its parts into one buffer.
+    pub fn send_parts(self, parts: Vec<Bytes>) {
+        self.caller.respond_in_parts(self.op, parts);
+    }
+
     /// Sends the response. Nothing happens if the caller is gone.
     pub fn send(self, response: &C::Response) {
         match response.encode() {
@@ -206,6 +211,10 @@ impl ClientHandle {
 
     /// Answers the request `op`. Nothing happens if the client is gone.
     pub fn respond(&self, op: u64, body: Bytes) {
+        self.respond_in_parts(op, vec![body]);
+    }
+
+    fn respond_in_parts(&self, op: u64, body: Vec<Bytes>) {
         match encode_response(&self.envelope, op, body) {
             Ok((head, body)) => {
                 if self.outbox.try_send(head, body).is_err() {

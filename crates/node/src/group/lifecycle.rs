@@ -278,7 +278,6 @@ impl<S: ReplicatedState> Shared<S> {
         let _lock = DirLock::acquire(dir)?;
         let options = rebuild::Options {
             from: primary,
-            primary: Vec::new(),
             mode: None,
             bytes_per_second: None,
             repair: false,

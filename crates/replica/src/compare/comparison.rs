@@ -6,8 +6,6 @@
 //! - the running hashes at the common LSN are the same,
 //! - the stored bytes of every block that both have are the same,
 //! - the states at one LSN are the same.
-//!
-//! [`super::protocol`] defines the messages.
 
 use bytes::{Bytes, BytesMut};
 use outrigger_wal::{Lsn, RunningHash};
@@ -15,9 +13,10 @@ use outrigger_wal::{Lsn, RunningHash};
 use super::CompareError;
 use super::difference::Difference;
 use super::pairs::first_difference;
-use super::protocol::{BlockDigest, CompareRequest, CompareResponse, ReadDepth, ReplicaSummary};
 use crate::core::PauseAt;
-use crate::transfer::RangeDigest;
+use crate::transfer::{
+    BlockDigest, RangeDigest, ReadDepth, ReplicaSummary, TransferRequest, TransferResponse,
+};
 
 /// How long a store pauses at most, in case nobody takes its snapshot.
 const PAUSE_MILLIS: u32 = 2_000;
@@ -31,7 +30,7 @@ const MAX_MISSES: u32 = 20;
 pub enum NextAction {
     /// Send the requests, at most one to each replica, and pass the responses to
     /// [`Comparison::handle_responses`].
-    Send([Option<CompareRequest>; 2]),
+    Send([Option<TransferRequest>; 2]),
     /// Wait for this number of milliseconds.
     Wait(u64),
     /// The comparison is complete.
@@ -102,11 +101,12 @@ enum Phase {
     RangeDigests {
         at: Lsn,
         sessions: [u64; 2],
-        index: u32,
+        window: u32,
     },
     DifferingRange {
         at: Lsn,
         sessions: [u64; 2],
+        window: u32,
         digests: Box<[RangeDigest; 2]>,
         parts: [BytesMut; 2],
     },
@@ -157,35 +157,38 @@ impl Comparison {
         if std::mem::take(&mut self.must_wait) {
             return NextAction::Wait(POLL_MILLIS);
         }
-        let both = |ask: CompareRequest| [Some(ask.clone()), Some(ask)];
+        let both = |ask: TransferRequest| [Some(ask.clone()), Some(ask)];
         NextAction::Send(match &self.phase {
-            Phase::Summaries => both(CompareRequest::Summary),
+            Phase::Summaries => both(TransferRequest::Summary),
             Phase::Search { same, other } => {
                 let from = Lsn(self.probe(*same, *other).saturating_mul(self.segment_bytes()));
-                both(CompareRequest::BlockDigests {
+                both(TransferRequest::BlockDigests {
                     from,
                     to: from.saturating_add(1),
                     depth: ReadDepth::Headers,
                 })
             }
             Phase::Scan { at, depth } => {
-                both(CompareRequest::BlockDigests { from: *at, to: self.report.to, depth: *depth })
+                both(TransferRequest::BlockDigests { from: *at, to: self.report.to, depth: *depth })
             }
             Phase::PauseSecond => [None, Some(pause_apply(PauseAt::Here))],
             Phase::PauseFirst => [Some(pause_apply(PauseAt::End)), None],
             Phase::AlignSecond { at } => [None, Some(pause_apply(PauseAt::At(*at)))],
-            Phase::Snapshots { at, sessions } => sessions.map(|session| {
-                session.is_none().then_some(CompareRequest::TakeSnapshot { at: *at })
-            }),
-            Phase::RangeDigests { sessions, index, .. } => {
-                sessions.map(|session| Some(CompareRequest::NextRange { session, index: *index }))
-            }
-            Phase::DifferingRange { sessions, digests: listed, parts, .. } => {
+            Phase::Snapshots { at, sessions } => sessions
+                .map(|session| session.is_none().then_some(TransferRequest::TakeSnapshot(*at))),
+            Phase::RangeDigests { sessions, window, .. } => sessions
+                .map(|session| Some(TransferRequest::ListRanges { session, window: *window })),
+            Phase::DifferingRange { sessions, window, digests: listed, parts, .. } => {
                 let ask = |at: usize| {
                     let (session, part) = (*sessions.get(at)?, parts.get(at)?);
                     let offset = part.len() as u64;
                     let is_open = listed.get(at)?.bytes > offset;
-                    is_open.then_some(CompareRequest::RangePairs { session, offset })
+                    is_open.then_some(TransferRequest::ReadChunk {
+                        session,
+                        window: *window,
+                        index: 0,
+                        offset,
+                    })
                 };
                 [ask(0), ask(1)]
             }
@@ -199,14 +202,15 @@ impl Comparison {
     /// Returns a [`CompareError`] if the comparison cannot continue.
     pub fn handle_responses(
         &mut self,
-        answers: [Option<CompareResponse>; 2],
+        answers: [Option<TransferResponse>; 2],
     ) -> Result<(), CompareError> {
         for answer in answers.iter().flatten() {
             match answer {
-                CompareResponse::Refused { reason: text } => {
-                    return Err(CompareError::Refused(text.clone()));
+                TransferResponse::Refused { reason, .. }
+                | TransferResponse::SessionGone(reason) => {
+                    return Err(CompareError::Refused(reason.clone()));
                 }
-                CompareResponse::Recycled { start } => {
+                TransferResponse::Recycled { start } => {
                     self.handle_recycled(*start);
                     return Ok(());
                 }
@@ -217,15 +221,15 @@ impl Comparison {
         match (&mut self.phase, answers) {
             (
                 Phase::Summaries,
-                [Some(CompareResponse::Summary(one)), Some(CompareResponse::Summary(other))],
+                [Some(TransferResponse::Summary(one)), Some(TransferResponse::Summary(other))],
             ) => {
                 self.compare_summaries([one, other]);
             }
             (
                 Phase::Search { same, other },
                 [
-                    Some(CompareResponse::BlockDigests { digests: a, .. }),
-                    Some(CompareResponse::BlockDigests { digests: b, .. }),
+                    Some(TransferResponse::BlockDigests { digests: a, .. }),
+                    Some(TransferResponse::BlockDigests { digests: b, .. }),
                 ],
             ) => {
                 let (same, other) = (*same, *other);
@@ -238,20 +242,17 @@ impl Comparison {
             }
             (
                 Phase::Scan { .. },
-                [Some(one @ CompareResponse::BlockDigests { .. }), Some(other)],
+                [Some(one @ TransferResponse::BlockDigests { .. }), Some(other)],
             ) => {
                 self.compare_digests(one, other)?;
             }
-            (phase @ Phase::PauseSecond, [None, Some(CompareResponse::ApplyPaused { .. })]) => {
+            (phase @ Phase::PauseSecond, [None, Some(TransferResponse::ApplyPaused(_))]) => {
                 *phase = Phase::PauseFirst
             }
-            (phase @ Phase::PauseFirst, [Some(CompareResponse::ApplyPaused { at }), None]) => {
+            (phase @ Phase::PauseFirst, [Some(TransferResponse::ApplyPaused(at)), None]) => {
                 *phase = Phase::AlignSecond { at };
             }
-            (
-                Phase::AlignSecond { at: asked },
-                [None, Some(CompareResponse::ApplyPaused { at })],
-            ) => {
+            (Phase::AlignSecond { at: asked }, [None, Some(TransferResponse::ApplyPaused(at))]) => {
                 if at == *asked {
                     self.phase = Phase::Snapshots { at, sessions: [None; 2] };
                 } else {
@@ -262,15 +263,18 @@ impl Comparison {
             (
                 Phase::RangeDigests { .. },
                 [
-                    Some(CompareResponse::Range { digest: one, state_hash: a }),
-                    Some(CompareResponse::Range { digest: other, state_hash: b }),
+                    Some(TransferResponse::Ranges { ranges: one, state_hash: a, .. }),
+                    Some(TransferResponse::Ranges { ranges: other, state_hash: b, .. }),
                 ],
-            ) => self.compare_ranges(([one, other], [a, b])),
+            ) => {
+                let ranges = [one, other].concat().try_into().map_err(|_| nonsense)?;
+                self.compare_ranges(ranges, [a, b]);
+            }
             (Phase::DifferingRange { parts, .. }, answers) => {
                 for (part, answer) in parts.iter_mut().zip(answers) {
                     match answer {
                         None => {}
-                        Some(CompareResponse::Pairs { offset, bytes })
+                        Some(TransferResponse::ChunkPart { offset, bytes, .. })
                             if offset == part.len() as u64 && !bytes.is_empty() =>
                         {
                             part.extend_from_slice(&bytes);
@@ -362,12 +366,12 @@ impl Comparison {
 
     fn compare_digests(
         &mut self,
-        one: CompareResponse,
-        other: CompareResponse,
+        one: TransferResponse,
+        other: TransferResponse,
     ) -> Result<(), CompareError> {
         let (
-            CompareResponse::BlockDigests { digests: a, unreadable: a_bad },
-            CompareResponse::BlockDigests { digests: b, unreadable: b_bad },
+            TransferResponse::BlockDigests { digests: a, unreadable: a_bad },
+            TransferResponse::BlockDigests { digests: b, unreadable: b_bad },
         ) = (one, other)
         else {
             return Err(CompareError::UnexpectedResponse("something other than blocks".to_owned()));
@@ -441,15 +445,15 @@ impl Comparison {
 
     fn collect_snapshots(
         &mut self,
-        answers: [Option<CompareResponse>; 2],
+        answers: [Option<TransferResponse>; 2],
     ) -> Result<(), CompareError> {
         let Phase::Snapshots { at, sessions } = &mut self.phase else { return Ok(()) };
         let mut is_past = false;
         for (session, answer) in sessions.iter_mut().zip(answers) {
             match answer {
                 None => {}
-                Some(CompareResponse::SnapshotTaken { session: name }) => *session = Some(name),
-                Some(CompareResponse::OtherState { applied: to }) => is_past |= to > *at,
+                Some(TransferResponse::SnapshotTaken(name)) => *session = Some(name),
+                Some(TransferResponse::OtherState(to)) => is_past |= to > *at,
                 Some(other) => return Err(CompareError::UnexpectedResponse(format!("{other:?}"))),
             }
         }
@@ -460,24 +464,25 @@ impl Comparison {
             [Some(one), Some(other)] => {
                 let at = *at;
                 self.report.state_at = Some(at);
-                self.phase = Phase::RangeDigests { at, sessions: [one, other], index: 1 };
+                self.phase = Phase::RangeDigests { at, sessions: [one, other], window: 1 };
             }
             _ => self.must_wait = true,
         }
         Ok(())
     }
 
-    fn compare_ranges(&mut self, (listed, wholes): ([RangeDigest; 2], [Option<u128>; 2])) {
-        let Phase::RangeDigests { at, sessions, index } = &mut self.phase else { return };
+    fn compare_ranges(&mut self, listed: [RangeDigest; 2], wholes: [Option<u128>; 2]) {
+        let Phase::RangeDigests { at, sessions, window } = &mut self.phase else { return };
         let [one, other] = &listed;
         if one != other {
-            let (at, sessions) = (*at, *sessions);
+            let (at, sessions, window) = (*at, *sessions, *window);
             let parts = [BytesMut::new(), BytesMut::new()];
-            self.phase = Phase::DifferingRange { at, sessions, digests: Box::new(listed), parts };
+            self.phase =
+                Phase::DifferingRange { at, sessions, window, digests: Box::new(listed), parts };
             // An empty range has no pairs to request.
             return self.compare_pairs();
         }
-        *index = index.saturating_add(1);
+        *window = window.saturating_add(1);
         self.report.state_bytes = self.report.state_bytes.saturating_add(one.bytes);
         if let [Some(whole), Some(_)] = wholes {
             self.report.state_hash = Some(whole);
@@ -502,6 +507,6 @@ impl Comparison {
     }
 }
 
-fn pause_apply(at: PauseAt) -> CompareRequest {
-    CompareRequest::PauseApply { at, max_millis: PAUSE_MILLIS }
+fn pause_apply(at: PauseAt) -> TransferRequest {
+    TransferRequest::PauseApply { at, max_millis: PAUSE_MILLIS }
 }

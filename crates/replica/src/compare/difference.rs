@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use outrigger_wal::{LogId, Lsn};
 
-use super::protocol::BlockDigest;
+use crate::transfer::BlockDigest;
 
 /// The first difference between two replicas. In each array, element 0 belongs to the first
 /// replica.

@@ -8,23 +8,13 @@
 //!
 //! A comparison changes nothing. A store pauses while its snapshot is taken, and commits continue.
 //! To remove a difference, see [`crate::repair`] and [`crate::rebuild`].
-//!
-//! # Layout
-//! - [`protocol`]: requests and responses
-//! - [`Comparison`]: the side that sends requests to both replicas
-//! - [`CompareServer`], [`ReplicaReader`]: the side that answers
-//! - [`Difference`]: the result, with a description for people
-//! - `pairs`: the first different pair
 
 mod comparison;
 mod difference;
 mod pairs;
-pub mod protocol;
-mod server;
 
 pub use comparison::{Comparison, ComparisonReport, NextAction};
 pub use difference::Difference;
-pub use server::{CompareServer, ReplicaReader};
 
 /// Why a comparison ended without a result.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

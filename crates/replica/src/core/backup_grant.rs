@@ -22,13 +22,6 @@ pub enum BackupRefused {
     /// Only a serving primary knows which replicas are in sync.
     #[error("the source does not serve as primary; use the acting primary")]
     NotServing,
-    /// A mirror may have an outdated view of the in-sync set. It grants backups only on behalf of
-    /// the primary that it follows.
-    #[error(
-        "the source does not follow the primary of epoch {0}, or has not caught up with it; \
-             retry, or choose another source"
-    )]
-    NotFollowing(Epoch),
     /// Source and target are the same instance.
     #[error("an instance cannot be rebuilt from itself")]
     SameInstance,
@@ -139,36 +132,6 @@ impl ReplicaCore {
             coordinator_epoch: self.control.coordinator_epoch,
             commit: self.commit,
             epochs: self.log.epochs().to_vec(),
-        })
-    }
-
-    /// Grants `to` a base backup of this mirror, on behalf of the primary of `epoch`. The backup
-    /// contains only committed records, so it is part of that primary's history.
-    ///
-    /// # Errors
-    /// [`BackupRefused`] if this mirror does not follow that primary, or has not caught up with it.
-    pub fn grant_backup_as_mirror(
-        &self,
-        to: InstanceId,
-        epoch: Epoch,
-    ) -> Result<BackupGrant, BackupRefused> {
-        if to == self.instance() {
-            return Err(BackupRefused::SameInstance);
-        }
-        // Before it streams, log beyond the divergence point may still exist.
-        let is_following = self.phase.stream().is_some_and(|stream| stream.is_following(epoch));
-        let (commit, epochs) = (self.commit.min(self.log.durable()), self.log.epochs());
-        let has_epoch =
-            epochs.last().is_some_and(|last| last.epoch == epoch && last.start < commit);
-        if !is_following || !has_epoch || self.store_corruption.is_some() {
-            return Err(BackupRefused::NotFollowing(epoch));
-        }
-        Ok(BackupGrant {
-            epoch,
-            version: self.control.version,
-            coordinator_epoch: self.control.coordinator_epoch,
-            commit,
-            epochs: epochs.to_vec(),
         })
     }
 

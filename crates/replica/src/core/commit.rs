@@ -17,7 +17,7 @@ use crate::rules::Rule;
 const APPLY_BYTES: u64 = 256 << 10;
 
 /// Where applying pauses, so that the store's state can be read at a known LSN.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum PauseAt {
     /// At its current position.
     Here,

@@ -6,9 +6,9 @@ use outrigger_wal::disk::DiskExt;
 use outrigger_wal::format::is_segment_bytes;
 
 use super::RebuildError;
-use super::protocol::SessionInfo;
 use super::staging::Staging;
 use crate::control::{ControlError, ControlFile, Identity};
+use crate::transfer::SessionInfo;
 
 /// Returns why a source cannot be used that is behind what this replica has accepted (S0, S7). It
 /// may be a deposed primary.

@@ -12,44 +12,47 @@ use outrigger_wal::disk::DiskExt;
 
 use super::RebuildError;
 use super::overlay::View;
-use super::protocol::{BackupRequest, MAX_CHUNK_BYTES, MAX_RANGE_BYTES, PART_BYTES, RangeDigest};
 use super::staging::Staging;
 use super::state_file::Step;
 use super::target::{Phase, Target};
 use crate::store::{KeyRange, Pair};
 use crate::transfer::chunk::decode_verified;
+use crate::transfer::protocol::{MAX_CHUNK_BYTES, PART_BYTES};
+use crate::transfer::{RangeDigest, TransferRequest};
 
+/// Maximum size of a range, in bytes: a pair of 64 MiB, which is four times the longest record.
+const MAX_RANGE_BYTES: u64 = 64 << 20;
 /// Interval between two updates of the progress in the folder. Each update is synced, and the
 /// transfer waits for it.
 const PROGRESS_MICROS: u64 = 1_000_000;
 
 impl Target {
-    /// Returns the request that [`Target::next`] will make `behind` requests after the current one,
+    /// Returns the request that [`Target::next`] will make `ahead` requests after the current one,
     /// if all responses are as expected. A caller that sends requests ahead does not wait for a
     /// round trip between two ranges. Ignore the response to a request that `next` does not make
     /// after all.
     #[must_use]
-    pub fn prefetch_request(&self, behind: usize) -> Option<Bytes> {
+    pub fn prefetch_request(&self, ahead: usize) -> Option<TransferRequest> {
         let session = self.session.as_ref()?.info.session;
         if self.plan.bytes_per_second.is_some() {
             // The rate limit works by sending requests later.
             return None;
         }
         let Phase::Fetch { window, todo, part, last } = &self.phase else { return None };
-        let (mut behind, mut here) = (behind as u64, part.len() as u64);
+        let (mut ahead, mut here) = (ahead as u64, part.len() as u64);
         for (index, digest) in todo {
             let pieces = digest.bytes.saturating_sub(here).div_ceil(PART_BYTES as u64).max(1);
-            if behind < pieces {
-                let offset = here.saturating_add(behind.saturating_mul(PART_BYTES as u64));
+            if ahead < pieces {
+                let offset = here.saturating_add(ahead.saturating_mul(PART_BYTES as u64));
                 let (window, index) = (*window, *index);
-                return Some(BackupRequest::ReadChunk { session, window, index, offset }.encode());
+                return Some(TransferRequest::ReadChunk { session, window, index, offset });
             }
-            (behind, here) = (behind.saturating_sub(pieces), 0);
+            (ahead, here) = (ahead.saturating_sub(pieces), 0);
         }
         // ORDER: this request is the last one, because the source drops the current window when it
         // sends the next one.
-        let next = BackupRequest::ListRanges { session, window: window.saturating_add(1) };
-        (behind == 0 && !last).then(|| next.encode())
+        let next = TransferRequest::ListRanges { session, window: window.saturating_add(1) };
+        (ahead == 0 && !last).then_some(next)
     }
 
     /// Verifies and stores the latest chunk, if that is still to be done. Call this between a
@@ -99,7 +102,8 @@ impl Target {
         &mut self,
         now: Micros,
         staging: &mut dyn Staging,
-        (window, whole): (u32, Option<u128>),
+        window: u32,
+        whole: Option<u128>,
         ranges: Vec<RangeDigest>,
     ) -> Result<(), RebuildError> {
         if ranges.is_empty() && whole.is_none() {
@@ -158,12 +162,14 @@ impl Target {
         &mut self,
         now: Micros,
         staging: &mut dyn Staging,
-        asked: (u32, u16),
-        (offset, bytes): (u64, &Bytes),
+        sent_window: u32,
+        sent_index: u16,
+        offset: u64,
+        bytes: &Bytes,
     ) -> Result<(), RebuildError> {
         let Phase::Fetch { window, todo, part, .. } = &mut self.phase else { return Ok(()) };
         let Some((index, digest)) = todo.front().cloned() else { return Ok(()) };
-        if asked != (*window, index) || offset != part.len() as u64 {
+        if (sent_window, sent_index) != (*window, index) || offset != part.len() as u64 {
             return Err(RebuildError::InvalidResponse(
                 "a part of a range that was not requested".to_owned(),
             ));

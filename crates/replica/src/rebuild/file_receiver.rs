@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::file_chunks::{FileListHash, decode_key};
-use super::protocol::{RangeDigest, RangeHash};
 use super::streaming_restore::RestoredStore;
 use crate::store::files::FilePosition;
 use crate::store::{StateStore, StoreError};
+use crate::transfer::file_chunks::{FileListHash, decode_key};
+use crate::transfer::{RangeDigest, RangeHash};
 
 /// Folder of a new store, which may have data from an earlier attempt.
 pub trait StoreFileSink: Send {

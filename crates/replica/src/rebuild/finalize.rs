@@ -14,7 +14,6 @@ use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
 use super::overlay::{Overlay, View};
 use super::plan::{Mode, NextAction};
-use super::protocol::SessionInfo;
 use super::staging::Staging;
 use super::state_file::Step;
 use super::streaming_restore::StreamingRestore;
@@ -23,6 +22,7 @@ use crate::control::{ControlFile, Identity};
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
 use crate::store::{KeyRange, StateStore, StoreError, hash_pair};
+use crate::transfer::SessionInfo;
 
 impl Target {
     /// Assembles the new store, and verifies it and the log before anything of the old replica is
@@ -50,7 +50,6 @@ impl Target {
         }
         // ORDER: the new replica is complete, verified and durable before the old files move.
         self.set_step(Step::Placing, staging)?;
-        self.primary_grant.set_log_start(info.log_end);
         self.phase = Phase::ReleaseSnapshot { verified: true };
         Ok(NextAction::Continue)
     }

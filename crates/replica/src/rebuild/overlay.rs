@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Buf, Bytes};
-use outrigger_net::codec::{FieldReader, FieldWriter};
+use outrigger_net::rpc;
 use outrigger_wal::disk::{BlockingDisk, Dir, DiskError, DiskOp, FileId};
 
-use super::protocol::{RangeDigest, RangeHash};
 use crate::slot::{HEAD_BYTES, SlotFormat};
 use crate::store::{KeyRange, Pair, StateStore, StoreError};
 use crate::transfer::chunk::decode_verified;
+use crate::transfer::{RangeDigest, RangeHash};
 
 const FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORK\r\n\x1a\n", version: 1 };
 
@@ -234,17 +234,15 @@ impl Iterator for View<'_, '_> {
 
 /// Encodes what precedes the pairs: a [slot](crate::slot) with their digest.
 fn encode_header(digest: &RangeDigest) -> Bytes {
-    let mut put = FieldWriter::with_head(&[]);
-    digest.put(&mut put);
     // Without its header, a chunk is ignored.
-    put.finish().map(|digest| FORMAT.encode(0, &digest)).unwrap_or_default()
+    rpc::encode(digest).map(|digest| FORMAT.encode(0, &digest)).unwrap_or_default()
 }
 
 /// Decodes the first chunk, if it is complete.
 fn decode(bytes: &mut Bytes) -> Option<(RangeDigest, Vec<Pair>)> {
     let (_, header) = FORMAT.decode(bytes).ok()?;
     bytes.advance(HEAD_BYTES.saturating_add(header.len()));
-    let digest = RangeDigest::take(&mut FieldReader::from_bytes(&header)).ok()?;
+    let digest: RangeDigest = rpc::decode(&header).ok()?;
     let len = usize::try_from(digest.bytes).ok().filter(|len| *len <= bytes.len())?;
     // The hash in the header verifies the pairs.
     let pairs = decode_verified(&digest, &bytes.split_to(len))?;

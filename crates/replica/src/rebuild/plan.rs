@@ -1,10 +1,10 @@
 //! Options of a rebuild, the next step of its caller, and its progress.
 
-use bytes::Bytes;
 use outrigger_wal::{Lsn, Micros};
 
 use super::state_file::Step;
 use crate::control::Identity;
+use crate::transfer::TransferRequest;
 
 /// How the state is fetched.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -41,10 +41,9 @@ pub struct Plan {
     /// Approximate size of a range of pairs, in bytes. A range that differs is fetched as a whole.
     /// Default 256 KiB.
     pub chunk_bytes: u32,
-    /// Whether the old files stay in `set-aside/`. Default false.
+    /// Whether the old files stay in `set-aside/`. They also do if an interrupted attempt of the
+    /// same rebuild was told to keep them. Default false.
     pub keep_old: bool,
-    /// Whether the source is a mirror. The primary must then grant the backup. Default false.
-    pub from_mirror: bool,
 }
 
 impl Plan {
@@ -57,7 +56,6 @@ impl Plan {
             bytes_per_second: None,
             chunk_bytes: 256 << 10,
             keep_old: false,
-            from_mirror: false,
         }
     }
 }
@@ -66,9 +64,7 @@ impl Plan {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NextAction {
     /// Send this request to the source, and pass its response on.
-    Send(Bytes),
-    /// Send this request to the primary, because the source is a mirror, and pass its response on.
-    SendToPrimary(Bytes),
+    Send(TransferRequest),
     /// Wait until this time.
     Wait(Micros),
     /// Some local work is done. Ask for the next step.

@@ -17,10 +17,10 @@ use outrigger_wal::disk::plain::{make_dir, remove_all};
 use rustix::fs::{Advice, fadvise};
 
 use super::file_receiver::StoreFileSink;
-use super::protocol::RangeHash;
 use super::staging::{OpenStore, store_error};
 use crate::store::files::FilePosition;
 use crate::store::{StateStore, StoreError};
+use crate::transfer::RangeHash;
 
 /// Number of bytes after which the device is asked to start writing.
 const WRITEBACK_BYTES: u64 = 1 << 20;

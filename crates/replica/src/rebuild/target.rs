@@ -2,13 +2,13 @@
 //! works on the given storage. It uses no clock, no thread and no socket.
 //!
 //! If a session ends, the next one has a state at another LSN. The data that is present is then
-//! compared by hash, and only the differences are fetched again. [`super::protocol`] defines the
-//! messages.
+//! compared by hash, and only the differences are fetched again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use outrigger_net::rpc::Encoding;
 use outrigger_wal::disk::DiskExt;
 use outrigger_wal::{Lsn, Micros};
 
@@ -18,13 +18,15 @@ use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
 use super::overlay::Overlay;
 use super::plan::{Mode, NextAction, Plan, Progress};
-use super::primary_grant::PrimaryGrant;
-use super::protocol::{BackupRequest, BackupResponse, OpenParams, RangeDigest, SessionInfo};
 use super::staging::Staging;
 use super::state_file::{RebuildState, Step};
 use super::streaming_restore::StreamingRestore;
 use crate::control::{ControlFile, Identity};
 use crate::store::StateStore;
+use crate::transfer::{
+    OpenParams, RangeDigest, SessionInfo, StateForm, TransferRequest, TransferResponse,
+    UnreadableBlock,
+};
 
 /// Delay before the next attempt after a temporary refusal or a broken connection.
 const RETRY_MICROS: u64 = 300_000;
@@ -52,7 +54,6 @@ pub struct Target {
     /// Receiver for these files.
     pub(super) file_receiver: Option<FileReceiver>,
     pub(super) session: Option<Session>,
-    pub(super) primary_grant: PrimaryGrant,
     received_bytes: u64,
     not_before: Micros,
     /// When the progress was last written to the folder.
@@ -134,7 +135,6 @@ impl Target {
             wants_files: false,
             file_receiver: None,
             session: None,
-            primary_grant: PrimaryGrant::default(),
             received_bytes: 0,
             not_before: Micros(0),
             last_progress_write: Micros(0),
@@ -225,32 +225,35 @@ impl Target {
         let session = self.session.as_ref().map_or(0, |session| session.info.session);
         let Identity { cluster, shard, log, instance, .. } = self.plan.identity;
         let chunk_bytes = self.plan.chunk_bytes;
-        let opening = OpenParams { target: instance, cluster, shard, log, chunk_bytes };
+        let form = if self.wants_files { StateForm::Files } else { StateForm::Pairs };
         let request = match &self.phase {
-            Phase::Open => match self.primary_grant.epoch() {
-                under if self.wants_files => BackupRequest::OpenFiles(opening, under),
-                Some(epoch) => BackupRequest::OpenMirror(opening, epoch),
-                None => BackupRequest::Open(opening),
-            },
-            Phase::List(window) => BackupRequest::ListRanges { session, window: *window },
+            Phase::Open => TransferRequest::OpenBackup(OpenParams {
+                target: instance,
+                cluster,
+                shard,
+                log,
+                chunk_bytes,
+                form,
+            }),
+            Phase::List(window) => TransferRequest::ListRanges { session, window: *window },
             Phase::Fetch { window, todo, part, .. } => {
                 let index = todo.front().map_or(0, |(index, _)| *index);
-                BackupRequest::ReadChunk {
+                TransferRequest::ReadChunk {
                     session,
                     window: *window,
                     index,
                     offset: part.len() as u64,
                 }
             }
-            Phase::Log(receiver) => match receiver.next_position() {
-                Some((from, skip)) => BackupRequest::ReadLog { session, from, skip },
+            Phase::Log(receiver) => match receiver.blocks.missing() {
+                Some(range) => TransferRequest::ReadBlocks { session: Some(session), range },
                 None => {
                     receiver.sync(staging.staging_dir())?;
                     self.phase = Phase::ReleaseSnapshot { verified: false };
                     return Ok(NextAction::Continue);
                 }
             },
-            Phase::ReleaseSnapshot { .. } => BackupRequest::ReleaseSnapshot { session },
+            Phase::ReleaseSnapshot { .. } => TransferRequest::ReleaseSnapshot { session },
             Phase::Verify => return self.verify(staging),
             Phase::Install => {
                 // The old store must close its files before they move.
@@ -274,13 +277,7 @@ impl Target {
         if now < self.not_before {
             return Ok(NextAction::Wait(self.not_before));
         }
-        if self.plan.from_mirror
-            && let Some(request) = self.primary_grant.next_request(now, opening)
-        {
-            self.primary_grant.is_pending = true;
-            return Ok(NextAction::SendToPrimary(request.encode()));
-        }
-        Ok(NextAction::Send(request.encode()))
+        Ok(NextAction::Send(request))
     }
 
     /// Handles the response to the latest request.
@@ -301,12 +298,9 @@ impl Target {
             let micros = u64::try_from(micros).unwrap_or(u64::MAX);
             self.not_before = self.not_before.max(now).plus(micros);
         }
-        let response = BackupResponse::decode(body)?;
-        if self.primary_grant.is_pending {
-            return self.handle_primary_response(now, response);
-        }
+        let response = TransferResponse::decode(&body)?;
         match (response, &mut self.phase) {
-            (BackupResponse::Refused { retryable: false, reason: text }, Phase::Open)
+            (TransferResponse::Refused { retryable: false, reason: text }, Phase::Open)
                 if self.wants_files =>
             {
                 // If the source refuses everything, the next request gets the same answer.
@@ -315,58 +309,59 @@ impl Target {
                 self.wants_files = false;
                 Ok(())
             }
-            (BackupResponse::Refused { retryable: false, reason: text }, _) => {
+            (TransferResponse::Refused { retryable: false, reason: text }, _) => {
                 Err(RebuildError::Refused(text))
             }
-            (BackupResponse::Refused { reason: text, .. }, Phase::Open) => {
-                self.retry_later(now, text);
-                Ok(())
-            }
             (
-                BackupResponse::SessionGone { reason: text }
-                | BackupResponse::Refused { reason: text, .. },
+                TransferResponse::SessionGone(reason) | TransferResponse::Refused { reason, .. },
                 Phase::ReleaseSnapshot { .. },
             ) => {
                 // All data is here. At worst the replica has to be rebuilt once more.
-                tracing::warn!(%text, "the source no longer retains the log for this replica; \
-                                       the replica may need another rebuild");
+                tracing::warn!(%reason, "the source no longer retains the log for this replica; \
+                                         the replica may need another rebuild");
                 self.after_release();
                 Ok(())
             }
             (
-                BackupResponse::SessionGone { reason: text }
-                | BackupResponse::Refused { reason: text, .. },
+                TransferResponse::SessionGone(reason) | TransferResponse::Refused { reason, .. },
                 _,
             ) => {
-                self.retry_later(now, text);
+                self.retry_later(now, reason);
                 self.phase = Phase::Open;
                 Ok(())
             }
-            (BackupResponse::SessionOpened(info), Phase::Open) => {
+            (TransferResponse::Recycled { start }, Phase::Log(_)) => {
+                self.retry_later(now, format!("the source has recycled its log up to LSN {start}"));
+                self.phase = Phase::Open;
+                Ok(())
+            }
+            (TransferResponse::BackupOpened(info), Phase::Open) => {
                 self.handle_session(now, staging, *info)
             }
-            (BackupResponse::Ranges { window, ranges, state_hash: whole }, Phase::List(asked))
-                if window == *asked =>
-            {
-                self.handle_ranges(now, staging, (window, whole), ranges)
+            (
+                TransferResponse::Ranges { window, ranges, state_hash: whole },
+                Phase::List(asked),
+            ) if window == *asked => self.handle_ranges(now, staging, window, whole, ranges),
+            (TransferResponse::ChunkPart { window, index, offset, bytes }, Phase::Fetch { .. }) => {
+                self.handle_part(now, staging, window, index, offset, &bytes)
             }
-            (BackupResponse::ChunkPart { window, index, offset, bytes }, Phase::Fetch { .. }) => {
-                self.handle_part(now, staging, (window, index), (offset, &bytes))
+            (TransferResponse::Blocks { unreadable: Some(block), .. }, Phase::Log(_)) => {
+                let UnreadableBlock { at, cause } = block;
+                Err(RebuildError::Refused(format!(
+                    "the block of the log at LSN {at} is corrupt: {cause}"
+                )))
             }
-            (BackupResponse::BlockParts { parts }, Phase::Log(receiver)) => {
-                let fits = receiver.receive(staging.staging_dir(), parts)?;
-                let at = receiver.next_position().map_or(Lsn::ZERO, |(at, _)| at);
+            (TransferResponse::Blocks { bytes, .. }, Phase::Log(receiver)) if !bytes.is_empty() => {
+                let invalid = receiver.receive(staging.staging_dir(), &bytes)?;
                 self.state.done_bytes = self.done_bytes();
-                if fits {
-                    return Ok(());
-                }
+                let Some(at) = invalid else { return Ok(()) };
                 // The log in the folder may have been truncated at the source since, so all of it
                 // is fetched again.
                 self.count_failed_verification(&format!("the block of the log at LSN {at}"))?;
                 LogReceiver::remove_log(staging.staging_dir())?;
                 self.start_log(staging)
             }
-            (BackupResponse::Done, Phase::ReleaseSnapshot { .. }) => {
+            (TransferResponse::Done, Phase::ReleaseSnapshot { .. }) => {
                 self.after_release();
                 Ok(())
             }
@@ -376,31 +371,10 @@ impl Target {
         }
     }
 
-    fn handle_primary_response(
-        &mut self,
-        now: Micros,
-        response: BackupResponse,
-    ) -> Result<(), RebuildError> {
-        let refused = self.primary_grant.handle_response(now, response)?;
-        match (refused, &self.phase) {
-            // All data is here, and a mirror retains no log. At worst the replica has to be rebuilt
-            // once more.
-            (_, Phase::ReleaseSnapshot { verified: true })
-            | (Some(_), Phase::ReleaseSnapshot { .. }) => self.after_release(),
-            (Some(text), _) => {
-                self.retry_later(now, text);
-                self.phase = Phase::Open;
-            }
-            (None, _) => {}
-        }
-        Ok(())
-    }
-
     /// Handles a broken connection. The latest request is sent again on the next one, unless the
     /// rebuild can continue without its response.
     pub fn connection_lost(&mut self, now: Micros) {
         self.after_release();
-        self.primary_grant.is_pending = false;
         self.not_before = self.not_before.max(now.plus(RETRY_MICROS));
     }
 
@@ -446,15 +420,6 @@ impl Target {
         staging: &mut dyn Staging,
         info: SessionInfo,
     ) -> Result<(), RebuildError> {
-        let info = match self.primary_grant.check_mirror(info) {
-            Ok(info) => info,
-            Err(text) => {
-                // The mirror or the primary is behind, so both are asked again.
-                self.primary_grant.reset();
-                self.retry_later(now, text);
-                return Ok(());
-            }
-        };
         check_session(&info, &self.plan.identity)?;
         let stale = self.old_control.as_ref().map_or(Ok(None), |old| staleness(old, &info))?;
         if let Some(text) = stale {
@@ -475,7 +440,6 @@ impl Target {
             return Ok(());
         }
         self.waiting_for = None;
-        self.primary_grant.set_log_start(info.log_end);
         let by_files = self.wants_files;
         self.start(staging)?;
         // ORDER: those of an earlier session close their files first.

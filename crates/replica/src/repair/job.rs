@@ -6,16 +6,15 @@
 
 use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use outrigger_wal::disk::{BlockingDisk, Disk, DiskError, DiskExt, DiskOp, FileId};
-use outrigger_wal::format::{Block, BlockHeader, CLEAN_MARK_BYTES, CleanMark, HEADER_BYTES};
+use outrigger_wal::format::{Block, BlockHeader, CLEAN_MARK_BYTES, CleanMark};
 use outrigger_wal::{LogId, Lsn, PAGE_BYTES, RunningHash};
 
-use crate::compare::protocol::{CompareRequest, CompareResponse};
-use crate::transfer::BlockPart;
+use crate::transfer::blocks::{BlockAssembler, write_op};
+use crate::transfer::{BlockRange, TransferResponse};
 
 const TRANSFER_BYTES: u64 = 1 << 20;
-static ZERO_PAGE: [u8; 4096] = [0; 4096];
 
 /// Why a range could not be repaired. The segment is unchanged.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -64,14 +63,11 @@ pub struct RepairJob {
     log: LogId,
     segment_bytes: u64,
     range: Range<Lsn>,
-    /// Start of the next block.
-    at: Lsn,
-    /// Running hash at that position, if it is known.
+    blocks: BlockAssembler,
+    /// Running hash before the next block, if it is known.
     hash: Option<RunningHash>,
     /// Running hash at the end of the range, which proves the repair.
     proof: RunningHash,
-    /// The stored bytes of the next block that have arrived.
-    partial_block: BytesMut,
     received_bytes: u64,
 }
 
@@ -90,17 +86,8 @@ impl RepairJob {
         let unproven = RepairError::Unverifiable { to: range.end };
         let proof = hash_before(disk, (log, segment_bytes), range.end)?.ok_or(unproven)?;
         let hash = hash_up_to(disk, (log, segment_bytes), range.start)?;
-        let at = range.start;
-        let job = Self {
-            log,
-            segment_bytes,
-            range,
-            at,
-            hash,
-            proof,
-            partial_block: BytesMut::new(),
-            received_bytes: 0,
-        };
+        let blocks = BlockAssembler::new(log, range.start, range.end);
+        let job = Self { log, segment_bytes, range, blocks, hash, proof, received_bytes: 0 };
         job.create_segment(disk)?;
         Ok(job)
     }
@@ -117,13 +104,11 @@ impl RepairJob {
         self.received_bytes
     }
 
-    /// Returns the next request to the other replica. `None` means that the whole range has arrived
+    /// Returns what to request from the other replica next. `None` means that the whole range has arrived
     /// and is proved.
     #[must_use]
-    pub fn next_request(&self) -> Option<CompareRequest> {
-        let skip = u32::try_from(self.partial_block.len()).unwrap_or(u32::MAX);
-        let request = CompareRequest::BlockBytes { from: self.at, skip, to: self.range.end };
-        (self.at < self.range.end).then_some(request)
+    pub fn missing(&self) -> Option<BlockRange> {
+        self.blocks.missing()
     }
 
     /// Handles a response of the other replica.
@@ -134,37 +119,37 @@ impl RepairJob {
     pub fn handle_response(
         &mut self,
         disk: &mut dyn Disk,
-        response: CompareResponse,
+        response: TransferResponse,
     ) -> Result<(), RepairError> {
-        let (parts, bad) = match response {
-            CompareResponse::BlockParts { parts, unreadable: bad } => (parts, bad),
-            CompareResponse::Recycled { start } => return Err(RepairError::Recycled { start }),
-            CompareResponse::Refused { reason: text } => return Err(RepairError::Refused(text)),
-            other => {
-                return Err(RepairError::Refused(format!(
-                    "the other replica sent an unexpected \
-                                                           response: {other:?}"
-                )));
+        let refused = |reason| Err(RepairError::Refused(reason));
+        let bytes = match response {
+            TransferResponse::Blocks { bytes, .. } if !bytes.is_empty() => bytes,
+            TransferResponse::Blocks { unreadable: Some(block), .. } => {
+                return Err(RepairError::AlsoCorrupt { at: block.at, cause: block.cause });
             }
+            TransferResponse::Blocks { .. } => {
+                let end = self.range.end;
+                return refused(format!("the other replica's log ends before LSN {end}"));
+            }
+            TransferResponse::Recycled { start } => return Err(RepairError::Recycled { start }),
+            TransferResponse::Refused { reason, .. } => return refused(reason),
+            other => return refused(format!("the other replica sent {other:?} instead of blocks")),
         };
-        if let (true, Some(bad)) = (parts.is_empty(), bad) {
-            return Err(RepairError::AlsoCorrupt { at: bad.at, cause: bad.cause });
-        }
-        if parts.is_empty() {
-            let text = format!("the other replica's log ends before LSN {}", self.range.end);
-            return Err(RepairError::Refused(text));
-        }
-        for part in parts {
-            self.add_part(disk, &part)?;
+        self.received_bytes += bytes.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
+        self.blocks.push(&bytes);
+        while let Some(block) = self.blocks.next_block().map_err(|error| {
+            RepairError::AlsoCorrupt { at: self.blocks.at, cause: error.to_string() }
+        })? {
+            self.write_block(disk, &block)?;
         }
         Ok(())
     }
 
     /// Starts again from the beginning of the range, with another replica.
     pub fn restart(&mut self, disk: &mut dyn Disk) -> Result<(), RepairError> {
-        self.at = self.range.start;
-        self.partial_block.clear();
-        self.hash = hash_up_to(&mut disk.blocking(), (self.log, self.segment_bytes), self.at)?;
+        let Range { start, end } = self.range;
+        self.blocks = BlockAssembler::new(self.log, start, end);
+        self.hash = hash_up_to(&mut disk.blocking(), (self.log, self.segment_bytes), start)?;
         Ok(())
     }
 
@@ -196,36 +181,8 @@ impl RepairJob {
         Ok(())
     }
 
-    fn add_part(&mut self, disk: &mut dyn Disk, part: &BlockPart) -> Result<(), RepairError> {
-        let there = u32::try_from(self.partial_block.len()).unwrap_or(u32::MAX);
-        if part.from != self.at || part.skip != there || self.at >= self.range.end {
-            return Err(RepairError::Refused(
-                "the other replica sent blocks that were not requested".to_owned(),
-            ));
-        }
-        self.received_bytes = self.received_bytes.saturating_add(part.bytes.len() as u64);
-        self.partial_block.extend_from_slice(&part.bytes);
-        if self.partial_block.len() < HEADER_BYTES {
-            return Ok(());
-        }
-        let bad = |error: &dyn std::fmt::Display| RepairError::AlsoCorrupt {
-            at: part.from,
-            cause: error.to_string(),
-        };
-        let header =
-            BlockHeader::decode(&self.partial_block, self.log).map_err(|error| bad(&error))?;
-        // The checksum of the header covers this length, so it is at most that of the largest
-        // block.
-        if (self.partial_block.len() as u64) < u64::from(header.stored_len) {
-            return Ok(());
-        }
-        let stored = self.partial_block.split().freeze();
-        let block = Block::open(stored, self.at, self.log).map_err(|error| bad(&error))?;
-        self.write_block(disk, &block)
-    }
-
     fn write_block(&mut self, disk: &mut dyn Disk, block: &Block) -> Result<(), RepairError> {
-        let other = RepairError::Diverged { at: self.at };
+        let other = RepairError::Diverged { at: block.lsn() };
         if block.end() > self.range.end || self.hash.is_some_and(|hash| hash != block.hash_before())
         {
             return Err(other);
@@ -233,18 +190,7 @@ impl RepairJob {
         if block.end() == self.range.end && block.hash_after() != self.proof {
             return Err(RepairError::Diverged { at: self.range.start });
         }
-        let mut parts = vec![block.stored().clone()];
-        if block.padding_bytes() > 0 {
-            parts.push(Bytes::from_static(&ZERO_PAGE).slice(..block.padding_bytes()));
-        }
-        let at = self.offset(self.at);
-        disk.blocking().run(DiskOp::Write {
-            file: FileId::REPAIRED_SEGMENT,
-            at,
-            parts,
-            dsync: false,
-        })?;
-        self.at = block.end();
+        disk.blocking().run(write_op(block, FileId::REPAIRED_SEGMENT, self.offset(block.lsn())))?;
         self.hash = Some(block.hash_after());
         Ok(())
     }

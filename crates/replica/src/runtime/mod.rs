@@ -522,18 +522,6 @@ impl Replica {
         self.shared.grant_backup(to)
     }
 
-    /// Grants `to` a base backup of this mirror, on behalf of the primary of `epoch`.
-    ///
-    /// # Errors
-    /// [`BackupRefused`] if this mirror does not follow that primary.
-    pub fn grant_backup_as_mirror(
-        &self,
-        to: InstanceId,
-        epoch: Epoch,
-    ) -> Result<BackupGrant, BackupRefused> {
-        self.shared.grant_backup_as_mirror(to, epoch)
-    }
-
     /// Retains the log from `from` on, or releases it for `None`. Returns the current start of the
     /// log. Log from there on is retained when this returns.
     pub fn retain_log(&self, reason: RetainReason, from: Option<Lsn>) -> Lsn {

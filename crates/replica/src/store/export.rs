@@ -14,7 +14,7 @@ use super::StoreError;
 pub type Pair = (Bytes, Bytes);
 
 /// A half-open range of exported keys.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct KeyRange {
     /// First key of the range.
     pub from: Bytes,

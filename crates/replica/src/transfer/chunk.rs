@@ -4,10 +4,41 @@
 //! pairs are in ascending order and inside its range.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use ring::digest::{Digest, SHA256, digest};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{RangeDigest, RangeHash};
 use crate::store::{KeyRange, Pair, Snapshot, StoreError};
+
+/// A key range, with length and hash of its pairs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RangeDigest {
+    /// The key range.
+    pub range: KeyRange,
+    /// Length of the encoded pairs, in bytes.
+    pub bytes: u64,
+    /// SHA-256 of the encoded pairs.
+    pub hash: RangeHash,
+}
+
+/// The SHA-256 of a range.
+///
+/// A replica keeps its own copy of a range if the hashes are equal. Clients choose the contents, so
+/// with a hash that is not cryptographic they could make a stale range pass for the current one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RangeHash(pub [u8; 32]);
+
+impl RangeHash {
+    /// Hashes the encoded pairs of a range, or a chunk of a file.
+    #[must_use]
+    pub fn of(bytes: &[u8]) -> Self {
+        Self::from_digest(&digest(&SHA256, bytes))
+    }
+
+    pub(crate) fn from_digest(digest: &Digest) -> Self {
+        Self(digest.as_ref().try_into().unwrap_or_default())
+    }
+}
 
 /// The pairs of a key range.
 #[derive(Clone, Debug)]

@@ -43,7 +43,6 @@ pub fn run_in(
             NextAction::Ready => return Ok(true),
             NextAction::Continue => {}
             NextAction::Wait(until) => wire.now = until,
-            NextAction::SendToPrimary(_) => panic!("the source is the primary itself"),
             NextAction::Send(body) => {
                 let answer = wire.carry(primary, body);
                 let answer = between(primary, answer);

@@ -21,18 +21,18 @@ use bytes::Bytes;
 
 pub use file_store::FileStore;
 pub use killable_disk::{Fuse, KillableDisk};
+use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::control::{ControlFile, Identity};
-use outrigger_replica::core::{BackupGrant, BackupRefused};
+use outrigger_replica::core::{BackupGrant, BackupRefused, PauseAt};
 use outrigger_replica::log_recovery::recover_log;
-use outrigger_replica::rebuild::protocol::BackupRequest;
-use outrigger_replica::rebuild::{
-    BackupServer, BackupServerOptions, BackupSource, NextAction, Plan, RebuildError, RestoreSink,
-    Staging, Target,
-};
+use outrigger_replica::rebuild::{NextAction, Plan, RebuildError, RestoreSink, Staging, Target};
 use outrigger_replica::rules::Rules;
-use outrigger_replica::store::files::StoreFiles;
-use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError};
+use outrigger_replica::store::{KeyRange, Pair, PairStore, StateStore, StoreError};
+use outrigger_replica::transfer::{
+    LogSource, ReplicaSummary, StateForm, TransferRequest, TransferResponse, TransferServer,
+    TransferSource, UnrepairedRange,
+};
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, OpId};
 use outrigger_wal::format::Block;
@@ -71,8 +71,9 @@ pub struct Primary {
     /// Bytes of state and log that were sent to each replica.
     pub given: BTreeMap<InstanceId, u64>,
     pub refuses: Option<BackupRefused>,
-    /// Epoch of the primary that this replica follows, if it is a mirror.
-    pub follows: Option<Epoch>,
+    /// Start of the log, as it is reported.
+    pub start: Lsn,
+    pub is_paused: bool,
     pub version: ConfigVersion,
 }
 
@@ -100,39 +101,12 @@ impl Primary {
             held: BTreeMap::new(),
             given: BTreeMap::new(),
             refuses: None,
-            follows: None,
+            start: Lsn::ZERO,
+            is_paused: false,
             version: ConfigVersion(5),
         };
         primary.pump();
         primary
-    }
-
-    /// Returns a mirror that has this number of its blocks.
-    pub fn mirror(&self, blocks: usize) -> Self {
-        let mut disk = MemoryDisk::new();
-        let Identity { log, shard, segment_bytes, .. } = identity(PRIMARY);
-        create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
-        let control = ControlFile { identity: identity(PRIMARY), ..ControlFile::default() };
-        let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();
-        let mut mirror = Self {
-            disk,
-            log: Log::new(recovered.unwrap(), LogOptions::default(), OpId(0)),
-            store: Arc::new(PairStore::default()),
-            files: None,
-            blocks: Vec::new(),
-            states: BTreeMap::new(),
-            held: BTreeMap::new(),
-            given: BTreeMap::new(),
-            refuses: Some(BackupRefused::NotServing),
-            follows: Some(self.log.epoch()),
-            version: ConfigVersion(1),
-        };
-        for block in self.blocks.iter().take(blocks) {
-            mirror.log.receive(Micros(0), block.clone()).unwrap();
-            mirror.pump();
-            apply(&*mirror.store, block);
-        }
-        mirror
     }
 
     pub fn put(&mut self, key: &str, value: &[u8]) {
@@ -184,7 +158,7 @@ pub fn apply(store: &dyn StateStore, block: &Block) {
     store.advance(block.end());
 }
 
-impl BackupSource for Primary {
+impl TransferSource for Primary {
     fn grant(&mut self, _: InstanceId) -> Result<BackupGrant, BackupRefused> {
         if let Some(error) = &self.refuses {
             return Err(error.clone());
@@ -198,37 +172,27 @@ impl BackupSource for Primary {
         })
     }
 
-    fn grant_as_mirror(
-        &mut self,
-        _: InstanceId,
-        epoch: Epoch,
-    ) -> Result<BackupGrant, BackupRefused> {
-        if self.follows != Some(epoch) {
-            return Err(BackupRefused::NotFollowing(epoch));
+    fn store(&mut self) -> &dyn StateStore {
+        let at = self.store.applied();
+        self.states.entry(at).or_insert_with(|| self.store.hash(&KeyRange::all()).unwrap().hash);
+        self.files.as_ref().map_or(&*self.store as _, |files| files as _)
+    }
+
+    fn corrupt_ranges(&self) -> Vec<UnrepairedRange> {
+        Vec::new()
+    }
+
+    fn pause_apply(&mut self, at: PauseAt, _: u64) -> Lsn {
+        self.is_paused = true;
+        match at {
+            PauseAt::Here => self.store.applied(),
+            PauseAt::End => self.log.end(),
+            PauseAt::At(at) => at,
         }
-        Ok(BackupGrant {
-            epoch,
-            version: self.version,
-            coordinator_epoch: 0,
-            commit: self.log.commit(),
-            epochs: self.log.epochs().to_vec(),
-        })
     }
 
-    fn snapshot(&mut self) -> Result<Snapshot, StoreError> {
-        let state = self.store.hash(&KeyRange::all())?;
-        self.states.insert(state.at, state.hash);
-        self.store.snapshot(&KeyRange::all())
-    }
-
-    fn store_files(&mut self) -> Result<Option<StoreFiles>, StoreError> {
-        let state = self.store.hash(&KeyRange::all())?;
-        self.states.insert(state.at, state.hash);
-        self.files.as_ref().map_or(Ok(None), StateStore::files)
-    }
-
-    fn approximate_bytes(&self) -> Option<u64> {
-        self.store.approximate_bytes()
+    fn resume_apply(&mut self) {
+        self.is_paused = false;
     }
 
     fn retain_log(&mut self, replica: InstanceId, from: Option<Lsn>) -> Lsn {
@@ -241,6 +205,19 @@ impl BackupSource for Primary {
 
     fn count_sent(&mut self, replica: InstanceId, bytes: u64) {
         *self.given.entry(replica).or_default() += bytes;
+    }
+}
+
+impl LogSource for Primary {
+    fn summary(&self) -> ReplicaSummary {
+        ReplicaSummary {
+            log: identity(PRIMARY).log,
+            segment_bytes: SEGMENT,
+            start: self.start,
+            durable: self.log.durable(),
+            commit: self.log.commit(),
+            applied: self.store.applied(),
+        }
     }
 
     fn read_segment(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
@@ -459,7 +436,7 @@ impl Folder {
 
 /// Carries requests to a source, and its responses back.
 pub struct Wire {
-    pub source: BackupServer,
+    pub source: TransferServer,
     pub now: Micros,
     /// Number of requests so far, by name.
     pub asked: BTreeMap<&'static str, u32>,
@@ -468,24 +445,21 @@ pub struct Wire {
 
 impl Wire {
     pub fn new(seed: u64) -> Self {
-        let source = BackupServer::new(identity(PRIMARY), seed, BackupServerOptions::default());
+        let source = TransferServer::new(identity(PRIMARY), seed, 0);
         Self { source, now: Micros(0), asked: BTreeMap::new(), moved_bytes: 0 }
     }
 
-    pub fn carry(&mut self, primary: &mut Primary, body: Bytes) -> Bytes {
-        let ask = BackupRequest::decode(body).unwrap();
+    pub fn carry(&mut self, primary: &mut Primary, request: TransferRequest) -> Bytes {
+        let ask = TransferRequest::decode(&request.encode().unwrap()).unwrap();
         let name = match &ask {
-            BackupRequest::Open(_) | BackupRequest::OpenMirror(..) => "open",
-            BackupRequest::OpenFiles(..) => "open files",
-            BackupRequest::OpenGrant(_) => "word",
-            BackupRequest::RetainLog { .. } => "hold",
-            BackupRequest::ListRanges { .. } => "list",
-            BackupRequest::ReadChunk { .. } => "chunk",
-            BackupRequest::ReadLog { .. } => "log",
-            _ => "keep",
+            TransferRequest::OpenBackup(params) if params.form == StateForm::Pairs => "open",
+            TransferRequest::OpenBackup(_) => "open files",
+            TransferRequest::ListRanges { .. } => "list",
+            TransferRequest::ReadChunk { .. } => "chunk",
+            _ => "other",
         };
         *self.asked.entry(name).or_default() += 1;
-        let answer = self.source.answer(self.now, primary, ask).encode().unwrap();
+        let answer = body(&self.source.answer(self.now, primary, &ask));
         self.moved_bytes += answer.len() as u64;
         answer
     }
@@ -508,9 +482,8 @@ impl Wire {
                     assert!(until > self.now);
                     self.now = until;
                 }
-                NextAction::SendToPrimary(_) => panic!("the source is the primary itself"),
-                NextAction::Send(body) => {
-                    let answer = self.carry(primary, body);
+                NextAction::Send(request) => {
+                    let answer = self.carry(primary, request);
                     let answer = between(self, primary, &mut target, answer);
                     // Some callers do local work while the source prepares its response, and others
                     // leave it to `handle_response`.
@@ -524,6 +497,11 @@ impl Wire {
         }
         panic!("the rebuild does not end");
     }
+}
+
+/// Returns a response as it arrives.
+pub fn body(response: &TransferResponse) -> Bytes {
+    response.encode().unwrap()
 }
 
 pub fn plan() -> Plan {
@@ -575,4 +553,23 @@ pub fn check_rebuilt(primary: &mut Primary, folder: &mut Folder) -> Lsn {
     let (mine, theirs) = (store.hash(&KeyRange::all()), primary.store.hash(&KeyRange::all()));
     assert_eq!(mine.unwrap(), theirs.unwrap());
     at
+}
+
+/// Returns the bytes of a file.
+pub fn bytes_of(disk: &mut MemoryDisk, file: FileId) -> Bytes {
+    let len = disk.blocking().len(file).unwrap().unwrap();
+    disk.blocking().read(file, 0, u32::try_from(len).unwrap()).unwrap()
+}
+
+/// Returns another disk with the same log.
+pub fn replica_of(from: &mut MemoryDisk) -> MemoryDisk {
+    let mut disk = MemoryDisk::new();
+    for file in from.blocking().list(Dir::Log).unwrap().0 {
+        let bytes = bytes_of(from, file);
+        disk.blocking().run(DiskOp::Create(file)).unwrap();
+        disk.blocking()
+            .run(DiskOp::Write { file, at: 0, parts: vec![bytes], dsync: true })
+            .unwrap();
+    }
+    disk
 }

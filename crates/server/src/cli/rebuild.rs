@@ -21,13 +21,9 @@ pub(super) struct Rebuild {
     /// Configuration file of the instance (TOML)
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Addresses of the source: the acting primary, or a mirror; the first that answers is used
+    /// Addresses of the acting primary; the first that answers is used
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
     from: Vec<String>,
-    /// Addresses of the acting primary, if `--from` is a mirror; the primary must permit the
-    /// rebuild
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    primary: Vec<String>,
     /// How much to fetch
     #[arg(long, value_enum, default_value_t = ModeArg::Auto)]
     mode: ModeArg,
@@ -92,7 +88,6 @@ impl Rebuild {
         }
         let options = Options {
             from: self.from,
-            primary: self.primary,
             mode: match self.mode {
                 ModeArg::Auto => None,
                 ModeArg::Differential => Some(Mode::Differential),

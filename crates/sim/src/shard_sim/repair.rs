@@ -2,13 +2,10 @@
 //! them from another running replica, as a rebuild does first.
 
 use bytes::Bytes;
-use outrigger_replica::compare::protocol::ReplicaSummary;
-use outrigger_replica::compare::{CompareServer, ReplicaReader};
-use outrigger_replica::core::PauseAt;
-use outrigger_replica::repair::{RepairError, RepairJob, UnrepairedRange, find_corrupt_ranges};
-use outrigger_replica::store::{Snapshot, StoreError};
+use outrigger_replica::repair::{RepairError, RepairJob, find_corrupt_ranges};
+use outrigger_replica::transfer::{LogSource, ReplicaSummary, read_blocks};
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DiskError, FileId};
-use outrigger_wal::{Lsn, Micros};
 
 use super::ShardSim;
 use super::node::{LOG, Node, NodeState, SEGMENT_BYTES};
@@ -16,7 +13,7 @@ use super::node::{LOG, Node, NodeState, SEGMENT_BYTES};
 /// Serves the log of another node for a repair.
 struct PeerLog<'a>(&'a Node);
 
-impl ReplicaReader for PeerLog<'_> {
+impl LogSource for PeerLog<'_> {
     fn summary(&self) -> ReplicaSummary {
         let member = self.0.process.as_ref().map(|process| &process.core);
         ReplicaSummary {
@@ -29,26 +26,12 @@ impl ReplicaReader for PeerLog<'_> {
         }
     }
 
-    fn corrupt_ranges(&self) -> Vec<UnrepairedRange> {
-        Vec::new()
-    }
-
     fn read_segment(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
         let bytes = self.0.disk.file_bytes(file);
         let bytes = bytes.ok_or_else(|| DiskError::NotFound { file: file.name() })?;
         let from = usize::try_from(at).unwrap_or(usize::MAX).min(bytes.len());
         let to = from.saturating_add(usize::try_from(len).unwrap_or(usize::MAX)).min(bytes.len());
         Ok(bytes.slice(from..to))
-    }
-
-    fn pause_apply(&mut self, _: PauseAt, _: u64) -> Lsn {
-        self.summary().applied
-    }
-
-    fn resume_apply(&mut self) {}
-
-    fn state_snapshot(&mut self) -> Result<Snapshot, StoreError> {
-        Ok(Snapshot::new(self.summary().applied, std::iter::empty()))
     }
 }
 
@@ -100,9 +83,11 @@ impl ShardSim {
             let ranges = found.map_err(|error| RepairError::Refused(error.to_string()))?;
             for range in &ranges {
                 let mut job = RepairJob::start(&mut disk, (LOG, SEGMENT_BYTES), range.clone())?;
-                let (mut server, mut peer) = (CompareServer::default(), PeerLog(&self.nodes[from]));
-                while let Some(request) = job.next_request() {
-                    job.handle_response(&mut disk, server.answer(Micros(0), &mut peer, &request))?;
+                while let Some(missing) = job.missing() {
+                    job.handle_response(
+                        &mut disk,
+                        read_blocks(&mut PeerLog(&self.nodes[from]), missing),
+                    )?;
                 }
                 job.install(&mut disk)?;
             }

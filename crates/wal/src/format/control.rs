@@ -24,6 +24,7 @@ const HEADER_LENGTH_AT: usize = 10;
 
 /// Entry of an epoch table: which primary started which epoch where.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct EpochEntry {
     /// The epoch.
     pub epoch: Epoch,

@@ -51,7 +51,6 @@ pub(super) async fn fetch(
     let _lock = DirLock::acquire(&config.data_dir)?;
     let options = rebuild::Options {
         from,
-        primary: Vec::new(),
         mode: Some(Mode::Full),
         bytes_per_second: None,
         repair: false,

@@ -64,14 +64,6 @@ impl Shared {
         self.with_state(|state| state.core.grant_backup(to))
     }
 
-    pub(in crate::runtime) fn grant_backup_as_mirror(
-        self: &Arc<Self>,
-        to: InstanceId,
-        epoch: Epoch,
-    ) -> Result<BackupGrant, BackupRefused> {
-        self.with_state(|state| state.core.grant_backup_as_mirror(to, epoch))
-    }
-
     pub(in crate::runtime) fn retain_log(
         self: &Arc<Self>,
         reason: RetainReason,

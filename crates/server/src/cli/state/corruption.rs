@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_net::message::Role;
-use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
-use outrigger_replica::compare::protocol::{CompareRequest, CompareResponse};
-use outrigger_replica::repair::UnrepairedRange;
+use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
+use outrigger_replica::transfer::{TransferRequest, TransferResponse, UnrepairedRange};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -58,11 +57,8 @@ pub(super) async fn rows(client: &RpcClient, state: &ClusterState) -> Vec<Row> {
 }
 
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {
-    let line = client.connect(target).await?;
-    let answer =
-        line.request(Service::ReplicaReads, CompareRequest::CorruptRanges.encode())?.wait().await?;
-    match CompareResponse::decode(answer).map_err(|error| RpcError(error.to_string()))? {
-        CompareResponse::CorruptRanges { ranges } => Ok(ranges),
+    match client.connect(target).await?.call(&TransferRequest::CorruptRanges).await? {
+        TransferResponse::CorruptRanges(ranges) => Ok(ranges),
         _ => Err(RpcError("it sent an unexpected answer".to_owned())),
     }
 }

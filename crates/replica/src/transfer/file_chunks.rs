@@ -9,10 +9,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::protocol::{RangeDigest, RangeHash};
+use super::chunk::{Chunk, ChunkSource, RangeDigest, RangeHash};
 use crate::store::files::{FileChunk, FilePosition, StoreFiles, is_safe_name};
 use crate::store::{KeyRange, StoreError};
-use crate::transfer::chunk::{Chunk, ChunkSource};
 
 /// Encodes a position as a key.
 fn encode_key(place: &FilePosition) -> Bytes {
@@ -24,7 +23,7 @@ fn encode_key(place: &FilePosition) -> Bytes {
 }
 
 /// Decodes a key. Returns `None` if it is no position, or one outside the store's folder.
-pub(super) fn decode_key(key: &[u8]) -> Option<FilePosition> {
+pub(crate) fn decode_key(key: &[u8]) -> Option<FilePosition> {
     let (name, at) = key.split_last_chunk::<8>()?;
     let name = std::str::from_utf8(name.strip_suffix(&[0])?).ok()?;
     is_safe_name(name)
@@ -33,16 +32,16 @@ pub(super) fn decode_key(key: &[u8]) -> Option<FilePosition> {
 
 /// Hash of a state that is sent as files, from the list of its chunks.
 #[derive(Default)]
-pub(super) struct FileListHash(Xxh3);
+pub(crate) struct FileListHash(Xxh3);
 
 impl FileListHash {
-    pub(super) fn add(&mut self, listed: &RangeDigest) {
+    pub(crate) fn add(&mut self, listed: &RangeDigest) {
         self.0.update(&listed.range.from);
         self.0.update(&listed.bytes.to_le_bytes());
         self.0.update(&listed.hash.0);
     }
 
-    pub(super) fn digest(&self) -> u128 {
+    pub(crate) fn digest(&self) -> u128 {
         self.0.digest128()
     }
 }
@@ -50,7 +49,7 @@ impl FileListHash {
 /// Divides the files of a store into chunks.
 pub(super) struct FileChunker {
     files: StoreFiles,
-    /// The chunk behind the last one that was returned.
+    /// The chunk after the last one that was returned.
     next: Option<FileChunk>,
     hasher: FileListHash,
     begun: bool,

@@ -1,9 +1,11 @@
 //! Window of chunks that are ready to be sent, prepared before they are requested. Its size is
 //! limited, in bytes and in chunks.
 
-use super::protocol::{MAX_RANGES, PART_BYTES};
+use super::chunk::{Chunk, ChunkSource};
+use super::protocol::PART_BYTES;
 use crate::store::StoreError;
-use crate::transfer::chunk::{Chunk, ChunkSource};
+
+const MAX_RANGES: usize = 64;
 
 #[derive(Default)]
 pub(super) struct ChunkWindow {

@@ -1,0 +1,396 @@
+//! Requests to a replica that is read, and its responses.
+//!
+//! Blocks and chunks are not encoded. A response is the length of its encoded head (`u32`,
+//! little-endian), that head, and then these raw bytes, so that neither side copies them.
+
+use bytes::{Buf, Bytes};
+use outrigger_net::codec::CodecError;
+use outrigger_net::rpc::{self, Call, Encoding, Service};
+use outrigger_net::shard_config::ConfigVersion;
+use outrigger_wal::format::EpochEntry;
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
+use serde::{Deserialize, Serialize};
+
+use super::RangeDigest;
+use crate::core::PauseAt;
+
+/// Maximum size of the raw bytes of a response. A longer range or block is sent in parts.
+pub(crate) const PART_BYTES: usize = 256 << 10;
+/// Largest size that may be requested for ranges, in bytes. A single longer pair is still one
+/// range.
+pub(crate) const MAX_CHUNK_BYTES: u64 = 4 << 20;
+
+/// A request to a replica.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TransferRequest {
+    /// Returns the positions of its log and its store.
+    Summary,
+    /// Returns the corrupt ranges of its log that are not repaired yet.
+    CorruptRanges,
+    /// Returns digests of blocks, as many as fit into a response.
+    BlockDigests {
+        /// Start of the first block.
+        from: Lsn,
+        /// End of the last block.
+        to: Lsn,
+        /// How much of each block is read.
+        depth: ReadDepth,
+    },
+    /// Returns stored bytes of blocks, as many as fit into a response.
+    ReadBlocks {
+        /// The base backup that they belong to, if any.
+        session: Option<u64>,
+        /// The blocks.
+        range: BlockRange,
+    },
+    /// Pauses the store, so that two replicas can take a snapshot at the same LSN.
+    PauseApply {
+        /// Where it pauses.
+        at: PauseAt,
+        /// Maximum duration of the pause, in milliseconds.
+        max_millis: u32,
+    },
+    /// Opens a session for a comparison if the state is at exactly this LSN, and ends the pause of
+    /// the store. Each window of the session has one range.
+    TakeSnapshot(Lsn),
+    /// Opens a session for a base backup: takes a snapshot and retains the log from there on.
+    OpenBackup(OpenParams),
+    /// Returns the next ranges of a snapshot, with their hashes.
+    ListRanges {
+        /// The session.
+        session: u64,
+        /// Number of the window, from 1. Each one replaces the previous one, and the latest may be
+        /// requested again.
+        window: u32,
+    },
+    /// Returns the bytes of a range of the latest window.
+    ReadChunk {
+        /// The session.
+        session: u64,
+        /// Number of the window.
+        window: u32,
+        /// Index of the range in the window.
+        index: u16,
+        /// Offset in the range, in bytes.
+        offset: u64,
+    },
+    /// Releases the snapshot of a base backup. Its log is retained until the replica streams it.
+    ReleaseSnapshot {
+        /// The session.
+        session: u64,
+    },
+}
+
+/// A response of a replica.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TransferResponse {
+    /// The positions of its log and its store.
+    Summary(ReplicaSummary),
+    /// The corrupt ranges of its log.
+    CorruptRanges(Vec<UnrepairedRange>),
+    /// Digests of consecutive blocks.
+    BlockDigests {
+        /// The digests.
+        digests: Vec<BlockDigest>,
+        /// The block after them, if it cannot be read.
+        unreadable: Option<UnreadableBlock>,
+    },
+    /// Stored bytes of consecutive blocks, without anything between them.
+    Blocks {
+        /// The bytes, in any number of buffers.
+        #[serde(skip)]
+        bytes: Vec<Bytes>,
+        /// The block after them, if it cannot be read.
+        unreadable: Option<UnreadableBlock>,
+    },
+    /// The requested part of the log was recycled.
+    Recycled {
+        /// Current start of the log.
+        start: Lsn,
+    },
+    /// The store pauses at this LSN.
+    ApplyPaused(Lsn),
+    /// The state is at this LSN instead of the requested one.
+    OtherState(Lsn),
+    /// The session of a comparison is open, and has this id.
+    SnapshotTaken(u64),
+    /// The session of a base backup is open.
+    BackupOpened(Box<SessionInfo>),
+    /// Consecutive ranges.
+    Ranges {
+        /// Number of the window.
+        window: u32,
+        /// The ranges.
+        ranges: Vec<RangeDigest>,
+        /// Hash of the whole state, in the response with the last range.
+        state_hash: Option<u128>,
+    },
+    /// A part of a range.
+    ChunkPart {
+        /// Number of the window.
+        window: u32,
+        /// Index of the range in the window.
+        index: u16,
+        /// Offset in the range, in bytes.
+        offset: u64,
+        /// The bytes from there on.
+        #[serde(skip)]
+        bytes: Bytes,
+    },
+    /// The snapshot is released.
+    Done,
+    /// The session or the requested window no longer exists, for this reason.
+    SessionGone(String),
+    /// The request is refused, or cannot be answered.
+    Refused {
+        /// Whether the same request may succeed later.
+        retryable: bool,
+        /// Why it is refused.
+        reason: String,
+    },
+}
+
+impl TransferResponse {
+    /// Returns a refusal that repeating the request does not change.
+    pub fn refused(reason: impl ToString) -> Self {
+        Self::Refused { retryable: false, reason: reason.to_string() }
+    }
+
+    /// Returns a refusal for the moment.
+    pub fn retry_later(reason: impl ToString) -> Self {
+        Self::Refused { retryable: true, reason: reason.to_string() }
+    }
+
+    /// Returns the requested block that cannot be read, if there is one.
+    #[must_use]
+    pub const fn unreadable(&self) -> Option<&UnreadableBlock> {
+        match self {
+            Self::BlockDigests { unreadable, .. } | Self::Blocks { unreadable, .. } => {
+                unreadable.as_ref()
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn raw_bytes(&self) -> &[Bytes] {
+        match self {
+            Self::Blocks { bytes, .. } => bytes,
+            Self::ChunkPart { bytes, .. } => std::slice::from_ref(bytes),
+            _ => &[],
+        }
+    }
+
+    /// Returns the buffers that together are the encoded response.
+    #[must_use]
+    pub fn encode_parts(&self) -> Vec<Bytes> {
+        // Only addresses and configurations can fail to be encoded.
+        let head = rpc::encode(self).unwrap_or_default();
+        let len = u32::try_from(head.len()).unwrap_or(u32::MAX).to_le_bytes();
+        [&[[&len[..], &head].concat().into()], self.raw_bytes()].concat()
+    }
+}
+
+outrigger_net::derive_encoding!(TransferRequest);
+
+impl Call for TransferRequest {
+    type Response = TransferResponse;
+
+    const SERVICES: &'static [Service] = &[Service::ReplicaReads];
+
+    fn service(&self) -> Service {
+        Service::ReplicaReads
+    }
+}
+
+impl Encoding for TransferResponse {
+    fn encode(&self) -> Result<Bytes, CodecError> {
+        Ok(self.encode_parts().concat().into())
+    }
+
+    fn decode(body: &Bytes) -> Result<Self, CodecError> {
+        let mut body = body.clone();
+        let len = body.try_get_u32_le().ok().and_then(|len| usize::try_from(len).ok());
+        let len = len.filter(|len| *len <= body.len());
+        let head = body.split_to(len.ok_or(CodecError::Short)?);
+        let mut response = rpc::decode(&head)?;
+        match &mut response {
+            Self::Blocks { bytes, .. } if !body.is_empty() => bytes.push(body),
+            Self::ChunkPart { bytes, .. } => *bytes = body,
+            _ => {}
+        }
+        Ok(response)
+    }
+}
+
+/// The stored bytes of consecutive blocks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BlockRange {
+    /// Start of the first block.
+    pub from: Lsn,
+    /// Number of stored bytes of that block to leave out, because the requester has them.
+    pub skip: u32,
+    /// End of the last block.
+    pub to: Lsn,
+}
+
+/// How the state of a base backup is sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StateForm {
+    /// As ranges of pairs.
+    Pairs,
+    /// As the files of the store. A range is then a chunk of a file.
+    Files,
+}
+
+/// The replica that requests a base backup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct OpenParams {
+    /// The instance that is rebuilt.
+    pub target: InstanceId,
+    /// Its cluster.
+    pub cluster: ClusterId,
+    /// Its shard.
+    pub shard: ShardId,
+    /// Its log.
+    pub log: LogId,
+    /// Approximate size of a range of pairs, in bytes.
+    pub chunk_bytes: u32,
+    /// How the state is sent.
+    pub form: StateForm,
+}
+
+/// An open session: a snapshot, and the log that belongs to it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SessionInfo {
+    /// Id of the session, for further requests.
+    pub session: u64,
+    /// LSN of the state.
+    pub state_lsn: Lsn,
+    /// Start of the log that is sent: the start of the segment with the last byte before the LSN of
+    /// the state.
+    pub log_start: Lsn,
+    /// End of the log that is sent: a committed block boundary at or after the LSN of the state.
+    pub log_end: Lsn,
+    /// Size of a segment of the log, in bytes.
+    pub segment_bytes: u64,
+    /// Epoch in which the source serves.
+    pub epoch: Epoch,
+    /// Version of the configuration, in which the requesting replica is not in sync.
+    pub version: ConfigVersion,
+    /// Epoch of the coordinator that recorded this configuration.
+    pub coordinator_epoch: u64,
+    /// The epochs of the log.
+    pub epochs: Vec<EpochEntry>,
+    /// Approximate size of the state, in bytes; 0 if it is not known.
+    pub approximate_bytes: u64,
+}
+
+/// How much of a block is read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ReadDepth {
+    /// The header, which has the running hash.
+    Headers,
+    /// The whole block, whose checksum is then verified.
+    FullBlocks,
+}
+
+/// Positions of the log and the store of a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ReplicaSummary {
+    /// Id of the log.
+    pub log: LogId,
+    /// Size of a segment of the log, in bytes.
+    pub segment_bytes: u64,
+    /// Start of the log.
+    pub start: Lsn,
+    /// The durable LSN.
+    pub durable: Lsn,
+    /// The commit LSN, as far as the replica knows it and has the log.
+    pub commit: Lsn,
+    /// The applied LSN of the store.
+    pub applied: Lsn,
+}
+
+/// A block as one replica has it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BlockDigest {
+    /// Start of the block.
+    pub from: Lsn,
+    /// End of the block.
+    pub to: Lsn,
+    /// Number of the epoch in which it was sealed.
+    pub epoch: u64,
+    /// Running hash of the log up to the end of the block.
+    pub hash: RunningHash,
+    /// Number of stored bytes.
+    pub stored_bytes: u32,
+    /// XXH3-64 of the stored bytes if the whole block was read, otherwise 0.
+    pub stored_hash: u64,
+}
+
+/// A position where a block should start, but cannot be read.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UnreadableBlock {
+    /// The position.
+    pub at: Lsn,
+    /// Why the block cannot be read.
+    pub cause: String,
+}
+
+/// A range of the log that this replica cannot read, and has not repaired yet.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UnrepairedRange {
+    /// Start of the first corrupt block.
+    pub from: Lsn,
+    /// Start of the next intact block.
+    pub to: Lsn,
+    /// The cause of the corruption, and why the range is not repaired.
+    pub cause: String,
+    /// Whether the range is lost on every replica. The shard then refuses writes.
+    pub is_lost_everywhere: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::KeyRange;
+    use crate::transfer::RangeHash;
+
+    #[test]
+    fn responses_round_trip_and_corrupt_ones_never_panic() {
+        let range = KeyRange { from: vec![7; 5000].into(), to: Some("b".into()) };
+        let ranges = vec![RangeDigest { range, bytes: 1, hash: RangeHash([2; 32]) }];
+        let unreadable = Some(UnreadableBlock { at: Lsn(8192), cause: "checksum".to_owned() });
+        for response in [
+            TransferResponse::BackupOpened(Box::default()),
+            TransferResponse::Ranges { window: 1, ranges, state_hash: Some(u128::MAX) },
+            TransferResponse::ChunkPart { window: 1, index: 2, offset: 3, bytes: "x".into() },
+            TransferResponse::Blocks { bytes: vec!["yz".into()], unreadable },
+            TransferResponse::Blocks { bytes: Vec::new(), unreadable: None },
+        ] {
+            let buffers = response.encode_parts();
+            let body = Bytes::from(buffers.concat());
+            assert_eq!(TransferResponse::decode(&body), Ok(response));
+            for at in 0..buffers[0].len() {
+                assert!(TransferResponse::decode(&body.slice(..at)).is_err());
+                for flip in [0x01, 0x80, 0xFF] {
+                    let mut flipped = body.to_vec();
+                    flipped[at] ^= flip;
+                    drop(TransferResponse::decode(&flipped.into()));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn raw_bytes_are_not_copied() {
+        let bytes = Bytes::from(vec![1; 100]);
+        let part = TransferResponse::ChunkPart { window: 1, index: 0, offset: 0, bytes };
+        assert_eq!(part.encode_parts()[1].as_ptr(), part.raw_bytes()[0].as_ptr());
+        let body = Bytes::from(part.encode_parts().concat());
+        let decoded = TransferResponse::decode(&body).unwrap();
+        assert_eq!(decoded.raw_bytes()[0].as_ptr_range().end, body.as_ptr_range().end);
+    }
+}

@@ -1,0 +1,123 @@
+//! What the service needs of the replica that it reads.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use outrigger_wal::disk::plain::InlineDisk;
+use outrigger_wal::disk::{DiskError, DiskExt, FileId};
+use outrigger_wal::{InstanceId, Lsn};
+
+use super::{ReplicaSummary, UnrepairedRange};
+use crate::core::{BackupGrant, BackupRefused, PauseAt, RetainReason};
+use crate::runtime::Replica;
+use crate::store::StateStore;
+
+/// The log of a replica, which is all that a repair reads.
+pub trait LogSource {
+    /// Returns the positions of the log and the store.
+    fn summary(&self) -> ReplicaSummary;
+
+    /// Reads bytes of a segment.
+    ///
+    /// # Errors
+    /// Returns the error of the disk.
+    fn read_segment(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError>;
+}
+
+/// A replica that a [`TransferServer`](super::TransferServer) reads.
+pub trait TransferSource: LogSource {
+    /// Returns the store that the log drives.
+    fn store(&mut self) -> &dyn StateStore;
+
+    /// Returns the corrupt ranges of the log that are not repaired yet.
+    fn corrupt_ranges(&self) -> Vec<UnrepairedRange>;
+
+    /// Pauses the store until [`Self::resume_apply`], or for at most `millis` milliseconds. Returns
+    /// the LSN at which it pauses.
+    fn pause_apply(&mut self, at: PauseAt, millis: u64) -> Lsn;
+
+    /// Ends the pause of the store.
+    fn resume_apply(&mut self);
+
+    /// Grants a base backup to this instance, and describes the committed log.
+    ///
+    /// # Errors
+    /// Returns why there is no grant.
+    fn grant(&mut self, to: InstanceId) -> Result<BackupGrant, BackupRefused>;
+
+    /// Retains the log from `from` on for a replica, until it is in sync. `None` ends that. Returns
+    /// the start of the log.
+    fn retain_log(&mut self, replica: InstanceId, from: Option<Lsn>) -> Lsn;
+
+    /// Counts bytes of state or log that were sent to a replica.
+    fn count_sent(&mut self, replica: InstanceId, bytes: u64);
+}
+
+/// A running replica as a source. Its methods block on disks.
+pub struct ReplicaSource {
+    replica: Replica,
+    store: Arc<dyn StateStore>,
+    disk: InlineDisk,
+}
+
+impl std::fmt::Debug for ReplicaSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReplicaSource").field("replica", &self.replica).finish_non_exhaustive()
+    }
+}
+
+impl ReplicaSource {
+    /// Creates a source from a replica and its store.
+    #[must_use]
+    pub fn new(replica: Replica, store: Arc<dyn StateStore>) -> Self {
+        Self { disk: replica.log_files(), replica, store }
+    }
+}
+
+impl LogSource for ReplicaSource {
+    fn summary(&self) -> ReplicaSummary {
+        let (status, identity) = (self.replica.status(), self.replica.identity());
+        ReplicaSummary {
+            log: identity.log,
+            segment_bytes: identity.segment_bytes,
+            start: self.replica.log_start(),
+            durable: status.durable,
+            commit: status.commit,
+            applied: status.applied,
+        }
+    }
+
+    fn read_segment(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
+        self.disk.blocking().read(file, at, len)
+    }
+}
+
+impl TransferSource for ReplicaSource {
+    fn store(&mut self) -> &dyn StateStore {
+        &*self.store
+    }
+
+    fn corrupt_ranges(&self) -> Vec<UnrepairedRange> {
+        self.replica.corrupt_ranges()
+    }
+
+    fn pause_apply(&mut self, at: PauseAt, millis: u64) -> Lsn {
+        self.replica.pause_apply(at, millis)
+    }
+
+    fn resume_apply(&mut self) {
+        self.replica.resume_apply();
+    }
+
+    fn grant(&mut self, to: InstanceId) -> Result<BackupGrant, BackupRefused> {
+        self.replica.grant_backup(to)
+    }
+
+    fn retain_log(&mut self, replica: InstanceId, from: Option<Lsn>) -> Lsn {
+        self.replica.retain_log(RetainReason::Rebuild(replica), from)
+    }
+
+    fn count_sent(&mut self, replica: InstanceId, bytes: u64) {
+        self.replica.count_sent(replica, bytes);
+    }
+}
