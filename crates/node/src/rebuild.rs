@@ -29,8 +29,9 @@ use crate::repair_worker::{OfflineRepair, repair_offline};
 
 /// Time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// Requests that are sent before the current one is answered.
-const PREFETCHED_REQUESTS: usize = 3;
+/// Requests that are sent before the current one is answered. Their answers, of 256 KiB each, must
+/// stay below the 4 MiB at which a source disconnects a client that does not read.
+const PREFETCHED_REQUESTS: usize = 7;
 /// Time limit of one answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -19,10 +19,10 @@ pub trait StoreFileSink: Send {
     /// shorter. These bytes then belong to the store, as if they had been written.
     fn hash_existing(&mut self, position: &FilePosition, bytes: u64) -> Option<RangeHash>;
 
-    /// Writes bytes at this position, and creates the file if it is missing.
+    /// Starts to write bytes at this position, and creates the file if it is missing.
     ///
     /// # Errors
-    /// Returns the error of the disk.
+    /// Returns the error of the disk, possibly that of an earlier write.
     fn write(&mut self, position: &FilePosition, bytes: &Bytes) -> Result<(), StoreError>;
 
     /// Removes everything that was neither written nor hashed, and makes the rest durable.
@@ -41,13 +41,15 @@ pub trait StoreFileSink: Send {
 /// The files of one session.
 pub(super) struct FileReceiver {
     sink: Box<dyn StoreFileSink>,
+    /// Whether the sink may have data of an earlier attempt.
+    is_resumed: bool,
     /// Hash of everything that was listed.
     hasher: FileListHash,
 }
 
 impl FileReceiver {
-    pub(super) fn new(folder: Box<dyn StoreFileSink>) -> Self {
-        Self { sink: folder, hasher: FileListHash::default() }
+    pub(super) fn new(sink: Box<dyn StoreFileSink>, is_resumed: bool) -> Self {
+        Self { sink, is_resumed, hasher: FileListHash::default() }
     }
 
     /// Adds the next range to the hash of the whole state. Returns whether the folder already has
@@ -55,6 +57,7 @@ impl FileReceiver {
     pub(super) fn has(&mut self, digest: &RangeDigest) -> bool {
         self.hasher.add(digest);
         let here = decode_key(&digest.range.from)
+            .filter(|_| self.is_resumed)
             .and_then(|at| self.sink.hash_existing(&at, digest.bytes));
         here == Some(digest.hash)
     }
@@ -65,8 +68,8 @@ impl FileReceiver {
         digest: &RangeDigest,
         bytes: &Bytes,
     ) -> Result<bool, StoreError> {
-        let Some(at) =
-            decode_key(&digest.range.from).filter(|_| RangeHash::of(bytes) == digest.hash)
+        let Some(at) = decode_key(&digest.range.from)
+            .filter(|_| RangeHash::of_file(bytes, self.is_resumed) == digest.hash)
         else {
             return Ok(false);
         };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId};
 use outrigger_wal::format::Block;
 use outrigger_wal::recover::{RecoverOptions, recover};
-use outrigger_wal::{Lsn, RunningHash};
+use outrigger_wal::{Lsn, PAGE_BYTES, RunningHash};
 
 use super::RebuildError;
 use crate::control::Identity;
@@ -127,7 +127,10 @@ impl LogReceiver {
         let mut disk = disk.blocking();
         let made = FileId::Prepared(0);
         disk.run(DiskOp::Create(made))?;
-        disk.run(DiskOp::Zero { file: made, at: 0, len: self.segment_bytes })?;
+        // The part that blocks will fill reads as zeros without being written.
+        let filled = self.blocks.to.0.saturating_sub(number.saturating_mul(self.segment_bytes));
+        let at = filled.min(self.segment_bytes.saturating_sub(PAGE_BYTES));
+        disk.run(DiskOp::Zero { file: made, at, len: self.segment_bytes.saturating_sub(at) })?;
         disk.publish(made, FileId::Segment(number))?;
         self.segment = Some(number);
         Ok(())

@@ -10,6 +10,8 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use outrigger_wal::disk::DiskError;
@@ -24,6 +26,7 @@ use crate::transfer::RangeHash;
 
 /// Number of bytes after which the device is asked to start writing.
 const WRITEBACK_BYTES: u64 = 1 << 20;
+const MAX_QUEUED_CHUNKS: usize = 16;
 
 /// The folder, and the files that belong in it.
 pub(super) struct StoreDir {
@@ -33,13 +36,46 @@ pub(super) struct StoreDir {
     lengths: BTreeMap<String, u64>,
     /// The file that was used last. Chunks arrive in order, so it is mostly the next one, too.
     open_file: Option<OpenFile>,
+    writer: Option<Writer>,
 }
 
 struct OpenFile {
     name: String,
-    file: File,
-    /// End of the range that the device was asked to write.
-    writeback_end: u64,
+    file: Arc<File>,
+}
+
+/// A thread that writes chunks, because copying them into the page cache takes longer than
+/// receiving them.
+struct Writer {
+    queue: SyncSender<(Arc<File>, u64, Bytes)>,
+    thread: JoinHandle<io::Result<()>>,
+}
+
+impl Writer {
+    fn start() -> io::Result<Self> {
+        let (queue, chunks) = sync_channel::<(Arc<File>, u64, Bytes)>(MAX_QUEUED_CHUNKS);
+        let write = move || {
+            chunks.into_iter().try_for_each(|(file, at, bytes)| {
+                file.write_all_at(&bytes, at)?;
+                let end = at.saturating_add(bytes.len() as u64);
+                let [from, to] = [at, end].map(|at| at - at % WRITEBACK_BYTES);
+                if let Some(len) = NonZeroU64::new(to - from) {
+                    // This hint starts the write-back without waiting for it, so that less is left
+                    // for the final sync.
+                    fadvise(&*file, from, Some(len), Advice::DontNeed).ok();
+                }
+                Ok(())
+            })
+        };
+        let thread = std::thread::Builder::new().name("outrigger-write".to_owned()).spawn(write)?;
+        Ok(Self { queue, thread })
+    }
+
+    /// Waits until all chunks are written, or one has failed.
+    fn finish(self) -> io::Result<()> {
+        drop(self.queue);
+        self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the writing thread panicked")))
+    }
 }
 
 impl OpenFile {
@@ -63,7 +99,7 @@ impl StoreDir {
     /// Opens the folder at `path`, and creates it if it is missing.
     pub(super) fn new(path: PathBuf, open_store: OpenStore) -> Result<Self, StoreError> {
         make_dir(&path).map_err(store_error(&path))?;
-        Ok(Self { path, open_store, lengths: BTreeMap::new(), open_file: None })
+        Ok(Self { path, open_store, lengths: BTreeMap::new(), open_file: None, writer: None })
     }
 
     /// Opens the file of this name. It is created if `written` is true and it is missing.
@@ -78,7 +114,7 @@ impl StoreDir {
                 }
                 let mut options = OpenOptions::new();
                 options.read(true).write(true).create(written).mode(0o600);
-                OpenFile { name: name.to_owned(), file: options.open(path)?, writeback_end: 0 }
+                OpenFile { name: name.to_owned(), file: Arc::new(options.open(path)?) }
             }
         };
         Ok(self.open_file.insert(open))
@@ -108,18 +144,13 @@ impl StoreDir {
     }
 
     fn write_at(&mut self, position: &FilePosition, bytes: &Bytes) -> io::Result<()> {
-        let len = bytes.len() as u64;
-        let end = position.offset.saturating_add(len);
-        let open = self.cached_file(&position.name, true)?;
-        open.file.write_all_at(bytes, position.offset)?;
-        if end.saturating_sub(open.writeback_end) >= WRITEBACK_BYTES {
-            // This hint starts the write-back without waiting for it, so that less is left for the
-            // final sync.
-            let begun = NonZeroU64::new(end.saturating_sub(open.writeback_end));
-            fadvise(&open.file, open.writeback_end, begun, Advice::DontNeed).ok();
-            open.writeback_end = end;
+        let file = Arc::clone(&self.cached_file(&position.name, true)?.file);
+        self.track_length(position, bytes.len() as u64);
+        let writer = self.writer.take().map_or_else(Writer::start, Ok)?;
+        if writer.queue.send((file, position.offset, bytes.clone())).is_err() {
+            return writer.finish();
         }
-        self.track_length(position, len);
+        self.writer = Some(writer);
         Ok(())
     }
 
@@ -128,7 +159,8 @@ impl StoreDir {
     }
 
     /// Makes the received files durable, and removes everything else.
-    fn sync_files(&self) -> io::Result<()> {
+    fn sync_files(&mut self) -> io::Result<()> {
+        self.writer.take().map_or(Ok(()), Writer::finish)?;
         for (name, len) in &self.lengths {
             let file = OpenOptions::new().write(true).open(self.path.join(name))?;
             // An earlier attempt may have left a longer file.
@@ -153,6 +185,14 @@ impl StoreDir {
             }
         }
         File::open(folder)?.sync_all()
+    }
+}
+
+impl Drop for StoreDir {
+    fn drop(&mut self) {
+        // Nothing may be written once another attempt uses the files. That attempt verifies them,
+        // so an error does not matter here.
+        drop(self.writer.take().map(Writer::finish));
     }
 }
 

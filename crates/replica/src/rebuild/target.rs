@@ -51,6 +51,8 @@ pub struct Target {
     /// Whether to ask the source for the files of its store, because there is no local state to
     /// compare.
     pub(super) wants_files: bool,
+    /// Whether an earlier attempt may have left some of these files.
+    has_staged_files: bool,
     /// Receiver for these files.
     pub(super) file_receiver: Option<FileReceiver>,
     pub(super) session: Option<Session>,
@@ -133,6 +135,7 @@ impl Target {
             pending_chunk: None,
             restore: None,
             wants_files: false,
+            has_staged_files: begun.is_some_and(|record| record.step > Step::Planned),
             file_receiver: None,
             session: None,
             received_bytes: 0,
@@ -225,7 +228,8 @@ impl Target {
         let session = self.session.as_ref().map_or(0, |session| session.info.session);
         let Identity { cluster, shard, log, instance, .. } = self.plan.identity;
         let chunk_bytes = self.plan.chunk_bytes;
-        let form = if self.wants_files { StateForm::Files } else { StateForm::Pairs };
+        let files = StateForm::Files { is_resumed: self.has_staged_files };
+        let form = if self.wants_files { files } else { StateForm::Pairs };
         let request = match &self.phase {
             Phase::Open => TransferRequest::OpenBackup(OpenParams {
                 target: instance,
@@ -445,7 +449,8 @@ impl Target {
         // ORDER: those of an earlier session close their files first.
         (self.restore, self.file_receiver) = (None, None);
         if self.wants_files {
-            self.file_receiver = staging.file_sink()?.map(FileReceiver::new);
+            self.file_receiver =
+                staging.file_sink()?.map(|sink| FileReceiver::new(sink, self.has_staged_files));
             self.wants_files = self.file_receiver.is_some();
         }
         if self.wants_files != by_files {
@@ -453,6 +458,7 @@ impl Target {
             // session.
             return Ok(());
         }
+        self.has_staged_files |= by_files;
         if !by_files && self.old_store.is_none() && self.overlay.bytes == 0 {
             self.restore = staging.start_restore(info.state_lsn)?.map(StreamingRestore::new);
         }

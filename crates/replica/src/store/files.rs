@@ -6,12 +6,12 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::Read as _;
 use std::num::NonZeroU64;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use outrigger_wal::Lsn;
+use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -175,8 +175,14 @@ impl OpenFile {
             self.readahead_end = self.readahead_end.saturating_add(READAHEAD_BYTES);
         }
         let mut bytes = Vec::with_capacity(piece_bytes);
-        let mut some = (&self.file).take(piece_bytes as u64);
-        some.read_to_end(&mut bytes).map_err(|cause| read_error(&self.path, &cause))?;
+        // `read_to_end` would begin with small reads, and need six calls for a chunk.
+        while bytes.len() < piece_bytes {
+            match rustix::io::read(&self.file, spare_capacity(&mut bytes)) {
+                Ok(0) => break,
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(cause) => return Err(read_error(&self.path, &cause.into())),
+            }
+        }
         self.at = self.at.saturating_add(bytes.len() as u64);
         self.hasher.update(&bytes);
         if bytes.len() < piece_bytes

@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use ring::digest::{Digest, SHA256, digest};
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use crate::store::{KeyRange, Pair, Snapshot, StoreError};
 
@@ -17,11 +17,11 @@ pub struct RangeDigest {
     pub range: KeyRange,
     /// Length of the encoded pairs, in bytes.
     pub bytes: u64,
-    /// SHA-256 of the encoded pairs.
+    /// Hash of the encoded pairs.
     pub hash: RangeHash,
 }
 
-/// The SHA-256 of a range.
+/// The hash of a range: SHA-256, except for files that are sent to an empty directory.
 ///
 /// A replica keeps its own copy of a range if the hashes are equal. Clients choose the contents, so
 /// with a hash that is not cryptographic they could make a stale range pass for the current one.
@@ -29,10 +29,20 @@ pub struct RangeDigest {
 pub struct RangeHash(pub [u8; 32]);
 
 impl RangeHash {
-    /// Hashes the encoded pairs of a range, or a chunk of a file.
+    /// Hashes the encoded pairs of a range.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         Self::from_digest(&digest(&SHA256, bytes))
+    }
+
+    /// Hashes a chunk of a file. Where the hash decides nothing, it only has to detect accidents.
+    pub(crate) fn of_file(bytes: &[u8], is_resumed: bool) -> Self {
+        if is_resumed {
+            return Self::of(bytes);
+        }
+        let mut hash = [0; 32];
+        hash[..16].copy_from_slice(&xxh3_128(bytes).to_le_bytes());
+        Self(hash)
     }
 
     pub(crate) fn from_digest(digest: &Digest) -> Self {

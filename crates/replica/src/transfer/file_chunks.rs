@@ -49,6 +49,7 @@ impl FileListHash {
 /// Divides the files of a store into chunks.
 pub(super) struct FileChunker {
     files: StoreFiles,
+    is_resumed: bool,
     /// The chunk after the last one that was returned.
     next: Option<FileChunk>,
     hasher: FileListHash,
@@ -57,8 +58,15 @@ pub(super) struct FileChunker {
 }
 
 impl FileChunker {
-    pub(super) fn new(files: StoreFiles) -> Self {
-        Self { files, next: None, hasher: FileListHash::default(), begun: false, ended: false }
+    pub(super) fn new(files: StoreFiles, is_resumed: bool) -> Self {
+        Self {
+            files,
+            is_resumed,
+            next: None,
+            hasher: FileListHash::default(),
+            begun: false,
+            ended: false,
+        }
     }
 }
 
@@ -80,7 +88,8 @@ impl ChunkSource for FileChunker {
         self.ended = self.next.is_none();
         let to = self.next.as_ref().map(|next| encode_key(&next.position));
         let range = KeyRange { from: encode_key(&piece.position), to };
-        let (bytes, hash) = (piece.bytes.len() as u64, RangeHash::of(&piece.bytes));
+        let (bytes, hash) =
+            (piece.bytes.len() as u64, RangeHash::of_file(&piece.bytes, self.is_resumed));
         let listed = RangeDigest { range, bytes, hash };
         self.hasher.add(&listed);
         Ok(Some(Chunk { digest: listed, encoded: piece.bytes }))

@@ -241,7 +241,11 @@ pub enum StateForm {
     /// As ranges of pairs.
     Pairs,
     /// As the files of the store. A range is then a chunk of a file.
-    Files,
+    Files {
+        /// Whether the requester keeps chunks of an earlier attempt that have the same hash. Only
+        /// that needs SHA-256, which otherwise costs both sides more than the transfer itself.
+        is_resumed: bool,
+    },
 }
 
 /// The replica that requests a base backup.

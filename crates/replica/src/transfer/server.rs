@@ -363,12 +363,12 @@ fn open_state(
     source: &mut dyn TransferSource,
     form: StateForm,
 ) -> Result<(Lsn, Box<dyn ChunkSource>), StoreError> {
-    if form == StateForm::Pairs {
+    let StateForm::Files { is_resumed } = form else {
         let snapshot = source.store().snapshot(&KeyRange::all())?;
         return Ok((snapshot.at(), Box::new(SnapshotChunker::new(snapshot))));
-    }
+    };
     let files = source.store().files()?.ok_or(StoreError::Unsupported { what: "offer files" })?;
-    Ok((files.at(), Box::new(FileChunker::new(files))))
+    Ok((files.at(), Box::new(FileChunker::new(files, is_resumed))))
 }
 
 fn grant(source: &mut dyn TransferSource, to: InstanceId) -> Answer<BackupGrant> {
