@@ -54,7 +54,7 @@ pub async fn compare(
                     b.map_err(|broken| comparison_error(other, broken))?,
                 ];
                 let taken = comparison.handle_responses(answers);
-                taken.map_err(|error| Error::refused(error))?;
+                taken.map_err(Error::refused)?;
                 if !waits {
                     last_progress = Instant::now();
                 }

@@ -170,10 +170,7 @@ pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error
             "remove the directory, and start the node again",
         )
     })?;
-    // Nothing records whether the old data was to be kept, and it may be a last copy.
-    let mut plan = Plan::new(identity);
-    plan.keep_old = true;
-    let mut target = Target::open(&mut staging, plan).map_err(failed)?;
+    let mut target = Target::open(&mut staging, Plan::new(identity)).map_err(failed)?;
     if target.progress().step < Step::Placing {
         drop(target);
         return staging.discard().map_err(|cause| Error::file("cannot be cleaned up", dir, cause));

@@ -68,6 +68,8 @@ impl Step {
 pub(super) struct RebuildState {
     pub(super) step: Step,
     pub(super) mode: Mode,
+    /// Whether any attempt was told to keep the old files.
+    pub(super) keep_old: bool,
     /// Identity of the replica. The segment size is 0 until a source has reported it.
     pub(super) identity: Identity,
     /// LSN of the state, once it is known.
@@ -87,6 +89,7 @@ impl RebuildState {
                 Mode::Full => 2,
             },
         ]);
+        body.flag(self.keep_old);
         self.identity.put(&mut body);
         for number in [self.state_lsn.0, self.done_bytes, self.total_bytes] {
             body.u64(number);
@@ -110,6 +113,7 @@ impl RebuildState {
                 2 => Mode::Full,
                 _ => return Err(CodecError::Malformed { what: "an unknown mode" }),
             },
+            keep_old: take.flag()?,
             identity: Identity::take(take)?,
             state_lsn: take.lsn()?,
             done_bytes: take.u64()?,
@@ -144,6 +148,7 @@ mod tests {
                 let state = RebuildState {
                     step,
                     mode,
+                    keep_old: mode == Mode::Full,
                     identity: Identity { instance: InstanceId(7), ..Identity::default() },
                     state_lsn: Lsn(1),
                     done_bytes: 2,

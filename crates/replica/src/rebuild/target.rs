@@ -121,6 +121,7 @@ impl Target {
             state: begun.unwrap_or(RebuildState {
                 step: Step::Planned,
                 mode: plan.mode.unwrap_or(Mode::Differential),
+                keep_old: false,
                 identity,
                 state_lsn: Lsn::ZERO,
                 done_bytes: 0,
@@ -146,6 +147,7 @@ impl Target {
             waiting_for: None,
         };
         check_identity(&target.state.identity, &identity)?;
+        target.state.keep_old |= target.plan.keep_old;
         if matches!(target.phase, Phase::Open) {
             target.old_control = read_old_control(staging)?;
             if let Some(old) = &target.old_control {
@@ -269,7 +271,7 @@ impl Target {
                 return Ok(NextAction::Continue);
             }
             Phase::CleanUp => {
-                staging.clean_up(self.plan.keep_old)?;
+                staging.clean_up(self.state.keep_old)?;
                 // ORDER: this is the last change, because the replica can start from here on.
                 staging.instance_dir().blocking().remove(outrigger_wal::disk::FileId::Rebuild)?;
                 self.state.step = Step::Ready;

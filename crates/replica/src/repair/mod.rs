@@ -12,4 +12,4 @@ mod job;
 mod ranges;
 
 pub use job::{RepairError, RepairJob};
-pub use ranges::{find_corrupt_ranges, split_by_segment};
+pub use ranges::find_corrupt_ranges;

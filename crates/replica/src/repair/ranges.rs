@@ -32,8 +32,7 @@ pub fn find_corrupt_ranges(
 }
 
 /// Splits a range at the starts of segments. Returns the last part first.
-#[must_use]
-pub fn split_by_segment(range: Range<Lsn>, segment_bytes: u64) -> Vec<Range<Lsn>> {
+fn split_by_segment(range: Range<Lsn>, segment_bytes: u64) -> Vec<Range<Lsn>> {
     let mut parts = Vec::new();
     let mut end = range.end;
     while range.start < end {
