@@ -565,7 +565,7 @@ mod tests {
     use outrigger_replica::store::StateStore;
     use outrigger_replica::store::StoreError;
     use outrigger_wal::format::MIN_SEGMENT_BYTES;
-    use outrigger_wal::{ClusterId, InstanceId, ShardId};
+    use outrigger_wal::{ClusterId, ShardId};
     use parking_lot::Mutex;
     use tempfile::TempDir;
 
@@ -637,9 +637,9 @@ mod tests {
         fn connect(&self) -> RpcConnection {
             let target = RpcTarget {
                 addresses: vec![self.replica.local_addr().to_string()],
-                cluster: ClusterId::default(),
+                cluster: ClusterId(7),
                 shard: ShardId(0),
-                instance: InstanceId::default(),
+                instance: self.replica.instance(),
                 role: outrigger_net::message::Role::Client,
             };
             self.runtime.block_on(RpcConnection::connect(&target, None)).unwrap()

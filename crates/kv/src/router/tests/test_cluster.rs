@@ -198,7 +198,7 @@ impl TestCluster {
     /// Sends a migration request to the first replica of a shard.
     pub(super) fn request_migration(&self, shard: i32, ask: &MigrationRequest) -> MigrationReply {
         let connection = self.connect_to_shard(shard);
-        let response = connection.request(ServiceNumber::Rows, ask.encode().unwrap()).unwrap();
+        let response = connection.request(ServiceNumber::MoveRows, ask.encode().unwrap()).unwrap();
         MigrationReply::decode(&self.runtime.block_on(response.wait()).unwrap()).unwrap()
     }
 
@@ -214,21 +214,21 @@ impl TestCluster {
     }
 
     pub(super) fn connect_to_router(&self, address: &str) -> RpcConnection {
-        self.connect(address, -1)
+        self.connect(address, -1, Role::Client)
     }
 
     pub(super) fn connect_to_shard(&self, shard: i32) -> RpcConnection {
         let replica = &self.shards[usize::try_from(shard).unwrap()].replicas[0];
-        self.connect(&replica.replica.local_addr().to_string(), shard)
+        self.connect(&replica.replica.local_addr().to_string(), shard, Role::Operator)
     }
 
-    fn connect(&self, address: &str, shard: i32) -> RpcConnection {
+    fn connect(&self, address: &str, shard: i32, role: Role) -> RpcConnection {
         let target = RpcTarget {
             addresses: vec![address.to_owned()],
             cluster: ClusterId::default(),
             shard: ShardId(shard),
             instance: InstanceId::default(),
-            role: Role::Client,
+            role,
         };
         self.runtime.block_on(outrigger_net::rpc::RpcClient::new(None).connect(&target)).unwrap()
     }
