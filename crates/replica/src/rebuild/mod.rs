@@ -1,10 +1,10 @@
 //! Rebuild of a replica from another one, for when its log cannot be continued.
 //!
-//! The [source](crate::transfer) offers a snapshot of its state, as ranges with hashes, and the log around it.
-//! The [`Target`] compares the ranges with its old store and fetches those that differ. It then
-//! builds a new store, fetches the log, verifies both, and replaces the old files. After that the
-//! replica starts as a mirror that is not in sync, and streams the rest. A full rebuild fetches
-//! everything.
+//! The [source](crate::transfer) offers a snapshot of its state, as ranges with hashes, and the log
+//! around it. The [`Target`] compares the ranges with its old store and fetches those that differ.
+//! It then builds a new store, fetches the log, verifies both, and replaces the old files. After
+//! that the replica starts as a mirror that is not in sync, and streams the rest. A full rebuild
+//! fetches everything.
 //!
 //! Guarantees (see docs/recovery.md):
 //! - A replica whose rebuild is not complete never starts.

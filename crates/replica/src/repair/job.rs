@@ -104,8 +104,8 @@ impl RepairJob {
         self.received_bytes
     }
 
-    /// Returns what to request from the other replica next. `None` means that the whole range has arrived
-    /// and is proved.
+    /// Returns what to request from the other replica next. `None` means that the whole range has
+    /// arrived and is proved.
     #[must_use]
     pub fn missing(&self) -> Option<BlockRange> {
         self.blocks.missing()

@@ -1,8 +1,8 @@
 //! The side that answers. It uses no clock, no thread and no socket.
 //!
 //! A session is one snapshot of the state, so all its responses belong to the same LSN. For a base
-//! backup, the log is retained from before the snapshot was taken until the session ends. The number
-//! of sessions and the memory of each are limited, and idle sessions expire.
+//! backup, the log is retained from before the snapshot was taken until the session ends. The
+//! number of sessions and the memory of each are limited, and idle sessions expire.
 
 use std::collections::BTreeMap;
 
@@ -308,7 +308,8 @@ impl Session {
     /// Adds a chunk to the next window. Returns `false` if that is complete.
     fn prefetch(&mut self) -> bool {
         let Some(ranges) = &mut self.ranges else { return false };
-        // Two replicas that are compared must list the same ranges, however far each has prefetched.
+        // Two replicas that are compared must list the same ranges, however far each has
+        // prefetched.
         let limit = if self.target.is_some() { WINDOW_BYTES } else { 1 };
         self.prefetched.grow(&mut **ranges, self.chunk_bytes, limit).unwrap_or_else(|error| {
             // Nothing can follow this chunk, because the iterator has ended.
