@@ -221,7 +221,8 @@ impl Archive {
     /// [`ArchiveError::Foreign`], or the manifest cannot be replaced.
     pub fn record_layout(
         &self,
-        (cluster, epoch): (ClusterId, u64),
+        cluster: ClusterId,
+        epoch: u64,
         layout: &Layout,
         is_open: bool,
         cut: Option<&Cut>,

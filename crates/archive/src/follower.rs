@@ -254,7 +254,7 @@ impl Task {
         let period = periods.iter().rfind(|it| it.layout.fingerprint() == self.source.layout);
         let period = period.ok_or_else(|| manifest.expired())?;
         let to = period.clamp(shard, timeline.end()).lsn.min(timeline.tip.lsn);
-        self.archive.read_log((&manifest, timeline), (cursor.lsn, to), |block| {
+        self.archive.read_log(&manifest, timeline, cursor.lsn, to, |block| {
             self.shared.status.lock().lag_bytes = to.saturating_sub(cursor.lsn);
             self.repeat(&block, to, cursor)
         })?;

@@ -21,7 +21,8 @@ const READ_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Passes the blocks of an object to `take`, and moves `tip` behind them.
 pub(crate) fn for_each_block(
-    (name, mut payload): (&str, Bytes),
+    name: &str,
+    mut payload: Bytes,
     log: u128,
     tip: &mut Tip,
     mut take: impl FnMut(Block) -> Result<()>,
@@ -77,8 +78,10 @@ impl Archive {
     /// Passes the blocks that overlap this range of a timeline to `take`.
     pub(crate) fn read_log(
         &self,
-        (manifest, timeline): (&Manifest, &Timeline),
-        (from, to): (u64, u64),
+        manifest: &Manifest,
+        timeline: &Timeline,
+        from: u64,
+        to: u64,
         mut take: impl FnMut(Block) -> Result<()>,
     ) -> Result<()> {
         let overlaps = |it: &Extent| it.to > from && it.from < to && from < to;
@@ -93,7 +96,7 @@ impl Archive {
                 if extent.from != tip.lsn {
                     break;
                 }
-                for_each_block((&extent.object.name, payload?), manifest.log, &mut tip, |block| {
+                for_each_block(&extent.object.name, payload?, manifest.log, &mut tip, |block| {
                     if block.end().0 > from && block.lsn().0 < to { take(block) } else { Ok(()) }
                 })?;
             }
@@ -132,7 +135,7 @@ impl Archive {
         };
         let mut lsn = window.end;
         if let Some(extent) = self.expand(extent)?.into_iter().find(is_later) {
-            self.read_log((manifest, window.timeline), (extent.from, extent.to), |block| {
+            self.read_log(manifest, window.timeline, extent.from, extent.to, |block| {
                 if Time(block.header().sealed_micros) > time {
                     lsn = lsn.min(block.lsn().0);
                 }

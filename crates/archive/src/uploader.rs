@@ -286,7 +286,7 @@ impl Uploader {
             return Ok(Some(object));
         }
         let adopted = self.archive.read_unlisted(&object.name).and_then(|payload| {
-            for_each_block((&object.name, payload.clone()), seen.log, tip, |_| Ok(()))?;
+            for_each_block(&object.name, payload.clone(), seen.log, tip, |_| Ok(()))?;
             Ok(Some(ObjectRef::new(object.name.clone(), &payload)))
         });
         if matches!(adopted, Err(ArchiveError::Corrupt { .. })) {

@@ -95,7 +95,7 @@ impl ShardCheck<'_> {
             }
             (self.progress)(extent.object.bytes);
             let read = payload.and_then(|it| {
-                for_each_block((&extent.object.name, it), self.log, &mut tip, |_| Ok(()))
+                for_each_block(&extent.object.name, it, self.log, &mut tip, |_| Ok(()))
             });
             timeline.extents.extend(self.sound(read)?.map(|()| extent));
         }

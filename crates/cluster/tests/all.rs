@@ -20,6 +20,7 @@ mod detection;
 mod detector_world;
 mod failover_decisions;
 mod failover_page;
+mod fuzz_corpus;
 mod local_cluster;
 mod placement;
 mod placement_changes;

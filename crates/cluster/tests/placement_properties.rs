@@ -86,14 +86,15 @@ fn exists(request: &LayoutRequest, hosts: &[usize], need: usize, together: usize
         state: (usize, usize, usize),
         taken: &mut Vec<usize>,
         here: &mut Vec<usize>,
-        (need, together): (usize, usize),
+        need: usize,
+        together: usize,
     ) -> bool {
         let (at, slot, from) = state;
         if at == taken.len() {
             return true;
         }
         if slot == need {
-            return search(may, (at + 1, 0, 0), taken, &mut Vec::new(), (need, together));
+            return search(may, (at + 1, 0, 0), taken, &mut Vec::new(), need, together);
         }
         (from..taken.len()).any(|other| {
             let count = here.iter().filter(|one| **one == other).count();
@@ -102,7 +103,7 @@ fn exists(request: &LayoutRequest, hosts: &[usize], need: usize, together: usize
             }
             taken[other] += 1;
             here.push(other);
-            let found = search(may, (at, slot + 1, other), taken, here, (need, together));
+            let found = search(may, (at, slot + 1, other), taken, here, need, together);
             here.pop();
             taken[other] -= 1;
             found
@@ -114,7 +115,7 @@ fn exists(request: &LayoutRequest, hosts: &[usize], need: usize, together: usize
             && (one.storage.is_none() || one.storage != other.storage)
             && (request.mirroring != Mirroring::Rack || one.rack != other.rack)
     };
-    search(&may, (0, 0, 0), &mut vec![0; hosts.len()], &mut Vec::new(), (need, together))
+    search(&may, (0, 0, 0), &mut vec![0; hosts.len()], &mut Vec::new(), need, together)
 }
 
 fn is_possible(request: &LayoutRequest) -> bool {

@@ -22,7 +22,8 @@ fn caveats(fleet: &mut Fleet) -> Vec<(Dbid, CaveatKind)> {
 /// A replica connects with the recorded configuration, and reports a log of this epoch.
 fn report(
     fleet: &mut Fleet,
-    (link, is_mirror): (u64, bool),
+    link: u64,
+    is_mirror: bool,
     epoch: Epoch,
     lsn: u64,
 ) -> Vec<(Dbid, CaveatKind)> {
@@ -87,7 +88,7 @@ fn a_replica_that_boots_later_than_the_others_rejoins_without_a_person() {
 fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_unasked() {
     let mut fleet = after_power_failure(WRITTEN);
     let dbid = dbid_of(0, false);
-    let found = report(&mut fleet, (501, false), Epoch { number: 1, nonce: 7 }, 2 * WRITTEN);
+    let found = report(&mut fleet, 501, false, Epoch { number: 1, nonce: 7 }, 2 * WRITTEN);
     assert_eq!(found, [(dbid, CaveatKind::HasLostCommits)]);
     fleet.fake(0, false).fails = Some((ExitCause::Failed, "needs a base backup".to_owned()));
     fleet.kill(dbid);
@@ -125,9 +126,9 @@ fn two_epochs_with_one_number_show_in_the_state_until_the_replica_is_replaced() 
     let mut fleet = Fleet::with_cluster(1, 2, true);
     let config = fleet.config(0);
     for link in [501, 502] {
-        let found = report(&mut fleet, (link, true), Epoch { nonce: 99, ..config.epoch }, 4_096);
+        let found = report(&mut fleet, link, true, Epoch { nonce: 99, ..config.epoch }, 4_096);
         assert_eq!(found, [(dbid_of(0, true), CaveatKind::EpochConflict)]);
     }
-    assert_eq!(report(&mut fleet, (503, true), config.epoch, 4_096), []);
+    assert_eq!(report(&mut fleet, 503, true, config.epoch, 4_096), []);
     assert_eq!(fleet.history("two epochs have one number"), 1);
 }

@@ -133,10 +133,10 @@ impl Service {
                 append(replica, &[settle], client, sequence).map(AppendedWrite::into_settlement)
             }
             Request::Write { client, sequence, map_version, changes } => {
-                self.write(replica, (ClientId(client), sequence), map_version, changes, None)
+                self.write(replica, ClientId(client), sequence, map_version, changes, None)
             }
             Request::WriteAtLevel { level, client, sequence, map_version, changes } => {
-                self.write(replica, (ClientId(client), sequence), map_version, changes, Some(level))
+                self.write(replica, ClientId(client), sequence, map_version, changes, Some(level))
             }
         }
     }
@@ -159,7 +159,8 @@ impl Service {
     fn write(
         &self,
         replica: &Replica,
-        (client, sequence): (ClientId, u64),
+        client: ClientId,
+        sequence: u64,
         map_version: u64,
         changes: Vec<Change>,
         level: Option<SyncLevel>,

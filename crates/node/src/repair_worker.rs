@@ -303,7 +303,7 @@ async fn fetch_from_peers(
 ) -> Result<RepairJob, (bool, String)> {
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let log = (identity.log, identity.segment_bytes);
-    let begun = RepairJob::start(disk, log, range.clone());
+    let begun = RepairJob::start(disk, log.0, log.1, range.clone());
     let mut job = begun.map_err(|error| (false, error.to_string()))?;
     let (mut lost, mut reasons) = (0, Vec::new());
     for peer in peers.iter_mut() {

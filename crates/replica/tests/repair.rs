@@ -54,7 +54,7 @@ fn repair_range(
     range: &Range<Lsn>,
 ) -> Result<u64, RepairError> {
     let log = (identity(PRIMARY).log, SEGMENT);
-    let mut job = RepairJob::start(disk, log, range.clone())?;
+    let mut job = RepairJob::start(disk, log.0, log.1, range.clone())?;
     while let Some(missing) = job.missing() {
         let response = TransferResponse::decode(&body(&read_blocks(from, missing)));
         job.handle_response(disk, response.unwrap())?;

@@ -107,7 +107,7 @@ fn sweeps_are_rarer_than_snapshots_and_expired_periods_go_too() {
         let RestorePoint { layout, cut, .. } = site.point("");
         let map = Some(RowMap { version: version.into(), moves: None, value: vec![version] });
         let layout = Layout { map, ..layout };
-        site.archive.record_layout((CLUSTER, 1), &layout, is_open, Some(&cut)).unwrap();
+        site.archive.record_layout(CLUSTER, 1, &layout, is_open, Some(&cut)).unwrap();
         let periods = site.archive.cluster_manifest().unwrap().periods;
         Vec::from_iter(periods.into_iter().filter_map(|it| Some(it.layout.map?.version)))
     };
@@ -272,7 +272,7 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
     let map = Some(RowMap { version: 2, moves: None, value: vec![2] });
     let cut = Cut { began: time(1004), ended: time(1004), ..Cut::default() };
     let record =
-        |layout| site.archive.record_layout((ClusterId(0), 1), &layout, true, Some(&cut)).unwrap();
+        |layout| site.archive.record_layout(ClusterId(0), 1, &layout, true, Some(&cut)).unwrap();
     record(Layout::default());
     record(Layout { shards: [0, 1].into(), map, is_key_value: true });
     assert_eq!(site.inventory().plan(&Target::Latest).unwrap().time, time(1004), "it may be new");

@@ -93,7 +93,7 @@ impl Journal {
         self.find_causes(&state, &now, before.as_ref());
         if let Some(before) = &before {
             for shard in &state.shards {
-                self.find_events(shard, (before, &now), utc_micros.saturating_add(CAUSE_MICROS));
+                self.find_events(shard, before, &now, utc_micros.saturating_add(CAUSE_MICROS));
             }
         }
         for event in &mut self.pending {
@@ -165,7 +165,8 @@ impl Journal {
     fn find_events(
         &mut self,
         shard: &ShardState,
-        (before, now): (&Index<'_>, &Index<'_>),
+        before: &Index<'_>,
+        now: &Index<'_>,
         due_micros: u64,
     ) {
         let Some(old) = before.shards.get(&shard.shard) else { return };

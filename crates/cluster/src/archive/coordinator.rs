@@ -185,7 +185,7 @@ impl Term {
             let Survey { layout, cut, is_settled, has_archive, shards } =
                 latest.borrow_and_update().clone();
             let Some(has_archive) = has_archive else { continue };
-            let (owner, map) = ((self.cluster, self.epoch), layout.fingerprint());
+            let (cluster, epoch, map) = (self.cluster, self.epoch, layout.fingerprint());
             let is_current = is_settled
                 && open.is_some_and(|(at, of)| of == map && at.elapsed() < REFRESH_INTERVAL);
             if let Some(location) = self.settings.location.clone().filter(|_| !is_current) {
@@ -195,13 +195,13 @@ impl Term {
                 let record = move || {
                     let archive = known.map_or_else(|| Archive::open(&location), Ok)?;
                     if has_archive {
-                        archive.check_owner(owner.0).map_err(|error| match error {
+                        archive.check_owner(cluster).map_err(|error| match error {
                             ArchiveError::NoArchive => ArchiveError::Vanished,
                             error => error,
                         })?;
                     }
                     archive
-                        .record_layout(owner, &layout, is_settled, cut.as_ref())
+                        .record_layout(cluster, epoch, &layout, is_settled, cut.as_ref())
                         .map(|()| archive)
                 };
                 let result = detached(record).await;

@@ -45,7 +45,7 @@ impl Coordinator {
                 if denial.reason == DenialReason::StaleEpoch {
                     self.verification.contradict();
                 }
-                self.agents.specs_refused((cluster, host), denial, out);
+                self.agents.specs_refused(cluster, host, denial, out);
             }
             AgentResponse::Status { instances, coordinator_epoch, .. } => {
                 self.agents.set_followed_epoch(host, coordinator_epoch);
@@ -81,7 +81,7 @@ impl Coordinator {
                 let hosts = state.hosts.values();
                 let addresses = hosts.map(|host| (host.name.clone(), host.agent_addresses.clone()));
                 (
-                    instance_specs::derive((&self.catalog, self.now), state, &self.agents, stops),
+                    instance_specs::derive(&self.catalog, self.now, state, &self.agents, stops),
                     addresses.collect(),
                     CatalogBackup::from_state(state, self.catalog.voters()).encode(),
                 )

@@ -124,7 +124,8 @@ impl Agents {
     /// its host again.
     pub(super) fn specs_refused(
         &mut self,
-        (cluster, host): (ClusterId, &str),
+        cluster: ClusterId,
+        host: &str,
         denial: Denial,
         out: &mut Vec<Action>,
     ) {

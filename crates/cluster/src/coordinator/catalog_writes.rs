@@ -28,7 +28,7 @@ impl Coordinator {
             return false;
         }
         let utc_micros = self.options.utc_micros.saturating_add(self.now.0);
-        self.records.append((epoch.number, utc_micros), change, pending, out)
+        self.records.append(epoch.number, utc_micros, change, pending, out)
     }
 
     /// Submits independent changes. `requester` gets `text` as answer when all are made.

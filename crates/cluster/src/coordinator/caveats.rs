@@ -57,7 +57,8 @@ impl Coordinator {
     /// `auto_rejoin` says: hosts never boot at the same moment.
     pub(super) fn compare_report(
         &mut self,
-        (shard, instance): (ShardId, InstanceId),
+        shard: ShardId,
+        instance: InstanceId,
         report: ReportedProgress,
         out: &mut Vec<Action>,
     ) {
@@ -80,7 +81,7 @@ impl Coordinator {
                  restore from an image: this replica holds acknowledged rows that are not served",
                 report.commit, had.lsn
             );
-            self.add_caveat((shard, instance), CaveatKind::HasLostCommits, &text, out);
+            self.add_caveat(shard, instance, CaveatKind::HasLostCommits, &text, out);
         } else if is_late && !is_accepted && self.catalog.read(should_run) {
             self.recovery.await_verification(vec![shard]);
         }
@@ -113,7 +114,7 @@ impl Coordinator {
             );
             (CaveatKind::AheadOfCatalog, text)
         };
-        self.add_caveat((envelope.shard, instance), kind, &text, out);
+        self.add_caveat(envelope.shard, instance, kind, &text, out);
     }
 
     /// Notes the replicas that a recorded configuration leaves behind unheard.
@@ -135,7 +136,7 @@ impl Coordinator {
                      compared; if dbid {primary} was put back from an image, it may lack commits \
                      that are newer than the last record of the previous coordinator"
                 );
-                self.add_caveat((shard, instance), kind, &text, out);
+                self.add_caveat(shard, instance, kind, &text, out);
             }
         }
     }
@@ -156,7 +157,7 @@ impl Coordinator {
                          before commits that it has acknowledged; it does not serve",
                         replica.durable.unwrap_or_default()
                     );
-                    self.add_caveat((shard, replica.instance), kind, &text, out);
+                    self.add_caveat(shard, replica.instance, kind, &text, out);
                 }
             }
             (_, Some(Decision::DoubleFault { replicas })) => {
@@ -168,7 +169,8 @@ impl Coordinator {
 
     fn add_caveat(
         &mut self,
-        (shard, instance): (ShardId, InstanceId),
+        shard: ShardId,
+        instance: InstanceId,
         kind: CaveatKind,
         text: &str,
         out: &mut Vec<Action>,

@@ -40,7 +40,7 @@ impl Coordinator {
         }
         match request {
             Request::Promote { shard, loss } => {
-                if let Err(text) = self.promote(requester, (shard, loss), out) {
+                if let Err(text) = self.promote(requester, shard, loss, out) {
                     self.deny(requester, text, out);
                 }
             }
@@ -54,7 +54,7 @@ impl Coordinator {
             },
             Request::CreateCluster(spec) => self.create_cluster(requester, spec, out),
             Request::RecoverReplicas { shards, mode, max_rate_bytes } => {
-                self.recover_replicas(requester, &shards, (mode, max_rate_bytes), out);
+                self.recover_replicas(requester, &shards, mode, max_rate_bytes, out);
             }
             // The driver answers this itself, if it has a journal.
             Request::Diagnostics => self.deny(requester, "this coordinator has no journal", out),
@@ -67,7 +67,7 @@ impl Coordinator {
             Request::AddReplicas { hosts, rows } => self.add_replicas(requester, hosts, rows, out),
             Request::DropReplicas { dbids } => self.drop_replicas(requester, &dbids, out),
             Request::RemoveHost { host } => self.remove_host(requester, &host, out),
-            Request::SetVote { host, votes } => self.set_vote(requester, (&host, votes), out),
+            Request::SetVote { host, votes } => self.set_vote(requester, &host, votes, out),
             Request::CheckVotes => match self.pending_vote_change() {
                 Some(text) => {
                     self.deny(requester, Denial { reason: DenialReason::NotReady, text }, out);
@@ -168,7 +168,8 @@ impl Coordinator {
     fn promote(
         &mut self,
         requester: Requester,
-        (shard, loss): (ShardId, LossPolicy),
+        shard: ShardId,
+        loss: LossPolicy,
         out: &mut Vec<Action>,
     ) -> Result<(), Denial> {
         if shard == CATALOG {

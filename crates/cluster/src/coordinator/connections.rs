@@ -123,7 +123,8 @@ impl Connections {
         &mut self,
         link: LinkId,
         message: Message,
-        (catalog, now): (&ServedCatalog, Micros),
+        catalog: &ServedCatalog,
+        now: Micros,
         out: &mut Vec<Action>,
     ) {
         let Some(connection) = self.open.get_mut(&link) else { return };
@@ -154,7 +155,7 @@ impl Connections {
         });
         for (link, config) in due {
             let update = Message::ConfigUpdate { op: 0, config: Some(config) };
-            self.send(link, update, (catalog, now), out);
+            self.send(link, update, catalog, now, out);
         }
     }
 

@@ -62,7 +62,8 @@ impl Detection {
     pub(super) fn step(
         &mut self,
         event: detect::Input,
-        (catalog, now): (&ServedCatalog, Micros),
+        catalog: &ServedCatalog,
+        now: Micros,
         out: &mut Vec<Action>,
     ) {
         if let detect::Input::Heartbeat { from: instance, .. }
@@ -99,7 +100,8 @@ impl Detection {
     pub(super) fn watch(
         &mut self,
         connections: &Connections,
-        (catalog, now): (&ServedCatalog, Micros),
+        catalog: &ServedCatalog,
+        now: Micros,
         out: &mut Vec<Action>,
     ) {
         let wanted: BTreeMap<InstanceId, ShardId> = catalog.read(|state| {
@@ -118,16 +120,16 @@ impl Detection {
         let gone: Vec<_> =
             self.watched.keys().filter(|at| !wanted.contains_key(*at)).copied().collect();
         for instance in gone {
-            self.step(detect::Input::Unwatch { instance }, (catalog, now), out);
+            self.step(detect::Input::Unwatch { instance }, catalog, now, out);
         }
         for (instance, shard) in &wanted {
             if self.watched.contains_key(instance) {
                 continue;
             }
             let (instance, shard) = (*instance, *shard);
-            self.step(detect::Input::Watch { instance, shard }, (catalog, now), out);
+            self.step(detect::Input::Watch { instance, shard }, catalog, now, out);
             if connections.is_reachable(shard, instance, now) {
-                self.step(detect::Input::Connected { instance }, (catalog, now), out);
+                self.step(detect::Input::Connected { instance }, catalog, now, out);
             }
         }
         self.watched = wanted;
@@ -196,7 +198,8 @@ impl Detection {
     /// Returns the views of a shard's replicas for a decision about it.
     pub(super) fn replica_views(
         &mut self,
-        (shard, config): (ShardId, &ShardConfig),
+        shard: ShardId,
+        config: &ShardConfig,
         register: &Register,
         now: Micros,
     ) -> Vec<ReplicaView> {

@@ -40,7 +40,7 @@ impl Coordinator {
             self.detection.set_options(self.catalog.read(|state| {
                 settings::detect_options(&settings::of(state), &settings::of(state))
             }));
-            self.detection.watch(&self.connections, (&self.catalog, self.now), out);
+            self.detection.watch(&self.connections, &self.catalog, self.now, out);
         }
         self.detect(detect::Input::Tick, out);
         // ORDER: a decision needs to know whether its shard is verified (S8).
@@ -84,7 +84,7 @@ impl Coordinator {
         let register = self.reports.register(shard, &self.catalog);
         let Some(register) = register else { return Decision::Nothing };
         let Some(config) = register.config() else { return Decision::Nothing };
-        let mut replicas = self.detection.replica_views((shard, config), &register, self.now);
+        let mut replicas = self.detection.replica_views(shard, config, &register, self.now);
         let isolated_micros =
             self.detection.isolated_micros(shard, self.is_isolated(shard, config));
         for primary in replicas.iter_mut().filter(|replica| replica.instance == config.primary) {

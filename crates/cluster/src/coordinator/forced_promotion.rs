@@ -40,7 +40,7 @@ impl Coordinator {
         let config = register.config().ok_or_else(|| no_shard(shard))?;
         let primary = config.primary;
         if !self.is_verified(shard) {
-            return self.promote_unverified(requester, (shard, loss), &register, out);
+            return self.promote_unverified(requester, shard, loss, &register, out);
         }
         let replicas: Vec<_> = config.replicas.iter().map(|replica| replica.instance).collect();
         let whole: Vec<_> = config.in_sync_set().collect();
@@ -66,9 +66,9 @@ impl Coordinator {
         };
         self.current_end(shard, to)?;
         if loss == LossPolicy::Accepted && stepped_down_at.is_none() {
-            return self.request_step_down(requester, (shard, config, to), out);
+            return self.request_step_down(requester, shard, config, to, out);
         }
-        self.record_accepted_loss(requester, (shard, to, stepped_down_at), &register, out)
+        self.record_accepted_loss(requester, shard, to, stepped_down_at, &register, out)
     }
 
     /// S8: forces a promotion although some replicas have never reported.
@@ -78,7 +78,8 @@ impl Coordinator {
     fn promote_unverified(
         &mut self,
         requester: Requester,
-        (shard, loss): (ShardId, LossPolicy),
+        shard: ShardId,
+        loss: LossPolicy,
         register: &Register,
         out: &mut Vec<Action>,
     ) -> Result<(), Denial> {
@@ -98,7 +99,7 @@ impl Coordinator {
         let whole = config.in_sync_set().filter(here);
         let best = whole.max_by_key(|at| (self.reports.log_end(shard, *at), *at == config.primary));
         match best {
-            Some(to) => self.record_accepted_loss(requester, (shard, to, None), register, out),
+            Some(to) => self.record_accepted_loss(requester, shard, to, None, register, out),
             None => {
                 Err(not_ready(format!("no in-sync replica of content {shard} is up; start one")))
             }
@@ -109,7 +110,9 @@ impl Coordinator {
     fn record_accepted_loss(
         &mut self,
         requester: Requester,
-        (shard, to, stepped_down_at): (ShardId, InstanceId, Option<Lsn>),
+        shard: ShardId,
+        to: InstanceId,
+        stepped_down_at: Option<Lsn>,
         register: &Register,
         out: &mut Vec<Action>,
     ) -> Result<(), Denial> {
@@ -120,8 +123,7 @@ impl Coordinator {
             .iter()
             .map(|replica| register.durable_floor(replica.instance).lsn)
             .max();
-        let what =
-            describe_loss((of, end), config.epoch, (stepped_down_at, heard.unwrap_or_default()));
+        let what = describe_loss(of, end, config.epoch, stepped_down_at, heard.unwrap_or_default());
         let seen = config.version;
         let nonce = self.random.next();
         let new = register.accept_loss(to, nonce, end).map_err(|conflict| conflict.to_string())?;
@@ -158,7 +160,9 @@ impl Coordinator {
     fn request_step_down(
         &mut self,
         requester: Requester,
-        (shard, config, to): (ShardId, &ShardConfig, InstanceId),
+        shard: ShardId,
+        config: &ShardConfig,
+        to: InstanceId,
         out: &mut Vec<Action>,
     ) -> Result<(), Denial> {
         if self.step_downs.contains(shard) {
@@ -224,9 +228,11 @@ const fn not_ready(text: String) -> Denial {
 /// Describes the possible data loss if a log ends at `end` in the history of epoch `of`. The
 /// description is exact if the old primary has reported its commit LSN.
 fn describe_loss(
-    (of, end): (u64, Lsn),
+    of: u64,
+    end: Lsn,
     recorded: Epoch,
-    (stepped_down_at, heard): (Option<Lsn>, Lsn),
+    stepped_down_at: Option<Lsn>,
+    heard: Lsn,
 ) -> String {
     let until = match stepped_down_at {
         Some(at) => format!("up to LSN {at}, where the old primary stepped down"),

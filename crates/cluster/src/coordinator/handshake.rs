@@ -40,7 +40,7 @@ impl Coordinator {
         let taken = match self.connections.peer(link) {
             None => self.handle_hello(link, envelope, message, out),
             Some(peer) => fence(&self.catalog, &peer, &envelope)
-                .and_then(|()| self.handle_message((link, peer), &envelope, message, out)),
+                .and_then(|()| self.handle_message(link, peer, &envelope, message, out)),
         };
         if let Err((reason, text, alarm)) = taken {
             if alarm {

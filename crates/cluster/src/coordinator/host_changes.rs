@@ -16,7 +16,8 @@ impl Coordinator {
     pub(super) fn set_vote(
         &mut self,
         requester: Requester,
-        (host, votes): (&str, bool),
+        host: &str,
+        votes: bool,
         out: &mut Vec<Action>,
     ) {
         if let Err(denial) = self.catalog.read(|state| self.check_vote(state, host, votes)) {

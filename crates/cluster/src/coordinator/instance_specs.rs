@@ -41,12 +41,13 @@ struct Source<'a> {
 /// Returns the specifications for each host. `stops_coordinator` tells whether a stop of the
 /// cluster includes this coordinator.
 pub(super) fn derive(
-    (catalog, now): (&ServedCatalog, Micros),
+    catalog: &ServedCatalog,
+    now: Micros,
     state: &CatalogState,
     agents: &Agents,
     stops_coordinator: bool,
 ) -> HostSpecs {
-    let stage = shutdown_stage((catalog, now), state, agents, stops_coordinator);
+    let stage = shutdown_stage(catalog, now, state, agents, stops_coordinator);
     let source = Source { catalog, state, agents, stage };
     let mut specs: BTreeMap<&String, Vec<_>> =
         state.hosts.keys().map(|host| (host, Vec::new())).collect();
@@ -65,7 +66,8 @@ pub(super) const fn is_up(state: &CatalogState) -> bool {
 
 /// Returns how far the shutdown of the cluster is.
 fn shutdown_stage(
-    (catalog, now): (&ServedCatalog, Micros),
+    catalog: &ServedCatalog,
+    now: Micros,
     state: &CatalogState,
     agents: &Agents,
     stops_coordinator: bool,

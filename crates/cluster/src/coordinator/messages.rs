@@ -22,7 +22,8 @@ impl Coordinator {
     /// Handles a message of an admitted peer.
     pub(super) fn handle_message(
         &mut self,
-        (link, peer): (LinkId, Peer),
+        link: LinkId,
+        peer: Peer,
         envelope: &Envelope,
         message: Message,
         out: &mut Vec<Action>,
@@ -39,15 +40,14 @@ impl Coordinator {
                 self.send(link, Message::ConfigUpdate { op, config }, out);
             }
             (Role::Instance, Message::CompareAndSwap { op, expected: seen, new }) => {
-                self.request_swap(Requester { link, op }, (shard, instance), (seen, new), out);
+                self.request_swap(Requester { link, op }, shard, instance, seen, new, out);
             }
             // The epoch already tells that the log was truncated: it outdates earlier reports.
             (Role::Instance, Message::Report { durable, commit, applied, truncated_to: _ }) => {
                 let epoch = envelope.epoch.number;
                 let progress = ReportedProgress { epoch, durable, commit, applied };
-                let replica = (shard, instance);
-                self.compare_report(replica, progress, out);
-                if !self.reports.record(replica, progress, &self.catalog, self.now) {
+                self.compare_report(shard, instance, progress, out);
+                if !self.reports.record(shard, instance, progress, &self.catalog, self.now) {
                     self.counters.stale_reports = self.counters.stale_reports.saturating_add(1);
                 }
                 // S8: from now on this instance durably refuses every earlier coordinator.
@@ -56,7 +56,7 @@ impl Coordinator {
                 }
             }
             (Role::Instance, Message::Response { op: CHECK_OP, .. }) => {
-                self.primary_answered(link, (shard, instance), out);
+                self.primary_answered(link, shard, instance, out);
             }
             // An answer to a heartbeat request, see `detect`.
             (Role::Instance, Message::Response { body, .. }) => {
@@ -69,7 +69,7 @@ impl Coordinator {
                 if self.catalog.config(shard).is_some_and(|config| config.epoch == epoch) {
                     self.primary_changes.stepped_down(shard, epoch);
                 }
-                self.step_downs.confirm(shard, instance, (epoch, at));
+                self.step_downs.confirm(shard, instance, epoch, at);
             }
             (_, Message::Refuse { reason, text }) => {
                 let text = format!("{instance} refused a message: {reason:?}: {text}");
@@ -89,7 +89,8 @@ impl Coordinator {
     pub(super) fn swap_config(
         &mut self,
         requester: Requester,
-        (shard, instance): (ShardId, InstanceId),
+        shard: ShardId,
+        instance: InstanceId,
         seen: ConfigVersion,
         new: ShardConfig,
         out: &mut Vec<Action>,
@@ -148,7 +149,7 @@ impl Coordinator {
     }
 
     pub(super) fn send(&mut self, link: LinkId, message: Message, out: &mut Vec<Action>) {
-        self.connections.send(link, message, (&self.catalog, self.now), out);
+        self.connections.send(link, message, &self.catalog, self.now, out);
     }
 
     /// Closes connections that were silent for too long, and sends keepalives on idle ones.
@@ -185,7 +186,7 @@ impl Coordinator {
     /// heartbeat requests over its connection, too: a firewall or a wrong name is no failure.
     pub(super) fn detect(&mut self, event: detect::Input, out: &mut Vec<Action>) {
         let known = out.len();
-        self.detection.step(event, (&self.catalog, self.now), out);
+        self.detection.step(event, &self.catalog, self.now, out);
         let pings = out.iter().skip(known).filter_map(|action| match action {
             Action::Ping { ping, .. } => Some(*ping),
             _ => None,

@@ -29,14 +29,16 @@ impl Coordinator {
     pub(super) fn request_swap(
         &mut self,
         requester: Requester,
-        (shard, instance): (ShardId, InstanceId),
-        (seen, new): (ConfigVersion, ShardConfig),
+        shard: ShardId,
+        instance: InstanceId,
+        seen: ConfigVersion,
+        new: ShardConfig,
         out: &mut Vec<Action>,
     ) {
         let config = self.catalog.config(shard).filter(|config| config.primary == instance);
         let is_removed = |mirror: InstanceId| !new.is_in_sync(mirror);
         if !config.is_some_and(|config| self.healthy_mirrors(shard, &config).any(is_removed)) {
-            return self.swap_config(requester, (shard, instance), seen, new, out);
+            return self.swap_config(requester, shard, instance, seen, new, out);
         }
         let request = heartbeat_request(instance, shard, 0, &self.catalog);
         let body = Bytes::copy_from_slice(&request.encode());
@@ -52,13 +54,14 @@ impl Coordinator {
     pub(super) fn primary_answered(
         &mut self,
         link: LinkId,
-        (shard, instance): (ShardId, InstanceId),
+        shard: ShardId,
+        instance: InstanceId,
         out: &mut Vec<Action>,
     ) {
         if self.mirror_removals.get(&shard).is_some_and(|(requester, ..)| requester.link == link)
             && let Some((requester, seen, new)) = self.mirror_removals.remove(&shard)
         {
-            self.swap_config(requester, (shard, instance), seen, new, out);
+            self.swap_config(requester, shard, instance, seen, new, out);
         }
     }
 

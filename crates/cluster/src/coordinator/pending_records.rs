@@ -48,7 +48,8 @@ impl PendingRecords {
     /// records are pending.
     pub(super) fn append(
         &mut self,
-        (epoch, utc_micros): (u64, u64),
+        epoch: u64,
+        utc_micros: u64,
         change: Change,
         pending: PendingRecord,
         out: &mut Vec<Action>,

@@ -127,7 +127,7 @@ impl Coordinator {
         if self.catalog.epoch().is_none() {
             return;
         }
-        let change = self.standby.advance((&self.catalog, self.now), &self.agents, out);
+        let change = self.standby.advance(&self.catalog, self.now, &self.agents, out);
         if let Some(change) = change {
             self.submit_changes(vec![change], None, String::new(), out);
         }

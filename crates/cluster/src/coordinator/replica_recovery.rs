@@ -34,7 +34,8 @@ impl Coordinator {
         &mut self,
         requester: Requester,
         shards: &[ShardId],
-        (mode, max_rate_bytes): (RecoverMode, u64),
+        mode: RecoverMode,
+        max_rate_bytes: u64,
         out: &mut Vec<Action>,
     ) {
         if !self.catalog.is_running() {

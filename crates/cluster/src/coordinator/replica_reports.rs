@@ -51,7 +51,8 @@ impl ReplicaReports {
     #[must_use]
     pub(super) fn record(
         &mut self,
-        (shard, instance): (ShardId, InstanceId),
+        shard: ShardId,
+        instance: InstanceId,
         progress: ReportedProgress,
         catalog: &ServedCatalog,
         now: Micros,

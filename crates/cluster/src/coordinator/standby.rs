@@ -50,7 +50,8 @@ impl StandbyChanges {
     /// record.
     pub(super) fn advance(
         &mut self,
-        (catalog, now): (&ServedCatalog, Micros),
+        catalog: &ServedCatalog,
+        now: Micros,
         agents: &Agents,
         out: &mut Vec<Action>,
     ) -> Option<Change> {
@@ -59,7 +60,7 @@ impl StandbyChanges {
         }
         let step = catalog.read(|state| {
             let mut rows = state.instances.iter().filter(|(_, row)| row.shard == CATALOG);
-            rows.find_map(|(dbid, row)| next_step(catalog, agents, (*dbid, row)))
+            rows.find_map(|(dbid, row)| next_step(catalog, agents, *dbid, row))
         })?;
         self.requested_at = Some(now);
         match step {
@@ -133,11 +134,7 @@ pub(super) fn standby_recovery(
 }
 
 /// Returns the next step for a replica of the catalog.
-fn next_step(
-    catalog: &ServedCatalog,
-    agents: &Agents,
-    (dbid, row): (Dbid, &Instance),
-) -> Option<Step> {
+fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instance) -> Option<Step> {
     let own = catalog.own_config()?;
     if own.primary != catalog.identity().instance {
         return None;

@@ -33,12 +33,7 @@ impl StepDownRequests {
     }
 
     /// Records that an instance has durably ended an epoch.
-    pub(super) fn confirm(
-        &mut self,
-        shard: ShardId,
-        instance: InstanceId,
-        (epoch, at): (Epoch, Lsn),
-    ) {
+    pub(super) fn confirm(&mut self, shard: ShardId, instance: InstanceId, epoch: Epoch, at: Lsn) {
         if let Some(request) = self.0.get_mut(&shard)
             && (request.primary, request.epoch) == (instance, epoch)
         {

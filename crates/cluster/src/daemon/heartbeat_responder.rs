@@ -105,6 +105,7 @@ impl HeartbeatResponder {
                     cause,
                     "stop the process that uses it, or choose another address",
                 )
+                .with_kind(outrigger_node::ErrorKind::InUse)
             })?);
         }
         Ok(responder)

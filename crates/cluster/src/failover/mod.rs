@@ -40,16 +40,16 @@ pub fn decide(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
     match seen.health {
         Health::Up if is_idle(view, seen, options) => {
             let since = Micros(view.now.0.saturating_sub(seen.idle_micros));
-            replace_primary(view, (FailureReason::NotServing, since), options)
+            replace_primary(view, FailureReason::NotServing, since, options)
         }
         Health::Up if seen.isolated_micros >= options.timeout().saturating_mul(2) => {
             let since = Micros(view.now.0.saturating_sub(seen.isolated_micros));
-            replace_primary(view, (FailureReason::NotServing, since), options)
+            replace_primary(view, FailureReason::NotServing, since, options)
         }
         Health::Up => check_mirrors(view, options),
         Health::Suspect { .. } => Decision::Nothing,
         Health::Recovering { .. } => Decision::WaitFor { replica: primary },
-        Health::Dead { reason, since } => replace_primary(view, (reason, since), options),
+        Health::Dead { reason, since } => replace_primary(view, reason, since, options),
     }
 }
 
@@ -73,7 +73,8 @@ fn finish_switchover(view: &ShardView<'_>) -> Option<Decision> {
 
 fn replace_primary(
     view: &ShardView<'_>,
-    (reason, since): (FailureReason, Micros),
+    reason: FailureReason,
+    since: Micros,
     options: &DetectOptions,
 ) -> Decision {
     let primary = view.config.primary;

@@ -178,7 +178,7 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
             out.u64(to.0);
         }
         Message::Data { start, commit, retain_from, lens } => {
-            put_data(out, *start, (*commit, *retain_from), lens);
+            put_data(out, *start, *commit, *retain_from, lens);
         }
         Message::Commit { commit, retain_from } => {
             out.u64(commit.0);
@@ -332,12 +332,7 @@ fn take_message(kind: u8, reader: &mut FieldReader<'_>) -> Result<Message, Error
     })
 }
 
-fn put_data(
-    out: &mut FieldWriter,
-    start: Lsn,
-    (commit, retain_from): (Lsn, Lsn),
-    lens: &[(u32, u32)],
-) {
+fn put_data(out: &mut FieldWriter, start: Lsn, commit: Lsn, retain_from: Lsn, lens: &[(u32, u32)]) {
     out.u64(start.0);
     out.u64(commit.0);
     out.u64(retain_from.0);

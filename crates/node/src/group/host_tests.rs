@@ -51,7 +51,8 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
 
     let group = Group::new(2);
     let authority = CertificateAuthority::open(&group.dir.path().join("tls")).unwrap();
-    let sign = |kind, name: &str| authority.sign(&Subject { kind, name: name.to_owned() }, 2).unwrap();
+    let sign =
+        |kind, name: &str| authority.sign(&Subject { kind, name: name.to_owned() }, 2).unwrap();
     let host = sign("host", "h1@orders");
     let open = async |at: usize| {
         let dir = group.dir.path().join(at.to_string());
@@ -77,11 +78,15 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
     assert!(by_host.await.is_err());
     assert_eq!(first.status().borrow().epoch, epoch);
     let administrators = [sign("operator", "ann@orders"), sign("operator", "root")];
-    for (administrator, (address, node)) in administrators.iter().zip([(&group.peers[1], &second), (&group.peers[0], &first)]) {
+    for (administrator, (address, node)) in
+        administrators.iter().zip([(&group.peers[1], &second), (&group.peers[0], &first)])
+    {
         let state = read(administrator, ProcessKind::Command).await.unwrap();
         state.switch_over(address, limit).await.unwrap();
         let mut status = node.status();
-        let serves = |it: &super::NodeStatus| it.role == NodeRole::Primary && it.epoch > epoch && it.in_sync == 2;
+        let serves = |it: &super::NodeStatus| {
+            it.role == NodeRole::Primary && it.epoch > epoch && it.in_sync == 2
+        };
         let now = status.wait_for(serves).await.unwrap().epoch;
         epoch = now;
     }

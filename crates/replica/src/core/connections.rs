@@ -69,7 +69,7 @@ impl ReplicaCore {
         let peer = self
             .phase
             .peers_mut()
-            .and_then(|peers| peers.on_closed(link, config, end, (now, roll), may_forget_join));
+            .and_then(|peers| peers.on_closed(link, config, end, now, roll, may_forget_join));
         if let Some(peer) = peer {
             self.links.on_closed(link, peer);
         } else if self.phase.stream_on(link).is_some() {
@@ -256,7 +256,7 @@ impl ReplicaCore {
         if let Some(hash) = self.log.hash_at(at) {
             let mut output = self.output(out);
             if let Some(peers) = self.phase.peers_mut() {
-                peers.send_start(link, (at, hash), self.config.as_deref(), &mut output);
+                peers.send_start(link, at, hash, self.config.as_deref(), &mut output);
             }
             return;
         }

@@ -385,14 +385,14 @@ impl ReplicaCore {
     /// Acknowledges what became durable.
     pub(super) fn acknowledge(&mut self, out: &mut Vec<Action>) {
         let (received, applied) = (self.log.end(), self.apply_queue.applied());
-        let durable = if self.rules.enforces(Rule::S1Durable) {
+        let (durable, hash) = if self.rules.enforces(Rule::S1Durable) {
             (self.log.durable(), self.log.durable_hash())
         } else {
             (received, self.log.hash())
         };
         let mut output = self.output(out);
         if let Some(stream) = self.phase.stream_mut() {
-            stream.acknowledge(received, durable, applied, &mut output);
+            stream.acknowledge(received, durable, hash, applied, &mut output);
         }
     }
 

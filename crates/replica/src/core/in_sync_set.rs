@@ -30,10 +30,10 @@ impl ReplicaCore {
 
     /// S4: lets replicas that have nearly caught up join the in-sync set.
     pub(super) fn poll_joins(&mut self, out: &mut Vec<Action>) {
-        let marks = (self.log.end(), self.history.durable_mark(self.log.durable()));
+        let (end, own) = (self.log.end(), self.history.durable_mark(self.log.durable()));
         let mut output = self.output(out);
         if let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) {
-            peers.poll_joins(config, &self.options, self.rules, marks, &mut output);
+            peers.poll_joins(config, &self.options, self.rules, end, own, &mut output);
         }
     }
 
@@ -51,8 +51,7 @@ impl ReplicaCore {
         };
         let (own, mut output) = (self.history.durable_mark(self.log.durable()), self.output(out));
         if let Some(peers) = self.phase.peers_mut() {
-            let own = (is_complete, own);
-            peers.poll_exits(&config, &self.options, self.rules, own, &mut output);
+            peers.poll_exits(&config, &self.options, self.rules, is_complete, own, &mut output);
         }
     }
 

@@ -153,8 +153,13 @@ impl ReplicaCore {
             }
             ReadPurpose::Start(link, _) => {
                 if let (Some(block), Some(peers)) = (blocks.first(), self.phase.peers_mut()) {
-                    let start = (block.lsn(), block.hash_before());
-                    peers.send_start(link, start, self.config.as_deref(), &mut output);
+                    peers.send_start(
+                        link,
+                        block.lsn(),
+                        block.hash_before(),
+                        self.config.as_deref(),
+                        &mut output,
+                    );
                 }
             }
         }

@@ -198,7 +198,8 @@ impl PrimaryStream {
     pub(super) fn acknowledge(
         &mut self,
         received: Lsn,
-        (durable, hash): (Lsn, RunningHash),
+        durable: Lsn,
+        hash: RunningHash,
         applied: Lsn,
         output: &mut Output<'_>,
     ) {

@@ -300,7 +300,8 @@ impl Slots {
         in_sync: bool,
         peer: Option<&Peer>,
         control: &ControlFile,
-        (now, end): (Micros, Lsn),
+        now: Micros,
+        end: Lsn,
     ) -> SlotNeed {
         let observed = peer.map(Peer::observed_durable).unwrap_or_default();
         let since = self.away_since.get(&replica).copied().unwrap_or(now);
@@ -336,7 +337,7 @@ impl Slots {
         for replica in peers.others(config) {
             let (instance, peer) = (replica.instance, peers.get(replica.instance));
             let is_streaming = peer.is_some_and(Peer::is_streaming);
-            let need = self.need(instance, replica.in_sync, peer, control, (now, end));
+            let need = self.need(instance, replica.in_sync, peer, control, now, end);
             if is_streaming {
                 self.away_since.remove(&instance);
             } else {
@@ -384,9 +385,10 @@ impl Slots {
         in_sync: bool,
         peer: &Peer,
         control: &ControlFile,
-        (now, end): (Micros, Lsn),
+        now: Micros,
+        end: Lsn,
     ) -> SlotStatus {
-        let need = self.need(replica, in_sync, Some(peer), control, (now, end));
+        let need = self.need(replica, in_sync, Some(peer), control, now, end);
         let dropped = self.dropped.get(&replica).copied();
         let rate = self.growth.bytes_per_second();
         let left = millis_left(&need, &self.budget, self.free_bytes, rate);

@@ -79,13 +79,14 @@ impl RepairJob {
     /// Returns [`RepairError::Unverifiable`] or [`RepairError::Disk`].
     pub fn start(
         disk: &mut dyn Disk,
-        (log, segment_bytes): (LogId, u64),
+        log: LogId,
+        segment_bytes: u64,
         range: Range<Lsn>,
     ) -> Result<Self, RepairError> {
         let disk = &mut disk.blocking();
         let unproven = RepairError::Unverifiable { to: range.end };
-        let proof = hash_before(disk, (log, segment_bytes), range.end)?.ok_or(unproven)?;
-        let hash = hash_up_to(disk, (log, segment_bytes), range.start)?;
+        let proof = hash_before(disk, log, segment_bytes, range.end)?.ok_or(unproven)?;
+        let hash = hash_up_to(disk, log, segment_bytes, range.start)?;
         let blocks = BlockAssembler::new(log, range.start, range.end);
         let job = Self { log, segment_bytes, range, blocks, hash, proof, received_bytes: 0 };
         job.create_segment(disk)?;
@@ -149,7 +150,7 @@ impl RepairJob {
     pub fn restart(&mut self, disk: &mut dyn Disk) -> Result<(), RepairError> {
         let Range { start, end } = self.range;
         self.blocks = BlockAssembler::new(self.log, start, end);
-        self.hash = hash_up_to(&mut disk.blocking(), (self.log, self.segment_bytes), start)?;
+        self.hash = hash_up_to(&mut disk.blocking(), self.log, self.segment_bytes, start)?;
         Ok(())
     }
 
@@ -252,7 +253,8 @@ fn transfer_range(
 /// Returns the header of the block at `at`, if one starts there, and the running hash at its end.
 fn read_header(
     disk: &mut BlockingDisk<'_>,
-    (log, segment_bytes): (LogId, u64),
+    log: LogId,
+    segment_bytes: u64,
     at: Lsn,
 ) -> Result<Option<(BlockHeader, Option<RunningHash>)>, RepairError> {
     let segment = at.0.checked_div(segment_bytes).unwrap_or_default();
@@ -274,29 +276,33 @@ fn read_header(
 /// close if the log ends there.
 fn hash_before(
     disk: &mut BlockingDisk<'_>,
-    log: (LogId, u64),
+    log: LogId,
+    segment_bytes: u64,
     at: Lsn,
 ) -> Result<Option<RunningHash>, RepairError> {
-    if let Some((header, _)) = read_header(disk, log, at)? {
+    if let Some((header, _)) = read_header(disk, log, segment_bytes, at)? {
         return Ok(Some(header.hash_before));
     }
     let len = u32::try_from(CLEAN_MARK_BYTES).unwrap_or(u32::MAX);
     let mark = disk.read(FileId::CleanMark, 0, len).ok();
     let mark = mark.and_then(|bytes| CleanMark::decode(&bytes).ok());
-    Ok(mark.filter(|mark| mark.log == log.0 && mark.end == at).map(|mark| mark.hash))
+    Ok(mark.filter(|mark| mark.log == log && mark.end == at).map(|mark| mark.hash))
 }
 
 /// Returns the running hash of the blocks between the start of the segment and `at`. `None` means
 /// that there are no such blocks, or that they cannot be read.
 fn hash_up_to(
     disk: &mut BlockingDisk<'_>,
-    log: (LogId, u64),
+    log: LogId,
+    segment_bytes: u64,
     at: Lsn,
 ) -> Result<Option<RunningHash>, RepairError> {
-    let mut here = Lsn(at.0.saturating_sub(at.0.checked_rem(log.1).unwrap_or_default()));
+    let mut here = Lsn(at.0.saturating_sub(at.0.checked_rem(segment_bytes).unwrap_or_default()));
     let mut hash = None;
     while here < at {
-        let Some((header, after)) = read_header(disk, log, here)? else { return Ok(None) };
+        let Some((header, after)) = read_header(disk, log, segment_bytes, here)? else {
+            return Ok(None);
+        };
         (here, hash) = (header.end(), after);
     }
     Ok(hash.filter(|_| here == at))

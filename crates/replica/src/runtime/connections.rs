@@ -209,7 +209,8 @@ impl Connections {
     pub(super) fn dial(
         &self,
         shared: &Arc<Shared>,
-        (link, peer): (LinkId, InstanceId),
+        link: LinkId,
+        peer: InstanceId,
         mut addresses: Vec<String>,
         avoid: Option<LinkId>,
     ) {

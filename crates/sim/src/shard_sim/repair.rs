@@ -82,7 +82,7 @@ impl ShardSim {
             let found = find_corrupt_ranges(&mut disk, SEGMENT_BYTES);
             let ranges = found.map_err(|error| RepairError::Refused(error.to_string()))?;
             for range in &ranges {
-                let mut job = RepairJob::start(&mut disk, (LOG, SEGMENT_BYTES), range.clone())?;
+                let mut job = RepairJob::start(&mut disk, LOG, SEGMENT_BYTES, range.clone())?;
                 while let Some(missing) = job.missing() {
                     job.handle_response(
                         &mut disk,

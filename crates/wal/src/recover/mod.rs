@@ -201,7 +201,7 @@ pub fn recover(
         let from = walk.index.at_or_before(durable_up_to).unwrap_or(walk.start);
         let mut files = folder.segments.clone();
         files.retain(|number, _| !plan.remove.contains(number));
-        reverify(disk, (identity.segment_bytes, files), from, &verdict, identity.log)?;
+        reverify(disk, identity.segment_bytes, files, from, &verdict, identity.log)?;
     }
     let was_clean = folder.clean_mark.valid().is_some() && plan.is_empty();
     let spares = remove_leftovers(disk, &folder, was_clean, identity.segment_bytes)?;

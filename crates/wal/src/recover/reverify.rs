@@ -23,7 +23,8 @@ use crate::lsn::{LogId, Lsn};
 /// after it.
 pub(super) fn reverify(
     disk: &mut BlockingDisk<'_>,
-    (segment_bytes, files): (u64, BTreeMap<u64, u64>),
+    segment_bytes: u64,
+    files: BTreeMap<u64, u64>,
     from: Lsn,
     verdict: &Verdict,
     log: LogId,

@@ -563,7 +563,8 @@ mod tests {
     #[test]
     fn a_rebuild_without_a_source_is_told_from_one_that_failed() {
         let no_source = Error::peer("h1:6000", "no base backup", "down", "");
-        let taken_port = Error::peer("h1:6000", "cannot be bound", "in use", "free it");
+        let taken_port = Error::peer("h1:6000", "cannot be bound", "in use", "free it")
+            .with_kind(outrigger_node::ErrorKind::InUse);
         let corrupt = Error::new(outrigger_node::ErrorKind::InvalidData, "the store is corrupt");
         for (error, expected) in [
             (no_source, ExitCause::SourceUnavailable),

@@ -64,7 +64,8 @@ impl Peers {
         link: LinkId,
         config: Option<&ShardConfig>,
         end: Lsn,
-        (now, roll): (Micros, u64),
+        now: Micros,
+        roll: u64,
         may_forget_join: bool,
     ) -> Option<InstanceId> {
         let (instance, peer) = self.by_link(link)?;

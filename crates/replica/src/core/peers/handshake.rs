@@ -57,7 +57,8 @@ impl Peers {
     pub(in crate::core) fn send_start(
         &mut self,
         link: LinkId,
-        (from, hash): (Lsn, RunningHash),
+        from: Lsn,
+        hash: RunningHash,
         config: Option<&ShardConfig>,
         output: &mut Output<'_>,
     ) {

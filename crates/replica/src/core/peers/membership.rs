@@ -76,7 +76,8 @@ impl Peers {
         config: &ShardConfig,
         options: &CoreOptions,
         rules: Rules,
-        (end, own): (Lsn, DurableMark),
+        end: Lsn,
+        own: DurableMark,
         output: &mut Output<'_>,
     ) {
         let requires_reach = rules.enforces(Rule::S4Reach);
@@ -131,7 +132,8 @@ impl Peers {
         config: &ShardConfig,
         options: &CoreOptions,
         rules: Rules,
-        (is_complete, own): (bool, DurableMark),
+        is_complete: bool,
+        own: DurableMark,
         output: &mut Output<'_>,
     ) {
         let now = output.now;

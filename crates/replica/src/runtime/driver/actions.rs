@@ -38,7 +38,7 @@ impl Shared {
                 }
             }
             Action::Dial { link, peer, addresses, avoid } => {
-                self.links.dial(self, (link, peer), addresses, avoid);
+                self.links.dial(self, link, peer, addresses, avoid);
             }
             Action::Hangup(link) => self.links.hangup(link),
             Action::Send { link, envelope, message, body } => {
