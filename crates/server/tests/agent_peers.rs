@@ -9,10 +9,8 @@ use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_wal::{Epoch, InstanceId};
 
-use crate::support::hosts::Hosts;
+use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::{BINARY, wait_until};
-
-const PATIENT: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000";
 
 /// Sends a request to the agent of `sdw2`.
 fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {

@@ -3,11 +3,10 @@
 use outrigger_archive::Time;
 use tempfile::TempDir;
 
-use crate::support::hosts::Hosts;
+use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::runbook::{backup_page, situation, situations};
 use crate::support::wait_until;
 
-pub(crate) const PATIENT: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000";
 pub(crate) const ARCHIVED: &str = "archive = 'file:///backups/prod'\narchive_interval = '200ms'";
 
 /// Returns hosts with running agents and no cluster. They share `/backups` with other sites.

@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 use outrigger_archive::{Archive, ArchiveError, Inventory, Location, Target, Time, verify};
 use outrigger_wal::disk::FileId;
 
-use crate::backup_book::{ARCHIVED, PATIENT, fail_over, site, source, wait_archived};
-use crate::support::hosts::Hosts;
+use crate::backup_book::{ARCHIVED, fail_over, site, source, wait_archived};
+use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::wait_until;
 
 const RESTORE: &str = "restore --from file:///backups/prod --to latest new.toml -a";

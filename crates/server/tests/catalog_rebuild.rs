@@ -156,6 +156,7 @@ fn a_lost_catalog_is_rebuilt_and_no_acknowledged_row_is_lost() {
     );
     let old = world.home.join("old");
     std::fs::rename(world.catalog(), &old).unwrap();
+    let old_file = std::fs::read_to_string(world.home.join("h1/agent/instances/1.toml")).unwrap();
 
     // One agent is enough, because it knows the others.
     let page = json(world.rebuild(&["127.0.9.2:6900"]), 0);
@@ -174,7 +175,7 @@ fn a_lost_catalog_is_rebuilt_and_no_acknowledged_row_is_lost() {
     world.write("fourth");
     world.assert_all_rows_present();
 
-    the_old_coordinator_is_refused(&world, &old);
+    the_old_coordinator_is_refused(&world, &old, &old_file);
     world.ask(&["recover", "-a", "--timeout", "60"]).ok();
     wait_until(|| (0..3).all(|shard| world.is_pair_in_sync(shard)));
 
@@ -183,12 +184,10 @@ fn a_lost_catalog_is_rebuilt_and_no_acknowledged_row_is_lost() {
 }
 
 /// The old data directory is found again.
-fn the_old_coordinator_is_refused(world: &TestCluster, old: &Path) {
+fn the_old_coordinator_is_refused(world: &TestCluster, old: &Path, old_file: &str) {
     let file = world.home.join("old.toml");
-    let text = std::fs::read_to_string(world.home.join("h1/agent/instances/1.toml")).unwrap();
-    let kept = text
-        .lines()
-        .filter(|line| !["data_dir", "listen", "identity"].iter().any(|key| line.starts_with(key)));
+    let is_replaced = |line: &str| ["data_dir", "listen"].iter().any(|key| line.starts_with(key));
+    let kept = old_file.lines().filter(|line| !is_replaced(line));
     let kept: Vec<_> = kept.collect();
     let text = format!("data_dir = {old:?}\nlisten = \"127.0.9.1:5491\"\n{}\n", kept.join("\n"));
     std::fs::write(&file, text).unwrap();

@@ -1,9 +1,6 @@
 //! Real processes: a mistyped path costs no file that is not ours.
 
-use crate::support::hosts::Hosts;
-use crate::support::{config, run};
-
-const PATIENT: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000";
+use crate::support::hosts::{Hosts, PATIENT};
 
 fn put_file(cluster: &Hosts, name: &str) {
     let path = cluster.path(name);
@@ -83,15 +80,4 @@ fn a_removed_instance_takes_only_its_own_files_with_it() {
     cluster.ask("remove-standby -a").ok();
     assert_eq!(cluster.shell("ls -A /data/sdw2/standby").ok(), "notes\n");
     cluster.wait_in_sync();
-}
-
-#[test]
-fn a_rebuild_does_not_replace_files_that_merely_have_our_names() {
-    let home = tempfile::tempdir().unwrap();
-    let path = config(home.path(), "one", "coordinator = '127.0.0.1:1'\n");
-    std::fs::create_dir_all(home.path().join("one/store")).unwrap();
-    let ids = ["--instance", "1", "--cluster", "2", "--log", "3", "--timeout", "1"];
-    let command = ["rebuild", "--config", path.to_str().unwrap(), "--from", "127.0.0.1:1"];
-    let error = run(&[&command[..], &ids].concat()).error(2);
-    assert!(error.contains("is not empty"), "{error}");
 }

@@ -26,7 +26,9 @@ use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::Replica;
 use outrigger_wal::{Epoch, InstanceId, LogId, ShardId};
-use support::{Cluster, Process, wait_until};
+use rustix::process::{Pid, Signal};
+use support::hosts::{Hosts, PATIENT, PRIMARY};
+use support::wait_until;
 
 /// Limit of the anonymous and shared memory of a process.
 const LIMIT: u64 = 256 << 20;
@@ -34,20 +36,21 @@ const LIMIT: u64 = 256 << 20;
 const CONNECTIONS: usize = 32 - 4;
 /// The largest value of a row.
 const VALUE_BYTES: usize = 960 * 1024;
+/// The key of a row of that size, which belongs to shard 0.
+const LARGE_ROW: &str = "large";
 /// A process that takes nothing for this long does not read. The limit belongs to this test, not to
 /// the server.
 const STUCK: Duration = Duration::from_millis(500);
 
 /// Samples the peak memory of processes until it is dropped.
 struct Peaks {
-    seen: Arc<Vec<(u32, AtomicU64)>>,
+    seen: Arc<[(Pid, AtomicU64); 2]>,
     stop: Arc<AtomicBool>,
 }
 
 impl Peaks {
-    fn of(processes: &[&Process]) -> Self {
-        let seen: Vec<_> =
-            processes.iter().map(|process| (process.id(), AtomicU64::new(0))).collect();
+    fn of(cluster: &Hosts, dbids: [u16; 2]) -> Self {
+        let seen = dbids.map(|dbid| (cluster.pid(dbid), AtomicU64::new(0)));
         let (seen, stop) = (Arc::new(seen), Arc::new(AtomicBool::new(false)));
         let (look, done) = (Arc::clone(&seen), Arc::clone(&stop));
         thread::spawn(move || {
@@ -73,7 +76,8 @@ impl Drop for Peaks {
 }
 
 /// Returns the anonymous and shared memory of a process in bytes.
-fn resident_bytes(process: u32) -> u64 {
+fn resident_bytes(process: Pid) -> u64 {
+    let process = process.as_raw_nonzero();
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let kib = |name: &str| -> u64 {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("0 kB");
@@ -135,8 +139,8 @@ impl Hostile {
     /// Sends until this many bytes are sent, or until the server reads no more.
     fn flood(&mut self, flood: Flood, bytes: usize) {
         let body = match flood {
-            Flood::Gets => get("large"),
-            Flood::Puts => put(self.op, "large"),
+            Flood::Gets => get(LARGE_ROW),
+            Flood::Puts => put(self.op, LARGE_ROW),
             Flood::Nonsense => Bytes::from_static(b"\x01\xff"),
         };
         let mut sent = 0;
@@ -181,9 +185,9 @@ fn put(sequence: u64, key: &str) -> Bytes {
 }
 
 /// Attacks the primary with all clients at once, with the given kinds of flood in turn.
-fn attack(cluster: &Cluster, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
-    let who = Replica::read_identity(&cluster.home.path().join("one")).unwrap();
-    flood(&cluster.primary.address, &who, (who.shard, CONNECTIONS), kinds, bytes)
+fn attack(cluster: &Hosts, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
+    let who = Replica::read_identity(&cluster.path(PRIMARY)).unwrap();
+    flood(&cluster.localize("sdw1:6000"), &who, (who.shard, CONNECTIONS), kinds, bytes)
 }
 
 fn flood(
@@ -207,13 +211,13 @@ fn flood(
     clients
 }
 
-fn cluster() -> Cluster {
-    let cluster = Cluster::start_with("");
-    let file = cluster.path("rows.csv");
+fn cluster() -> Hosts {
+    let cluster = Hosts::empty_cluster((2, 2), &format!("{PATIENT}\nsegment_bytes = 67108864"));
     // The row to read is as large as a row may be.
     let pad = "x".repeat(VALUE_BYTES - 64);
-    std::fs::write(&file, format!("id,pad\nlarge,{pad}\n")).unwrap();
-    cluster.ask(&["kv", "load", &file, "--key", "id"]).ok();
+    std::fs::write(cluster.path("rows.csv"), format!("id,pad\n{LARGE_ROW},{pad}\n")).unwrap();
+    cluster.ask("kv load rows.csv --key id").ok();
+    assert_eq!(cluster.ask("kv count --direct --content 0 --at sdw1:6000").ok(), "1\n");
     cluster
 }
 
@@ -227,11 +231,11 @@ fn assert_below_limit(peaks: &Peaks, what: &str) {
 fn instance_memory_is_bounded_with_clients_that_never_read() {
     // The largest number of clients, a third each with reads, writes and invalid requests.
     let cluster = cluster();
-    let peaks = Peaks::of(&[&cluster.primary, &cluster.mirror]);
+    let peaks = Peaks::of(&cluster, [2, 4]);
     let clients = attack(&cluster, &[Flood::Gets, Flood::Puts, Flood::Nonsense], 4 << 20);
     assert_below_limit(&peaks, "all kinds");
     // Other clients are served meanwhile.
-    assert!(!cluster.ask(&["kv", "get", "large"]).ok().is_empty());
+    assert!(!cluster.ask(&format!("kv get {LARGE_ROW}")).ok().is_empty());
     drop(clients);
 }
 
@@ -239,16 +243,16 @@ fn instance_memory_is_bounded_with_clients_that_never_read() {
 fn coordinator_memory_is_bounded_with_clients_that_never_read() {
     // The same through the coordinator's router, which holds the requests and the unread answers.
     let cluster = cluster();
-    let peaks = Peaks::of(&[&cluster.coordinator, &cluster.primary]);
-    let who = Replica::read_identity(&cluster.home.path().join("c")).unwrap();
+    let peaks = Peaks::of(&cluster, [1, 2]);
+    let who = Replica::read_identity(&cluster.path("data/sdw1/coordinator")).unwrap();
     let kinds = [Flood::Gets, Flood::Puts, Flood::Nonsense];
-    let clients = flood(&cluster.coordinator.address, &who, (ShardId(-1), 64), &kinds, 4 << 20);
+    let clients = flood(&cluster.localize("sdw1:7000"), &who, (ShardId(-1), 64), &kinds, 4 << 20);
     let mib: Vec<_> = peaks.bytes().iter().map(|bytes| bytes >> 20).collect();
     println!("coordinator {} MiB, primary {} MiB", mib[0], mib[1]);
     assert!(peaks.bytes().iter().all(|bytes| *bytes < LIMIT), "{mib:?} MiB");
     // Other clients are served meanwhile.
-    assert!(cluster.ask(&["kv", "put", "other", "row"]).ok().starts_with("committed"));
-    assert_eq!(cluster.ask(&["kv", "get", "other"]).ok(), "row\n");
+    assert!(cluster.ask("kv put other row").ok().starts_with("committed"));
+    assert_eq!(cluster.ask("kv get other").ok(), "row\n");
     drop(clients);
 }
 
@@ -263,9 +267,9 @@ fn instance_memory_is_bounded_under_every_load() {
     ] {
         for frozen in [false, true] {
             let cluster = cluster();
-            let peaks = Peaks::of(&[&cluster.primary, &cluster.mirror]);
+            let peaks = Peaks::of(&cluster, [2, 4]);
             if frozen {
-                cluster.mirror.freeze();
+                cluster.signal(4, Signal::STOP);
             }
             for _ in 0..3 {
                 drop(attack(&cluster, kinds, 48 << 20));

@@ -14,8 +14,8 @@ use outrigger_net::rpc::{Encoding, RpcClient, RpcConnection, RpcError, RpcTarget
 use outrigger_server::launcher::LoopbackNetwork;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
-use crate::backup_book::{ARCHIVED, PATIENT, site, wait_archived};
-use crate::support::hosts::Hosts;
+use crate::backup_book::{ARCHIVED, site, wait_archived};
+use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::runbook::situation;
 use crate::support::{Process, wait_until};
 

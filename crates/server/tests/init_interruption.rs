@@ -1,23 +1,28 @@
-//! An `--init` that was killed at any step resumes when it is started again, with the instance id
-//! that the coordinator knows. Foreign files are left alone.
+//! The creation of a data directory resumes when it was killed at any step, and leaves foreign
+//! files alone.
 
 use std::fs;
 use std::path::Path;
 
-use crate::support::{Process, ask, config, instance_keys, run, wait_until};
+use outrigger_node::process::INIT_VARIABLE;
+use outrigger_replica::runtime::Replica;
 
-/// The states that an `--init` may leave behind when it is killed.
+use crate::support::Process;
+use crate::support::hosts::{Hosts, PATIENT, PRIMARY};
+
+/// The states that the creation may leave behind when it is killed.
 const STEPS: [&str; 6] = [
     "the instance id is drawn",
-    "the folder of the log exists",
+    "the directory of the log exists",
     "a segment is partly allocated",
     "the log exists",
     "the control file exists under a temporary name",
     "the control file exists",
 ];
 
-/// Turns a complete data directory into one of an `--init` that was killed at this step.
-fn back_to(step: usize, dir: &Path, name: &str) {
+/// Turns a complete data directory into one whose creation was killed at this step.
+fn back_to(step: usize, dir: &Path) {
+    let name = Replica::read_identity(dir).unwrap().instance.to_string();
     fs::write(dir.join("newborn"), name).unwrap();
     // These files are created after all of the steps.
     for later in ["owned-by", "probe", "release", "wal/probe", "wal/method"] {
@@ -52,63 +57,52 @@ fn back_to(step: usize, dir: &Path, name: &str) {
     }
 }
 
+/// Returns a stopped cluster, whose agents have written the files that the tests start from.
+fn stopped_cluster() -> Hosts {
+    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    cluster.ask("stop -a").ok();
+    cluster
+}
+
+/// Starts a process of `sdw1` as its agent does for a new instance, and kills it once it listens.
+fn create(cluster: &Hosts, verb: &str, dbid: u16) {
+    let config = cluster.path(&format!("data/sdw1/agent/instances/{dbid}.toml"));
+    Process::start(verb, &config, true).kill();
+}
+
 #[test]
-fn an_interrupted_instance_init_resumes_with_the_same_id() {
-    let home = tempfile::tempdir().unwrap();
-    let coordinator = Process::start("coordinator", &config(home.path(), "c", ""), true);
-    let path = config(home.path(), "one", &instance_keys(&coordinator));
-    let dir = home.path().join("one");
-    Process::start("instance", &path, true).kill();
-    assert!(!dir.join("newborn").exists(), "the marker is gone after a complete init");
-    let replicas = || {
-        let state = ask(&coordinator, &["state", "--json"]).json();
-        state[0]["contents"][0]["copies"].as_array().unwrap().clone()
+fn an_interrupted_creation_resumes_with_the_same_identity() {
+    let cluster = stopped_cluster();
+    for (verb, dbid, dir) in [("instance", 2, PRIMARY), ("coordinator", 1, "data/sdw1/coordinator")]
+    {
+        let dir = cluster.path(dir);
+        let identity = Replica::read_identity(&dir).unwrap();
+        fs::remove_dir_all(&dir).unwrap();
+        create(&cluster, verb, dbid);
+        for (step, what) in STEPS.iter().enumerate() {
+            back_to(step, &dir);
+            create(&cluster, verb, dbid);
+            assert!(!dir.join("newborn").exists(), "{verb}: {what}");
+            assert_eq!(Replica::read_identity(&dir).unwrap(), identity, "{verb}: {what}");
+        }
+    }
+}
+
+#[test]
+fn a_resumed_creation_keeps_foreign_files() {
+    let cluster = stopped_cluster();
+    let dir = cluster.path(PRIMARY);
+    let assert_refused = || {
+        let line = "outrigger instance --config data/sdw1/agent/instances/2.toml";
+        let error = cluster.shell(&format!("{INIT_VARIABLE}=true {line}")).error(2);
+        assert!(error.contains("is not empty"), "{error}");
+        assert!(dir.join("wal").exists());
     };
-    let name = replicas()[0]["instance"].as_str().unwrap().to_owned();
-    for (step, what) in STEPS.iter().enumerate() {
-        back_to(step, &dir, &name);
-        Process::start("instance", &path, true).kill();
-        assert!(!dir.join("newborn").exists(), "{what}");
-        let known = replicas();
-        assert_eq!(known.len(), 1, "{what}: the coordinator counts a replica that does not exist");
-        assert_eq!(known[0]["instance"], *name, "{what}");
-        // From now on it is an instance like any other.
-        let again = run(&["instance", "--config", path.to_str().unwrap(), "--init"]).error(2);
-        assert!(again.contains("is not empty") && again.contains("without --init"), "{again}");
-    }
-}
-
-#[test]
-fn an_interrupted_coordinator_init_can_be_repeated() {
-    let home = tempfile::tempdir().unwrap();
-    let path = config(home.path(), "c", "");
-    let dir = home.path().join("c");
-    Process::start("coordinator", &path, true).kill();
-    for (step, what) in STEPS.iter().enumerate() {
-        back_to(step, &dir, "11111111111111111111111111111111");
-        let coordinator = Process::start("coordinator", &path, true);
-        assert!(!dir.join("newborn").exists(), "{what}");
-        wait_until(|| ask(&coordinator, &["state"]).code == Some(0));
-        coordinator.kill();
-    }
-}
-
-#[test]
-fn a_resumed_init_keeps_foreign_files() {
-    // A foreign file lies in the directory of a killed `--init`.
-    let home = tempfile::tempdir().unwrap();
-    let path = config(home.path(), "c", "");
-    let dir = home.path().join("c");
-    Process::start("coordinator", &path, true).kill();
-    back_to(3, &dir, "11111111111111111111111111111111");
+    back_to(3, &dir);
     fs::write(dir.join("mine"), "x").unwrap();
-    let error = run(&["coordinator", "--config", path.to_str().unwrap(), "--init"]).error(2);
-    assert!(error.contains("is not empty"), "{error}");
-    assert!(dir.join("mine").exists() && dir.join("wal").exists());
-    // A control file without the marker belongs to an instance, of which nothing is touched.
+    assert_refused();
+    // Without the marker, nothing proves that the log belongs to an unfinished creation.
     fs::remove_file(dir.join("mine")).unwrap();
     fs::remove_file(dir.join("newborn")).unwrap();
-    let error = run(&["coordinator", "--config", path.to_str().unwrap(), "--init"]).error(2);
-    assert!(error.contains("is not empty"), "{error}");
-    assert!(dir.join("wal").exists());
+    assert_refused();
 }

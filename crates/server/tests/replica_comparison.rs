@@ -10,34 +10,21 @@ use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use outrigger_wal::format::{BlockBuilder, RecordFlag, Seal};
 use outrigger_wal::salvage::salvage;
 use outrigger_wal::{Lsn, RunningHash};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Cluster, CommandResult, Process, run, wait_until};
+use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
+use crate::support::{CommandResult, flip_bit, wait_until};
 
-/// Loads rows of some 400 bytes.
-fn load(cluster: &Cluster, name: &str, rows: std::ops::Range<u32>) {
-    let lines: String = rows.map(|row| format!("{row:06},{row:0380}\n")).collect();
-    let file = cluster.path(name);
-    std::fs::write(&file, format!("id,name\n{lines}")).unwrap();
-    cluster.ask(&["kv", "load", &file, "--key", "id"]).ok();
+/// Returns a cluster whose shard 0 has more than 3 MB of log.
+fn loaded_cluster(keys: &str) -> Hosts {
+    let cluster = Hosts::empty_cluster((2, 2), keys);
+    cluster.ask(&cluster.wide_rows(0..18_000)).ok();
+    cluster
 }
 
-/// Flips a bit in an old segment of a running instance.
-fn corrupt_segment(cluster: &Cluster, replica: &str, segment: usize) {
-    flip_bit(&cluster.home.path().join(replica), segment);
-}
-
-fn flip_bit(dir: &Path, segment: usize) {
-    let path = dir.join("wal").join(format!("{segment:016x}.seg"));
-    let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
-    let (at, mut byte) = (73 * 4096 + 150, [0]);
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x08], at).unwrap();
-}
-
-fn compare(cluster: &Cluster) -> CommandResult {
-    cluster.ask(&["compare", "--content", "0", "--json"])
+fn compare(cluster: &Hosts) -> CommandResult {
+    cluster.ask("compare --content 0 --json")
 }
 
 fn json(ran: &CommandResult) -> Value {
@@ -46,13 +33,9 @@ fn json(ran: &CommandResult) -> Value {
 
 #[test]
 fn replicas_are_equal_under_load_and_corruption_is_repaired() {
-    let cluster = Cluster::start();
-    load(&cluster, "first.csv", 0..8_000);
+    let cluster = loaded_cluster(PATIENT);
     // Even under load the states are compared at one LSN.
-    let lines: String = (8_000..20_000).map(|row| format!("{row:06},{row:0380}\n")).collect();
-    let file = cluster.path("second.csv");
-    std::fs::write(&file, format!("id,name\n{lines}")).unwrap();
-    let load = cluster.begin(&["kv", "load", &file, "--key", "id"]);
+    let load = cluster.begin(&cluster.wide_rows(18_000..40_000));
     for _ in 0..3 {
         let ran = compare(&cluster);
         let found = &json(&ran)["compared"][0];
@@ -63,8 +46,8 @@ fn replicas_are_equal_under_load_and_corruption_is_repaired() {
     }
     assert_eq!(load.end().code, Some(0));
 
-    for replica in ["two", "one"] {
-        corrupt_segment(&cluster, replica, 1);
+    for replica in [MIRROR, PRIMARY] {
+        flip_bit(&cluster.path(replica), 1);
         let ran = compare(&cluster);
         assert_eq!(ran.code, Some(1), "{}{}", ran.out, ran.err);
         let said = json(&ran)["differences"][0].as_str().unwrap().to_owned();
@@ -100,50 +83,45 @@ fn leave_torn_write(dir: &Path) {
 
 #[test]
 fn a_lone_primary_repairs_its_log_despite_a_torn_tail() {
-    let cluster = Cluster::start_with("segment_bytes = 16777216\n");
-    load(&cluster, "first.csv", 0..8_000);
-    cluster.mirror.freeze();
-    wait_until(|| {
-        let state = cluster.ask(&["state", "--json"]).json();
-        let replicas = state[0]["contents"][0]["copies"].as_array().unwrap();
-        replicas.iter().filter(|replica| replica["in_sync"] == true).count() == 1
-    });
-    cluster.ask(&["kv", "put", "key", "value"]).ok();
-    let Cluster { home, coordinator, primary, mirror } = cluster;
-    primary.kill();
-    let dir = home.path().join("one");
+    let cluster = loaded_cluster(&format!("{PATIENT}\nsegment_bytes = 16777216"));
+    // The agent starts the mirror again, but it stays out of the in-sync set.
+    cluster.kill(4);
+    cluster.wait_for_state("-e", "Downed Segments");
+    cluster.ask(&cluster.wide_rows(18_000..18_020)).ok();
+    // The primary must not start again before its log is damaged.
+    cluster.signal_agent(1, Signal::STOP);
+    cluster.kill(2);
+    let dir = cluster.path(PRIMARY);
     leave_torn_write(&dir);
     flip_bit(&dir, 0);
-    let pid = i32::try_from(mirror.id()).ok().and_then(Pid::from_raw).unwrap();
-    kill_process(pid, Signal::CONT).unwrap();
+    cluster.signal_agent(1, Signal::CONT);
 
-    // An instance prints its address once its log is open.
-    let primary = Process::start("instance", &home.path().join("one.toml"), false);
-    assert_eq!(primary.stop(), Some(0));
-    let report = run(&["wal", "verify", dir.to_str().unwrap(), "--json"]).json();
-    assert_eq!(report[0]["sound"], true, "{report:?}");
-    drop((mirror, coordinator));
+    wait_until(|| cluster.ask("kv count").out == "18020\n");
+    cluster.ask("stop -a").ok();
+    cluster.ask(&format!("wal verify {PRIMARY}")).ok();
 }
 
 #[test]
 fn corruption_on_both_replicas_makes_the_shard_read_only() {
-    let cluster = Cluster::start();
-    load(&cluster, "first.csv", 0..8_000);
+    let cluster = loaded_cluster(PATIENT);
+    let shard = "--direct --content 0 --at sdw1:6000";
+    let row = cluster.ask(&format!("kv scan --limit 1 {shard}")).ok();
+    let (key, _) = row.split_once('\t').unwrap();
     // The mirror first, so that any check from now on finds both.
-    corrupt_segment(&cluster, "two", 2);
-    corrupt_segment(&cluster, "one", 2);
+    flip_bit(&cluster.path(MIRROR), 2);
+    flip_bit(&cluster.path(PRIMARY), 2);
     assert_eq!(compare(&cluster).code, Some(1));
     let mut said = String::new();
     wait_until(|| {
-        let ran = cluster.ask(&["kv", "put", "key", "value", "--timeout", "5"]);
+        let ran = cluster.ask(&format!("kv put {key} value --timeout 5"));
         said = ran.err;
         ran.code == Some(2)
     });
     assert!(said.contains("read-only") && said.contains("corrupt on every replica"), "{said}");
     assert!(said.contains("LSN 0/2"), "{said}");
-    let state = cluster.ask(&["state", "-e"]);
+    let state = cluster.ask("state -e");
     assert_eq!(state.code, Some(1));
     assert!(state.out.contains("Corrupt log") && state.out.contains("refused"), "{}", state.out);
     // Reads still work.
-    assert!(cluster.ask(&["kv", "get", "000007"]).ok().contains("7"));
+    cluster.ask(&format!("kv get {key}")).ok();
 }

@@ -4,6 +4,7 @@
 //! When it is dropped its agents are killed, and their instances with them.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -11,10 +12,18 @@ use outrigger_server::launcher::LoopbackNetwork;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{BINARY, CommandResult, Process, run_command, wait_until};
+use super::{BINARY, CommandResult, Process, Running, begin_command, run_command, wait_until};
 
 /// Ports of the agents, of coordinator and standby, and the first ones of primaries and mirrors.
 const PORTS: [u16; 4] = [7070, 7000, 6000, 8000];
+
+/// Settings under which a busy machine causes no failover.
+pub(crate) const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
+
+/// The data directory of shard 0's primary, which is dbid 2, in a cluster of two hosts.
+pub(crate) const PRIMARY: &str = "data/sdw1/primary/gpseg0";
+/// The data directory of its mirror, which is dbid 4.
+pub(crate) const MIRROR: &str = "data/sdw2/mirror/gpseg0";
 
 /// The hosts `sdw1`, `sdw2` and so on, and the cluster on them.
 pub(crate) struct Hosts {
@@ -53,12 +62,18 @@ impl Hosts {
         hosts
     }
 
-    /// Returns a running cluster that is in sync and holds rows.
-    pub(crate) fn cluster((hosts, listed): (u8, u8), keys: &str) -> Self {
+    /// Returns a running cluster that is in sync and holds no rows.
+    pub(crate) fn empty_cluster((hosts, listed): (u8, u8), keys: &str) -> Self {
         let mut cluster = Self::new((hosts, listed), keys);
         (1..=hosts).for_each(|host| cluster.start_agent(host));
         cluster.ask("init cluster.toml -a").ok();
         cluster.wait_in_sync();
+        cluster
+    }
+
+    /// Returns a running cluster that is in sync and holds rows.
+    pub(crate) fn cluster((hosts, listed): (u8, u8), keys: &str) -> Self {
+        let mut cluster = Self::empty_cluster((hosts, listed), keys);
         cluster.write(200);
         cluster
     }
@@ -80,10 +95,12 @@ impl Hosts {
     /// Writes a cluster file.
     pub(crate) fn write_cluster_file(&self, name: &str, hosts: u8, keys: &str) {
         let [agent, coordinator, primaries, mirrors] = PORTS;
+        let segments =
+            if keys.contains("segment_bytes") { "" } else { "segment_bytes = 1048576\n" };
         let mut text = format!(
             "name = \"runbook\"\nsegments_per_host = 1\n\
              data_dirs = [\"/data/{{host}}/primary\"]\nmirror_data_dirs = [\"/data/{{host}}/mirror\"]\n\
-             port_base = {primaries}\nmirror_port_base = {mirrors}\nsegment_bytes = 1048576\n{keys}\n\
+             port_base = {primaries}\nmirror_port_base = {mirrors}\n{segments}{keys}\n\
              coordinator = {{ host = \"sdw1\", port = {coordinator}, data_dir = \"/data/sdw1/coordinator\" }}\n"
         );
         for host in 1..=hosts {
@@ -113,13 +130,22 @@ impl Hosts {
 
     /// Runs a shell command in the folder of the cluster files.
     pub(crate) fn shell(&self, line: &str) -> CommandResult {
+        run_command(self.shell_command(line))
+    }
+
+    /// Starts an `outrigger` command.
+    pub(crate) fn begin(&self, line: &str) -> Running {
+        begin_command(self.shell_command(&format!("exec outrigger {line}")))
+    }
+
+    fn shell_command(&self, line: &str) -> Command {
         let folder = Path::new(BINARY).parent().expect("a folder").display().to_string();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
         command.args(["-c", &self.localize(line)]).current_dir(self.home.path());
         command.env("PATH", format!("{folder}:{path}"));
         command.env("OUTRIGGER_COORDINATOR", self.localize("sdw1:7000,sdw2:7000"));
-        run_command(command)
+        command
     }
 
     /// Runs an `outrigger` command.
@@ -176,10 +202,23 @@ impl Hosts {
         wait_until(|| !pids.iter().any(|(_, pid)| is_alive(*pid)));
     }
 
-    /// Kills an instance and waits for its end.
+    /// Returns the process of a running instance.
+    pub(crate) fn pid(&self, dbid: u16) -> Pid {
+        let mut pids = self.agents.keys().flat_map(|host| self.pids(*host));
+        pids.find(|(at, _)| *at == dbid).expect("it runs").1
+    }
+
+    pub(crate) fn signal(&self, dbid: u16, signal: Signal) {
+        kill_process(self.pid(dbid), signal).expect("was alive");
+    }
+
+    pub(crate) fn signal_agent(&self, host: u8, signal: Signal) {
+        super::signal(self.agents[&host].id(), signal);
+    }
+
+    /// Kills an instance and waits until it has exited.
     pub(crate) fn kill(&self, dbid: u16) {
-        let pids = self.agents.keys().flat_map(|host| self.pids(*host));
-        let (_, pid) = pids.into_iter().find(|(at, _)| *at == dbid).expect("it runs");
+        let pid = self.pid(dbid);
         kill_process(pid, Signal::KILL).expect("was alive");
         wait_until(|| !is_alive(pid));
     }
@@ -218,6 +257,21 @@ impl Hosts {
         self.rows.extend(rows);
     }
 
+    /// Writes a file with rows of some 400 bytes, and returns the command that loads it.
+    pub(crate) fn wide_rows(&self, keys: Range<u32>) -> String {
+        let name = format!("rows-from-{}.csv", keys.start);
+        let text: String = keys.map(|row| format!("{row:06},{row:0380}\n")).collect();
+        std::fs::write(self.path(&name), format!("id,name\n{text}")).expect("writable");
+        format!("kv load {name} --key id --timeout 30")
+    }
+
+    /// Returns the rows in the store of a stopped instance.
+    pub(crate) fn stored_rows(&self, dir: &str) -> BTreeMap<String, String> {
+        let lines = self.ask(&format!("store dump {dir} --json")).json();
+        let text = |value: &Value| value.as_str().unwrap().to_owned();
+        lines[1..].iter().map(|row| (text(&row["key"]), text(&row["value"]))).collect()
+    }
+
     /// Checks that exactly the acknowledged rows exist, with their values.
     pub(crate) fn assert_all_rows(&self) {
         self.assert_rows_of("kv scan --limit 1000000 --timeout 30");
@@ -253,7 +307,7 @@ impl Drop for Hosts {
 }
 
 /// Returns whether a process exists and has not ended.
-fn is_alive(pid: Pid) -> bool {
+pub(crate) fn is_alive(pid: Pid) -> bool {
     let text = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
     text.is_ok_and(|text| {
         text.rsplit(')').next().is_some_and(|rest| !rest.trim_start().starts_with('Z'))

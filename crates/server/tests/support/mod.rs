@@ -13,10 +13,12 @@ pub(crate) mod runbook;
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Lines, Read};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use outrigger_node::process::INIT_VARIABLE;
 use outrigger_server::launcher::{AGENT_PORT, write_cluster_file};
 use serde_json::Value;
 
@@ -83,9 +85,13 @@ pub(crate) struct Running {
 
 /// Starts a command with this directory for temporary files.
 pub(crate) fn begin(arguments: &[&str], temporary: &Path) -> Running {
-    let mut child = Command::new(BINARY)
-        .args(arguments)
-        .env("TMPDIR", temporary)
+    let mut command = Command::new(BINARY);
+    command.args(arguments).env("TMPDIR", temporary);
+    begin_command(command)
+}
+
+fn begin_command(mut command: Command) -> Running {
+    let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -150,7 +156,7 @@ impl Process {
         let mut command = Command::new(program);
         command.arg(verb).arg("--config").arg(config);
         if init {
-            command.arg("--init");
+            command.env(INIT_VARIABLE, "true");
         }
         if verb == "agent" {
             // Its instances then die with it.
@@ -176,31 +182,10 @@ impl Process {
         self.child.id()
     }
 
-    /// Suspends the process (SIGSTOP); its connections stay open.
-    pub(crate) fn freeze(&self) {
-        signal(self.child.id(), rustix::process::Signal::STOP);
-    }
-
     /// Kills the process (SIGKILL).
     pub(crate) fn kill(mut self) {
         self.child.kill().expect("was alive");
         self.child.wait().expect("ends");
-    }
-
-    /// Waits until the process ends by itself, and returns its exit code.
-    pub(crate) fn wait_for_exit(mut self) -> Option<i32> {
-        let mut code = None;
-        wait_until(|| {
-            code = self.child.try_wait().expect("ours").map(|status| status.code());
-            code.is_some()
-        });
-        code.flatten()
-    }
-
-    /// Stops the process (SIGTERM), and returns its exit code.
-    pub(crate) fn stop(mut self) -> Option<i32> {
-        signal(self.child.id(), rustix::process::Signal::TERM);
-        self.child.wait().expect("ends").code()
     }
 }
 
@@ -226,70 +211,6 @@ pub(crate) fn cluster_file(home: &Path, hosts: &[Vec<String>], standby: Option<&
     write_cluster_file(home, hosts, standby, keys).expect("writable").display().to_string()
 }
 
-/// A coordinator, a primary and an in-sync mirror.
-pub(crate) struct Cluster {
-    pub(crate) coordinator: Process,
-    pub(crate) primary: Process,
-    pub(crate) mirror: Process,
-    /// Dropped after the processes that write in it.
-    pub(crate) home: tempfile::TempDir,
-}
-
-impl Cluster {
-    pub(crate) fn start() -> Self {
-        Self::start_with("segment_bytes = 1048576\n")
-    }
-
-    /// Starts a cluster with these keys in the configuration of its instances.
-    pub(crate) fn start_with(keys: &str) -> Self {
-        let home = tempfile::tempdir().expect("a folder");
-        let coordinator = Process::start("coordinator", &config(home.path(), "c", ""), true);
-        let more = format!("coordinator = \"{}\"\n{keys}", coordinator.address);
-        let primary = Process::start("instance", &config(home.path(), "one", &more), true);
-        let mirror = Process::start("instance", &config(home.path(), "two", &more), true);
-        let cluster = Self { home, coordinator, primary, mirror };
-        cluster.wait_in_sync();
-        cluster
-    }
-
-    pub(crate) fn path(&self, name: &str) -> String {
-        self.home.path().join(name).display().to_string()
-    }
-
-    /// Runs a command that connects to the coordinator.
-    pub(crate) fn ask(&self, arguments: &[&str]) -> CommandResult {
-        ask(&self.coordinator, arguments)
-    }
-
-    /// Starts a command that connects to the coordinator.
-    pub(crate) fn begin(&self, arguments: &[&str]) -> Running {
-        let whom = ["--coordinator", &self.coordinator.address];
-        begin(&[arguments, &whom].concat(), self.home.path())
-    }
-
-    pub(crate) fn wait_in_sync(&self) {
-        wait_in_sync(&self.coordinator);
-    }
-}
-
-/// Returns the configuration keys of an instance, except directory and port.
-pub(crate) fn instance_keys(coordinator: &Process) -> String {
-    format!("coordinator = \"{}\"\nsegment_bytes = 1048576\n", coordinator.address)
-}
-
-pub(crate) fn ask(coordinator: &Process, arguments: &[&str]) -> CommandResult {
-    run(&[arguments, &["--coordinator", &coordinator.address]].concat())
-}
-
-pub(crate) fn wait_in_sync(coordinator: &Process) {
-    // Both replicas must exist before their state counts.
-    wait_until(|| {
-        let state = ask(coordinator, &["state", "--json"]).json();
-        state[0]["contents"][0]["copies"].as_array().is_some_and(|replicas| replicas.len() == 2)
-    });
-    ask(coordinator, &["recover", "--timeout", "60"]).ok();
-}
-
 /// Waits until the condition holds.
 pub(crate) fn wait_until(mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
@@ -300,19 +221,19 @@ pub(crate) fn wait_until(mut holds: impl FnMut() -> bool) {
     }
 }
 
+/// Flips a bit in the payload of a block, far below the durable LSN of the log in a data directory.
+pub(crate) fn flip_bit(dir: &Path, segment: usize) {
+    let path = dir.join("wal").join(format!("{segment:016x}.seg"));
+    let file = File::options().read(true).write(true).open(path).unwrap();
+    let (at, mut byte) = (73 * 4096 + 150, [0]);
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 0x08], at).unwrap();
+}
+
 /// Lists the files and directories inside `dir` that give other users any permission.
 pub(crate) fn open_to_others(dir: &Path) -> String {
     let mut find = Command::new("find");
     find.arg(dir).args(["-mindepth", "1", "-perm", "/077", "-printf", "%m %p\\n"]);
     // Its exit code is 1 if a temporary file vanishes meanwhile.
     run_command(find).out
-}
-
-/// Writes a configuration file. The data directory lies beside it.
-pub(crate) fn config(home: &Path, name: &str, more: &str) -> PathBuf {
-    let path = home.join(format!("{name}.toml"));
-    let data_dir = home.join(name);
-    let text = format!("data_dir = {data_dir:?}\nlisten = \"127.0.0.1:0\"\n{more}");
-    std::fs::write(&path, text).expect("writable");
-    path
 }
