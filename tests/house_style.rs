@@ -10,7 +10,7 @@ use std::{fs, io};
 const MAX_LINES: usize = 800;
 
 /// Which of our crates each may build on: the arrows of ARCHITECTURE.md.
-const ARROWS: [(&str, &[&str]); 11] = [
+const ARROWS: [(&str, &[&str]); 12] = [
     ("crates/wal", &[]),
     ("crates/net", &["wal"]),
     ("crates/replica", &["net", "wal"]),
@@ -19,9 +19,13 @@ const ARROWS: [(&str, &[&str]); 11] = [
     (".", &["node", "archive", "replica", "net", "wal"]),
     ("crates/cluster", &["node", "archive", "replica", "net", "wal"]),
     ("crates/kv", &["cluster", "node", "archive", "replica", "net", "wal"]),
-    ("crates/server", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
+    ("crates/testkit", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
+    ("crates/server", &["testkit", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("crates/sim", &["node", "cluster", "archive", "replica", "net", "wal"]),
-    ("benches", &["server", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
+    (
+        "benches",
+        &["server", "testkit", "kv", "node", "cluster", "archive", "replica", "net", "wal"],
+    ),
 ];
 
 /// Test files that may sleep, and why.
@@ -312,7 +316,10 @@ fn libraries_create_files_only_for_their_owner() -> io::Result<()> {
     let words = ["File::create", "fs::write(", "fs::create_dir", "File::options().create("];
     let mut found = Vec::new();
     for file in files(".rs")?.iter().filter(|file| !file.is_test()) {
-        if file.shipped_in().is_some_and(|it| it != "crates/server" && it != "crates/sim") {
+        if file
+            .shipped_in()
+            .is_some_and(|it| !["crates/server", "crates/sim", "crates/testkit"].contains(&it))
+        {
             let tests = code(file).find(|(_, line)| *line == "mod tests {").map(|(at, _)| at);
             let shipped = code(file).filter(|(at, _)| tests.is_none_or(|tests| *at < tests));
             let others = shipped.filter(|(_, line)| !line.contains("VoterFile::create"));
@@ -585,7 +592,7 @@ const PARSED: [(&str, &str); 5] = [
     ("crates/node/src/identity/", "lines of the list of signed certificates, and names in them"),
     ("crates/cluster/src/settings.rs", "the value of a setting"),
     ("crates/replica/src/runtime/cpu_idle.rs", "/proc/stat"),
-    ("crates/server/src/launcher/child_process.rs", "the line with a process's address"),
+    ("crates/testkit/src/process.rs", "the line with a process's address"),
     ("benches/src/", "files of the kernel"),
 ];
 

@@ -4,36 +4,35 @@
 //! Each command runs this program as a separate process, as it would be typed, and must end with
 //! the expected exit code.
 
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
 
+use clap::{Args, value_parser};
+use outrigger_cluster::placement::Role;
 use outrigger_node::process;
-use outrigger_server::launcher::agent_addresses;
+use outrigger_server::Verdict;
 use outrigger_server::output::{print_json, print_line};
-use outrigger_server::{Error, Verdict};
-use outrigger_wal::ShardId;
+use outrigger_testkit::{Cluster, ClusterSpec, Error, ensure, retry, signal};
 use rustix::process::Signal;
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, ClusterSpec, HostNetwork, replica_pair, run_dir, signal};
-use super::{InterruptFlag, load_average};
+use super::{InterruptFlag, cluster, load_average};
+use crate::arguments::Common;
 
-const SEGMENTS_PER_HOST: u16 = 4;
+const SEGMENTS_PER_HOST: u8 = 4;
 /// Time limit for replicas to be in sync.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-#[derive(Clone, Debug)]
-pub(crate) struct CommandsOptions {
-    /// Folder for files; `None` for the system's temporary folder.
-    pub(crate) dir: Option<PathBuf>,
-    /// Each host has 4 primaries and 4 mirrors.
-    pub(crate) hosts: u8,
-    /// Runs of each command.
-    pub(crate) runs: u32,
-    pub(crate) json: bool,
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Number of hosts, with 4 primaries and 4 mirrors each
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u8).range(3..=32))]
+    hosts: u8,
+    /// Runs of each command
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = value_parser!(u32).range(1..=10_000))]
+    runs: u32,
+    #[command(flatten)]
+    common: Common,
 }
 
 #[derive(Debug, Serialize)]
@@ -41,7 +40,7 @@ struct Report {
     bench: &'static str,
     hosts: u8,
     instances: usize,
-    init_ms: u64,
+    init_ms: u128,
     verbs: Vec<VerbTimes>,
     load_average: String,
 }
@@ -54,25 +53,20 @@ struct VerbTimes {
     max_ms: f64,
 }
 
-pub(crate) fn commands(options: &CommandsOptions) -> Result<Verdict, Error> {
+pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
-    let spec = ClusterSpec {
-        dir: run_dir(options.dir.as_deref())?,
-        hosts: options.hosts,
-        segments_per_host: SEGMENTS_PER_HOST,
-        segment_bytes: 1 << 20,
-        keep_files: false,
-    };
-    let runtime = process::runtime()?;
+    let spec = cluster::spec(&options.common.dir, options.hosts, 1 << 20)?;
     let began = Instant::now();
-    let report = runtime.block_on(async {
-        let cluster = Cluster::start(&spec, HostNetwork::Loopback).await?;
-        let init_ms = millis(began.elapsed());
+    let report = process::runtime()?.block_on(async {
+        let spec = ClusterSpec { segments_per_host: SEGMENTS_PER_HOST, ..spec };
+        let cluster = cluster::start(spec).await?;
+        let init_ms = began.elapsed().as_millis();
         let mut verbs = Vec::new();
         let runner = CommandRunner { cluster: &cluster, interrupts: &interrupts };
-        runner.wait_healthy().await?;
+        // The standby may be in sync a little later than the segments.
+        retry(MAX_WAIT, async || cluster.run(&["state", "-s"]).await).await?;
         for option in ["-b", "-s", "-e", "-m", "-c", "-f", "-Q", "-p"] {
-            verbs.push(runner.measure(&["state", option], options.runs, &[0])?);
+            verbs.push(runner.measure(&["state", option], options.runs, 0)?);
         }
         let tables = [
             "gp_segment_configuration",
@@ -81,11 +75,11 @@ pub(crate) fn commands(options: &CommandsOptions) -> Result<Verdict, Error> {
             "gp_replication_slots",
         ];
         for table in tables {
-            verbs.push(runner.measure(&["catalog", table], options.runs, &[0])?);
+            verbs.push(runner.measure(&["catalog", table], options.runs, 0)?);
         }
-        verbs.push(runner.measure(&["config"], options.runs, &[0])?);
-        verbs.push(runner.measure(&["recover", "-a"], options.runs, &[0])?);
-        verbs.push(runner.measure(&["recover", "-r", "-a"], options.runs, &[0])?);
+        verbs.push(runner.measure(&["config"], options.runs, 0)?);
+        verbs.push(runner.measure(&["recover", "-a"], options.runs, 0)?);
+        verbs.push(runner.measure(&["recover", "-r", "-a"], options.runs, 0)?);
         verbs.extend(runner.measure_host_loss().await?);
         Ok::<_, Error>(Report {
             bench: "commands",
@@ -96,7 +90,7 @@ pub(crate) fn commands(options: &CommandsOptions) -> Result<Verdict, Error> {
             load_average: load_average(),
         })
     })?;
-    if options.json {
+    if options.common.json {
         print_json(&report)?;
     } else {
         print_line(format_args!("{} instances, init {} ms", report.instances, report.init_ms))?;
@@ -116,25 +110,12 @@ struct CommandRunner<'a> {
 }
 
 impl CommandRunner<'_> {
-    /// Waits until `state -s` succeeds. The standby may be in sync a little later than the
-    /// segments.
-    async fn wait_healthy(&self) -> Result<(), Error> {
-        let began = Instant::now();
-        while let Err(error) = self.run(&["state", "-s"], &[0]) {
-            if began.elapsed() > MAX_WAIT {
-                return Err(error);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
-    }
-
-    /// Runs a command several times. The exit code must be one of `exit_codes`.
-    fn measure(&self, verb: &[&str], runs: u32, exit_codes: &[i32]) -> Result<VerbTimes, Error> {
+    /// Runs a command several times. Each run must exit with this code.
+    fn measure(&self, verb: &[&str], runs: u32, exit_code: i32) -> Result<VerbTimes, Error> {
         let mut times = Vec::new();
         for _ in 0..runs {
             self.interrupts.check()?;
-            times.push(self.run(verb, exit_codes)?);
+            times.push(self.run(verb, exit_code)?);
         }
         times.sort_unstable();
         let millis = |time: Option<&Duration>| time.map_or(0.0, |time| time.as_secs_f64() * 1e3);
@@ -146,76 +127,45 @@ impl CommandRunner<'_> {
         })
     }
 
-    /// Runs a command once, with the coordinators' addresses as its last argument.
-    fn run(&self, verb: &[&str], exit_codes: &[i32]) -> Result<Duration, Error> {
-        let failed = |cause: String| Error::Partial(format!("{}: {cause}", verb.join(" ")));
-        let executable = std::env::current_exe().map_err(|cause| failed(cause.to_string()))?;
-        let mut command = Command::new(executable);
-        command.args(verb).args(["--coordinator", &self.cluster.coordinators.join(",")]);
-        let began = std::time::Instant::now();
-        let output = command.stdin(Stdio::null()).output();
+    fn run(&self, verb: &[&str], exit_code: i32) -> Result<Duration, Error> {
+        let began = Instant::now();
+        let output = self.cluster.command(verb).stdin(Stdio::null()).output()?;
         let elapsed = began.elapsed();
-        let output = output.map_err(|cause| failed(cause.to_string()))?;
-        match output.status.code() {
-            Some(code) if exit_codes.contains(&code) => Ok(elapsed),
-            _ => {
-                let printed = [output.stdout, output.stderr].concat();
-                Err(failed(format!("{}: {}", output.status, String::from_utf8_lossy(&printed))))
-            }
-        }
+        let failure = format!("{}: {output:?}", verb.join(" "));
+        ensure(output.status.code() == Some(exit_code), &failure).map(|()| elapsed)
     }
 
     /// Measures the commands after a host was lost: recovery, rebalance, stop and start.
     async fn measure_host_loss(&self) -> Result<Vec<VerbTimes>, Error> {
-        let host = &self.cluster.hosts.all.last().ok_or_else(no_hosts_error)?.name;
-        let agent = self.cluster.hosts.agent_processes(host);
-        let all = self.cluster.hosts.all_processes(host);
+        let (cluster, host) = (self.cluster, self.cluster.layout.hosts.len() - 1);
         // The agent must survive, because nothing else starts the instances again.
-        let instances: Vec<_> = all.into_iter().filter(|pid| !agent.contains(pid)).collect();
+        let (agent, mut instances) = (cluster.agent_processes(host), cluster.host_processes(host));
+        instances.retain(|pid| !agent.contains(pid));
         signal(&instances, Signal::KILL);
-        let began = Instant::now();
-        loop {
-            let state = self.cluster.state().await?;
-            let is_on_host = |shard: ShardId| {
-                replica_pair(&state, shard).is_some_and(|[primary, _]| primary.1 == *host)
-            };
-            let acting = state.shards.iter().filter(|row| is_on_host(row.shard)).count();
-            let in_sync =
-                state.shards.iter().filter(|row| row.replicas.iter().all(|at| at.in_sync));
-            let out_of_sync = state.shards.len() - in_sync.count();
-            if acting == 0 && out_of_sync >= usize::from(SEGMENTS_PER_HOST) * 2 {
-                break;
-            }
-            if began.elapsed() > MAX_WAIT {
-                return Err(Error::Partial(
-                    "the killed host's shards did not fail over".to_owned(),
-                ));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        let hosts = self.cluster.hosts.all.iter().take(2);
-        let agents: Vec<_> = hosts.flat_map(|host| agent_addresses(&host.addresses)).collect();
+        retry(MAX_WAIT, async || {
+            let state = cluster.state().await?;
+            let is_here =
+                |shard| cluster::host_of(cluster, &state, shard, Role::Primary) == Some(host);
+            let replicas = state.shards.iter().flat_map(|shard| &shard.replicas);
+            let are_out = replicas.filter(|replica| !replica.in_sync).count() >= instances.len();
+            let has_primary = cluster.shards().into_iter().any(is_here);
+            ensure(are_out && !has_primary, "the killed host's shards do not fail over")
+        })
+        .await?;
+        let file = cluster.file().display().to_string();
         let mut verbs = vec![
-            self.measure(&["state", "-e"], 5, &[1])?,
-            self.measure(&["recover", "-a"], 1, &[0])?,
-            self.measure(&["recover", "-r", "-a"], 1, &[0])?,
-            self.measure(&["stop", "-a"], 1, &[0])?,
-            self.measure(&["start", "--agent", &agents.join(",")], 1, &[0])?,
+            self.measure(&["state", "-e"], 5, 1)?,
+            self.measure(&["recover", "-a"], 1, 0)?,
+            self.measure(&["recover", "-r", "-a"], 1, 0)?,
+            self.measure(&["stop", "-a"], 1, 0)?,
+            self.measure(&["start", "--cluster", &file], 1, 0)?,
         ];
         for (verb, what) in
             verbs.iter_mut().zip(["8 copies out", "8 copies", "4 pairs", "all", "all"])
         {
             verb.verb =
-                format!("{} ({what})", verb.verb.split(" --agent").next().unwrap_or_default());
+                format!("{} ({what})", verb.verb.split(" --cluster").next().unwrap_or_default());
         }
         Ok(verbs)
     }
-}
-
-fn no_hosts_error() -> Error {
-    Error::Partial("there are no hosts".to_owned())
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

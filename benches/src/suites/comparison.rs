@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 
 use super::latency::Measurement;
 use super::raw::{RunLimit, WriteMethod, WritePattern};

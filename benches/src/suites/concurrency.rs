@@ -3,29 +3,9 @@
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use outrigger_server::Error;
-use tokio::runtime::Runtime;
+use outrigger_testkit::Error;
 
 use super::latency::Measurement;
-
-/// Does the work on another thread, while this one drives `runtime`.
-pub(super) fn run_beside_runtime<T: Send>(
-    runtime: &Runtime,
-    work: impl FnOnce() -> Result<T, Error> + Send,
-) -> Result<T, Error> {
-    std::thread::scope(|scope| {
-        let (done_sender, done) = tokio::sync::oneshot::channel::<()>();
-        let working = scope.spawn(move || {
-            let result = work();
-            // Closing the channel ends the wait below.
-            drop(done_sender);
-            result
-        });
-        drop(runtime.block_on(done));
-        let panicked = |_| Error::Partial("the benchmark panicked".to_owned());
-        working.join().map_err(panicked)?
-    })
-}
 
 /// Does the work on this many threads, which start together. The rate is over the time until the
 /// last one has finished.
@@ -46,7 +26,7 @@ pub(super) fn run_concurrently(
     let mut measured = Measurement::new()?;
     let mut longest = Duration::ZERO;
     for outcome in all {
-        let panicked = |_| Error::Partial("a thread of the benchmark panicked".to_owned());
+        let panicked = |_| Error::from("a thread of the benchmark panicked");
         let (latencies, elapsed) = outcome.map_err(panicked)??;
         latencies.into_iter().for_each(|latency| measured.record(latency));
         longest = longest.max(elapsed);

@@ -10,15 +10,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_kv::store::{ClientId, MemoryStore, Op, Write};
+use clap::{Args, value_parser};
+use outrigger_kv::store::MemoryStore;
+use outrigger_kv::store::{ClientId, Op, Write};
 use outrigger_node::group::{Node, NodeConfig, NodeStatus};
 use outrigger_node::process;
 use outrigger_node::state_machine::StateMachine;
 use outrigger_replica::config::LocalCluster;
 use outrigger_replica::runtime::Replica;
-use outrigger_server::launcher::ChildProcess;
+use outrigger_server::Verdict;
 use outrigger_server::output::announce;
-use outrigger_server::{Error, Verdict};
+use outrigger_server::parse_seconds;
+use outrigger_testkit::{Error, Process, error_at};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -26,6 +29,7 @@ use super::comparison::median;
 use super::latency::{LatencyStats, Measurement};
 use super::row::{Aim, ResultTable, Row};
 use super::{InterruptFlag, ScratchDir};
+use crate::arguments::Common;
 
 /// Time of one round of each side.
 const ROUND: Duration = Duration::from_millis(500);
@@ -35,15 +39,32 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 const VALUE_BYTES: usize = 4 << 10;
 const ACCOUNTS: u64 = 1_000;
 
-#[derive(Clone, Debug)]
-pub(crate) struct GroupOptions {
-    pub(crate) dir: Option<PathBuf>,
-    pub(crate) rounds: u32,
-    /// Size of the state whose snapshots are measured.
-    pub(crate) state_mib: u64,
-    /// How long the group is under full load, without a fault.
-    pub(crate) calm: Duration,
-    pub(crate) json: bool,
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Rounds per case, and number of failovers
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+    /// Size of the state whose snapshots are measured; the nodes need some four times as much
+    /// memory
+    #[arg(long, value_name = "MIB", default_value_t = 1_024, value_parser = value_parser!(u64).range(1..=65_536))]
+    state_mib: u64,
+    /// Seconds of full load in which no failover may happen
+    #[arg(long, value_name = "S", default_value_t = 600.0, value_parser = parse_seconds)]
+    calm_seconds: f64,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NodeOptions {
+    dir: PathBuf,
+    /// The place of the node among the peers
+    at: usize,
+    #[arg(value_delimiter = ',')]
+    peers: Vec<String>,
+    /// Kill this process when its parent, which has this process id, exits
+    #[arg(long, value_name = "PID")]
+    die_with: Option<u32>,
 }
 
 /// Accounts, and values of which snapshots are large.
@@ -85,33 +106,31 @@ fn transfer(number: u64) -> Command {
     Command::Transfer { from: number % ACCOUNTS, to: (number * 7) % ACCOUNTS, amount: 1 }
 }
 
-pub(crate) fn group(options: &GroupOptions) -> Result<Verdict, Error> {
+pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
-    let scratch = ScratchDir::new(&options.dir.clone().unwrap_or_else(std::env::temp_dir))?;
+    let scratch = ScratchDir::new(&options.common.dir)?;
     let runtime = process::runtime()?;
-    let mut table = ResultTable::new("group", "Replica".to_owned(), options.rounds);
+    let mut table =
+        ResultTable::new("group", "Replica".to_owned(), options.rounds, options.common.json);
     let measured = runtime.block_on(interrupts.run_until_interrupted(async {
-        let mut add = |case, row: Row| {
-            if !options.json {
-                row.print(case)?;
-            }
-            table.add(case, row);
-            Ok::<_, Error>(())
-        };
+        let mut add = |case, row| table.add(case, row);
         let nodes = open_group(&scratch.path().join("group")).await?;
         let pair = open_pair(&scratch.path().join("pair"), &Default::default())?;
         add("one writer, p50", compare(&nodes[0], &pair[0], 1, options.rounds).await?)?;
         add("64 writers", compare(&nodes[0], &pair[0], 64, options.rounds).await?)?;
         add("256 writers", compare(&nodes[0], &pair[0], 256, options.rounds).await?)?;
         add("snapshots, p99", snapshots(&nodes[0], options.state_mib).await?)?;
-        add("full load without a fault", calm(&nodes[0], options.calm).await?)?;
+        add(
+            "full load without a fault",
+            calm(&nodes[0], Duration::from_secs_f64(options.calm_seconds)).await?,
+        )?;
         for node in nodes {
             node.shutdown().await?;
         }
         drop(pair);
         add("killed primary", failovers(&scratch.path().join("processes"), options.rounds).await?)
     }));
-    table.finish(options.json, measured)
+    table.finish(measured)
 }
 
 async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
@@ -139,12 +158,12 @@ async fn wait_for(
     let waited = tokio::time::timeout(MAX_WAIT, status.wait_for(is_reached)).await;
     match waited {
         Ok(Ok(status)) => Ok(status.clone()),
-        _ => Err(Error::Partial("the group was not ready in time".to_owned())),
+        _ => Err(Error::from("the group was not ready in time")),
     }
 }
 
 pub(super) fn open_pair(dir: &Path, stores: &[Arc<MemoryStore>; 2]) -> Result<[Replica; 2], Error> {
-    let failed = |error| Error::at(dir, error);
+    let failed = |error| error_at(dir, error);
     let cluster = LocalCluster::new().map_err(failed)?;
     let open =
         |name, at: usize| cluster.open(&dir.join(name), Arc::<MemoryStore>::clone(&stores[at]));
@@ -154,7 +173,7 @@ pub(super) fn open_pair(dir: &Path, stores: &[Arc<MemoryStore>; 2]) -> Result<[R
     if is_serving && cluster.wait_in_sync(&primary, 2) {
         return Ok([primary, mirror]);
     }
-    Err(Error::Partial("the replicas were not in sync in time".to_owned()))
+    Err(Error::from("the replicas were not in sync in time"))
 }
 
 /// Runs writers as tasks of this thread, each with one write in flight.
@@ -180,7 +199,7 @@ async fn load<F: Future<Output = Result<(), String>> + Send + 'static>(
     let mut measured = Measurement::new()?;
     while let Some(done) = all.join_next().await {
         let done = done.map_err(|error| error.to_string()).and_then(|latencies| latencies);
-        done.map_err(Error::Partial)?.into_iter().for_each(|latency| measured.record(latency));
+        done?.into_iter().for_each(|latency| measured.record(latency));
     }
     measured.add_elapsed(began.elapsed());
     Ok(measured.stats())
@@ -256,14 +275,14 @@ async fn snapshots(node: &Node<Accounts>, state_mib: u64) -> Result<Row, Error> 
     for first in (0..values).step_by(step) {
         let values = (values - first).min(step as u64);
         let stored = node.write(Command::Store { first, values }).await;
-        stored.map_err(|error| Error::Partial(error.to_string()))?;
+        stored?;
     }
     let mut during = Vec::new();
     for _ in 0..3 {
         let snapshots = async {
             let began = Instant::now();
             while began.elapsed() < time {
-                node.take_snapshot().await.map_err(|error| Error::Partial(error.to_string()))?;
+                node.take_snapshot().await?;
             }
             Ok::<_, Error>(())
         };
@@ -287,13 +306,13 @@ async fn calm(node: &Node<Accounts>, time: Duration) -> Result<Row, Error> {
 
 /// Kills the primary again and again, and measures the time between two answered writes.
 async fn failovers(dir: &Path, runs: u32) -> Result<Row, Error> {
-    std::fs::create_dir_all(dir).map_err(|cause| Error::file("cannot be made", dir, cause))?;
+    std::fs::create_dir_all(dir).map_err(|cause| error_at(dir, cause))?;
     let peers = addresses();
     let witness = NodeConfig::new(dir.join("2"), &peers[2], &peers).with_init(true);
     let witness = Node::<Accounts>::open(witness);
     let mut processes = Vec::new();
     for at in 0..2 {
-        processes.push(start_node(dir, &peers, at).await?);
+        processes.push(start_node(dir, &peers, at)?);
     }
     let witness = witness.await?;
     let mut pauses = Vec::new();
@@ -303,14 +322,14 @@ async fn failovers(dir: &Path, runs: u32) -> Result<Row, Error> {
         let Some(primary) = primary.filter(|primary| *primary < 2) else { continue };
         let write = || async {
             let written = witness.write_once(1, u64::MAX, transfer(0)).await;
-            written.map_err(|error| Error::Partial(error.to_string()))
+            written.map_err(|error| Error::from(error.to_string()))
         };
         write().await?;
         let last = Instant::now();
-        processes[primary].kill()?;
+        processes[primary].kill();
         write().await?;
         pauses.push(last.elapsed().as_secs_f64() * 1_000.0);
-        processes[primary] = start_node(dir, &peers, primary).await?;
+        processes[primary] = start_node(dir, &peers, primary)?;
         wait_for(&witness, |status| status.in_sync == 2).await?;
     }
     witness.shutdown().await?;
@@ -318,21 +337,20 @@ async fn failovers(dir: &Path, runs: u32) -> Result<Row, Error> {
     Ok(row.with_aim("ms", Aim::AtMost(300.0)))
 }
 
-async fn start_node(dir: &Path, peers: &[String], at: usize) -> Result<ChildProcess, Error> {
-    let home = dir.join(at.to_string()).display().to_string();
-    let peers = peers.join(",");
-    let arguments = ["group-node", &home, &at.to_string(), &peers];
-    let mut process = ChildProcess::start("node", &arguments, &dir.join(format!("{at}.log")))?;
-    process.wait_ready().await?;
-    Ok(process)
+fn start_node(dir: &Path, peers: &[String], at: usize) -> Result<Process, Error> {
+    let mut command = std::process::Command::new(std::env::current_exe()?);
+    command.arg("group-node").arg(dir.join(at.to_string())).args([at.to_string(), peers.join(",")]);
+    Process::start(command, &dir.join(format!("{at}.log")))
 }
 
 /// Runs a node until it is killed.
-pub(crate) fn group_node(dir: &Path, at: usize, peers: &[String]) -> Result<Verdict, Error> {
-    let address = peers.get(at).cloned().unwrap_or_default();
+pub(crate) fn run_node(options: &NodeOptions) -> Result<Verdict, Error> {
+    let NodeOptions { dir, at, peers, die_with } = options;
+    die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+    let address = peers.get(*at).cloned().unwrap_or_default();
     let node = Node::<Accounts>::open_blocking(NodeConfig::new(dir, &address, peers))?;
     if let Ok(address) = address.parse() {
         announce(address);
     }
-    Err(Error::Partial(process::runtime()?.block_on(node.failed())))
+    Err(Error::from(process::runtime()?.block_on(node.failed())))
 }

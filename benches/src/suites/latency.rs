@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 use serde::Serialize;
 
 /// Longest latency that is recorded exactly: a minute.
@@ -26,15 +26,7 @@ pub(super) struct LatencyStats {
 
 impl Measurement {
     pub(super) fn new() -> Result<Self, Error> {
-        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_NANOS, 3).map_err(|error| {
-            let cause = std::io::Error::other(error.to_string());
-            Error::system(
-                "cannot create a histogram",
-                cause,
-                "this is a bug; please report \
-                it",
-            )
-        })?;
+        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_NANOS, 3)?;
         Ok(Self { latencies, elapsed: Duration::ZERO })
     }
 
@@ -45,20 +37,6 @@ impl Measurement {
 
     pub(super) fn add_elapsed(&mut self, elapsed: Duration) {
         self.elapsed += elapsed;
-    }
-
-    /// Adds what another thread measured at the same time, or this one in another round.
-    pub(super) fn merge(&mut self, other: &Self) -> Result<(), Error> {
-        self.elapsed += other.elapsed;
-        self.latencies.add(&other.latencies).map_err(|error| {
-            let cause = std::io::Error::other(error.to_string());
-            Error::system(
-                "cannot merge histograms",
-                cause,
-                "this is a bug; please report \
-                it",
-            )
-        })
     }
 
     pub(super) fn count(&self) -> u64 {

@@ -3,42 +3,23 @@
 //!
 //! Our rounds alternate with those of the baselines, so that other activity of the machine affects
 //! both. Ctrl-C ends a benchmark in order, and leaves nothing behind.
-//!
-//! # Layout
-//! - `append`: a log alone; `suite`: the same, case by case
-//! - `commit`: a primary with a mirror; `stream`: the same, case by case, on one host or two
-//! - `failover`, `calm`, `chaos`, `paths`, `commands`: clusters of processes
-//! - `group`: nodes of an embedder
-//! - `cluster`: creates these clusters; `load`: writes to them
-//! - `raw`, `round_trip`: what disks and loopback achieve; `baselines`: both together
-//! - `comparison`: alternating rounds, and the median of their ratios
-//! - `archive`: archiving and restoring, next to plain programs
-//! - `concurrency`: work on many threads at once
-//! - `latency`, `cpu_time`: measurements
-//! - `row`, `report`: results as text and JSON
 
-mod append;
-mod archive;
-mod baselines;
-mod calm;
-mod chaos;
+pub(crate) mod archive;
+pub(crate) mod calm;
+pub(crate) mod chaos;
 mod cluster;
-mod commands;
-mod commit;
+pub(crate) mod commands;
 mod comparison;
 mod concurrency;
 mod cpu_time;
-mod failover;
-mod group;
+pub(crate) mod failover;
+pub(crate) mod group;
 mod latency;
-mod load;
-mod paths;
+pub(crate) mod paths;
 mod raw;
-mod report;
-mod round_trip;
 mod row;
-mod stream;
-mod suite;
+pub(crate) mod stream;
+pub(crate) mod suite;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,49 +28,12 @@ use std::time::Duration;
 
 use outrigger_cluster::daemon::signals::Signals;
 use outrigger_node::process;
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 
-pub(crate) use append::append;
-pub(crate) use archive::{ArchiveBench, archive};
-pub(crate) use calm::{CalmOptions, calm};
-pub(crate) use chaos::{ChaosOptions, chaos};
-pub(crate) use commands::{CommandsOptions, commands};
-pub(crate) use commit::commit;
-pub(crate) use failover::{FailoverOptions, failover};
-pub(crate) use group::{GroupOptions, group, group_node};
-pub(crate) use paths::{PathsOptions, paths};
-pub(crate) use stream::{PeerLocation, StreamOptions, listen, stream};
-pub(crate) use suite::{SuiteOptions, suite};
-
-/// Minimum number of rounds.
-const MIN_ROUNDS: u32 = 20;
-/// Longest round. Ctrl-C is handled between two rounds.
-const MAX_SLICE: Duration = Duration::from_millis(250);
 /// How often a benchmark that waits for something checks for Ctrl-C.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Attempts to remove a folder in which files appear meanwhile.
 const REMOVE_ATTEMPTS: u32 = 5;
-
-#[derive(Clone, Debug)]
-pub(crate) struct Options {
-    pub(crate) dir: PathBuf,
-    /// Concurrent callers.
-    pub(crate) writers: usize,
-    pub(crate) record_bytes: usize,
-    pub(crate) time: Duration,
-    pub(crate) json: bool,
-}
-
-impl Options {
-    fn rounds(&self) -> u32 {
-        let turns = self.time.as_millis().div_ceil(MAX_SLICE.as_millis());
-        u32::try_from(turns).unwrap_or(u32::MAX).max(MIN_ROUNDS)
-    }
-
-    fn slice(&self) -> Duration {
-        self.time / self.rounds()
-    }
-}
 
 /// Whether Ctrl-C was received. A thread of its own listens for it, because the callers of a
 /// benchmark block.
@@ -109,20 +53,13 @@ impl InterruptFlag {
             runtime.block_on(signals.next());
             flag.store(true, Ordering::SeqCst);
         };
-        let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(listen);
-        thread.map_err(|cause| {
-            Error::system("cannot listen for signals", cause, "check the limit of threads")
-        })?;
+        std::thread::Builder::new().name("signals".to_owned()).spawn(listen)?;
         Ok(Self(interrupted))
     }
 
     /// Fails if Ctrl-C was received.
     fn check(&self) -> Result<(), Error> {
-        if self.0.load(Ordering::SeqCst) {
-            let note = "all files of the benchmark are removed".to_owned();
-            return Err(Error::Interrupted { left: note });
-        }
-        Ok(())
+        if self.0.load(Ordering::SeqCst) { Err(interrupted()) } else { Ok(()) }
     }
 
     /// Does the work, but drops it and fails as soon as Ctrl-C is received.
@@ -145,6 +82,11 @@ impl InterruptFlag {
     }
 }
 
+fn interrupted() -> Error {
+    let left = "all files of the benchmark are removed".to_owned();
+    outrigger_server::Error::Interrupted { left }.into()
+}
+
 fn load_average() -> String {
     std::fs::read_to_string("/proc/loadavg").unwrap_or_default().trim().to_owned()
 }
@@ -153,7 +95,7 @@ fn load_average() -> String {
 /// canonical, as configuration files need it.
 fn run_dir(dir: &Path) -> Result<PathBuf, Error> {
     let absolute = std::fs::create_dir_all(dir).and_then(|()| dir.canonicalize());
-    let absolute = absolute.map_err(|cause| Error::file("cannot be made", dir, cause))?;
+    let absolute = absolute.map_err(|cause| error_at(dir, cause))?;
     Ok(absolute.join(format!("outrigger-bench-{}", std::process::id())))
 }
 
@@ -166,7 +108,7 @@ impl ScratchDir {
     fn new(dir: &Path) -> Result<Self, Error> {
         let path = run_dir(dir)?;
         let created = std::fs::create_dir_all(&path);
-        created.map_err(|cause| Error::file("cannot be made", &path, cause))?;
+        created.map_err(|cause| error_at(&path, cause))?;
         Ok(Self(path))
     }
 

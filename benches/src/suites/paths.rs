@@ -8,21 +8,22 @@
 //! measured from the fault until the network has been back for a while. At the end, every
 //! acknowledged row is looked up.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_cluster::admin::ClusterState;
+use clap::{Args, value_parser};
 use outrigger_node::process;
-use outrigger_server::output::{print_error, print_json, print_line};
-use outrigger_server::{Error, Verdict};
-use outrigger_wal::ShardId;
+use outrigger_server::Verdict;
+use outrigger_server::output::{print_json, print_line};
+use outrigger_testkit::{
+    Ack, Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, longest_pause,
+};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use super::InterruptFlag;
-use super::chaos::verify::{self, VerifyReport};
-use super::cluster::{Cluster, ClusterSpec, HostNetwork, run_dir};
-use super::load::{AckedRow, BackgroundLoad, WritePath, WriterOptions, direct, routed};
+use super::{InterruptFlag, cluster};
+use crate::arguments::Common;
 
 /// Longest stall that is accepted while one of two networks fails.
 const MAX_STALL: Duration = Duration::from_secs(1);
@@ -36,13 +37,13 @@ const HOSTS: u8 = 3;
 const VALUE_BYTES: usize = 400;
 const WRITE_PAUSE: Duration = Duration::from_millis(1);
 
-#[derive(Clone, Debug)]
-pub(crate) struct PathsOptions {
-    /// Folder for files; `None` for the system's temporary folder.
-    pub(crate) dir: Option<PathBuf>,
-    /// How often each fault happens.
-    pub(crate) rounds: u32,
-    pub(crate) json: bool,
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// How often each network is lost in each way
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=1_000))]
+    rounds: u32,
+    #[command(flatten)]
+    common: Common,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -64,9 +65,9 @@ struct Case {
     network: u8,
     fault: Fault,
     /// Longest stall of a writer through the coordinator's port.
-    stall_routed_ms: u64,
+    stall_routed_ms: u128,
     /// Longest stall of a writer directly to a primary.
-    stall_direct_ms: u64,
+    stall_direct_ms: u128,
     /// Rows that were acknowledged while the network was down.
     acked: usize,
     /// Instances that the coordinator reported as silent on the network.
@@ -79,35 +80,26 @@ struct Case {
 struct Report {
     bench: &'static str,
     cases: Vec<Case>,
-    longest_stall_ms: u64,
+    longest_stall_ms: u128,
     requests_failed: u64,
     #[serde(flatten)]
-    found: VerifyReport,
+    found: Verification,
     ok: bool,
 }
 
-pub(crate) fn paths(options: &PathsOptions) -> Result<Verdict, Error> {
-    let interrupts = InterruptFlag::new()?;
-    HostNetwork::check_available()
-        .map_err(|why| Error::Partial(format!("no network namespaces: {why}")))?;
-    let spec = ClusterSpec {
-        dir: run_dir(options.dir.as_deref())?,
-        hosts: HOSTS,
-        segments_per_host: 1,
-        segment_bytes: 4 << 20,
-        keep_files: false,
-    };
-    let runtime = process::runtime()?;
-    let report = runtime.block_on(async {
-        let mut cluster = Cluster::start(&spec, HostNetwork::Namespaces { bridges: 2 }).await?;
-        let result = run(options, &mut cluster, &interrupts).await;
+pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
+    let (interrupts, networks) = (InterruptFlag::new()?, Namespaces::new(2)?);
+    let spec = cluster::spec(&options.common.dir, HOSTS, 4 << 20)?;
+    let report = process::runtime()?.block_on(async {
+        let mut cluster =
+            cluster::start(ClusterSpec { namespaces: Some(networks), ..spec }).await?;
+        let result = run_outages(options, &mut cluster, &interrupts).await;
         if !result.as_ref().is_ok_and(|report| report.ok) {
-            cluster.hosts.keep_files();
-            print_error(format_args!("files are left in {}", spec.dir.display()));
+            cluster::keep_files(&cluster);
         }
         result
     })?;
-    if options.json {
+    if options.common.json {
         print_json(&report)?;
     } else {
         print_line(format_args!(
@@ -118,35 +110,21 @@ pub(crate) fn paths(options: &PathsOptions) -> Result<Verdict, Error> {
     Ok(Verdict::good_if(report.ok))
 }
 
-async fn run(
-    options: &PathsOptions,
+async fn run_outages(
+    options: &Options,
     cluster: &mut Cluster,
     interrupts: &InterruptFlag,
 ) -> Result<Report, Error> {
-    let shards: Vec<ShardId> = (0..i32::from(HOSTS)).map(ShardId).collect();
-    let mut writers = Vec::new();
-    for shard in &shards {
-        let placed = cluster.layout.instances.iter().filter(|placed| placed.shard == *shard);
-        let all_addresses = placed.flat_map(|placed| {
-            let host = cluster.layout.host(&placed.location.host);
-            let addresses = host.into_iter().flat_map(|host| &host.addresses);
-            addresses.map(|address| format!("{address}:{}", placed.location.port))
-        });
-        writers.push(routed(*shard, &cluster.coordinators, REQUEST_TIMEOUT));
-        writers.push(direct(*shard, all_addresses.collect(), REQUEST_TIMEOUT));
-    }
     cluster.recover(MAX_WAIT).await?;
-    let mut load = BackgroundLoad::start(
-        writers,
-        &shards,
-        WriterOptions { pause: WRITE_PAUSE, value_bytes: VALUE_BYTES },
-    )?;
+    let mut load = Load::start(REQUEST_TIMEOUT)?;
+    let paths = [WritePath::Routed, WritePath::Direct];
+    load.add_to_each_shard(cluster, &paths, WRITE_PAUSE, VALUE_BYTES)?;
     let mut cases = Vec::new();
     for _ in 0..options.rounds {
         for (network, fault) in FAULTS {
             interrupts.check()?;
             let case = run_outage(cluster, &load, network, fault).await?;
-            if !options.json {
+            if !options.common.json {
                 print_line(format_args!(
                     "network {network}, {fault:?}: stalls of {} ms through the coordinator and \
                      {} ms direct; {} rows acknowledged, {} instances reported, {} \
@@ -161,52 +139,45 @@ async fn run(
             cases.push(case);
         }
     }
-    load.stop();
-    let (refused, in_doubt) = load.failed_requests();
-    if refused + in_doubt > 0 {
-        print_error(format_args!("{} requests failed: {}", refused + in_doubt, load.last_error()));
-    }
-    let found = verify::verify(cluster, &shards, &load.take_acked(), VALUE_BYTES).await?;
+    let requests_failed = cluster::stop_load(&load).await;
+    let found = cluster::verify(cluster, &load).await?;
     let stalls = cases.iter().map(|case| case.stall_routed_ms.max(case.stall_direct_ms));
     let longest_stall_ms = stalls.max().unwrap_or(0);
     let ok = found.is_good()
-        && refused + in_doubt == 0
-        && u128::from(longest_stall_ms) < MAX_STALL.as_millis()
+        && requests_failed == 0
+        && longest_stall_ms < MAX_STALL.as_millis()
         && cases.iter().all(|case| case.acked > 0 && case.instances_reported > 0);
-    let requests_failed = refused + in_doubt;
     Ok(Report { bench: "paths", cases, longest_stall_ms, requests_failed, found, ok })
 }
 
 /// Lets one network fail and come back.
 async fn run_outage(
     cluster: &mut Cluster,
-    load: &BackgroundLoad,
+    load: &Load,
     network: u8,
     fault: Fault,
 ) -> Result<Case, Error> {
+    let networks = cluster.spec.namespaces.ok_or("the hosts have no namespaces")?;
     let before_outage = cluster.recover(MAX_WAIT).await?;
     sleep(RECOVERY_TIME / 2).await;
-    let (from, acked_before) = (load.elapsed_micros(), load.acked());
+    let (from, acked_before) = (load.elapsed(), load.acked());
     match fault {
-        Fault::Cut => cluster.hosts.net.set_links_up(network, false)?,
-        Fault::BlackHole => cluster.hosts.net.drop_network(network)?,
+        Fault::Cut => networks.set_links_up(network, false)?,
+        Fault::BlackHole => networks.drop_network(network)?,
     }
-    let outage_start = Instant::now();
-    // Administrative requests go through the network that works.
-    let all_coordinators = cluster.coordinators.clone();
-    cluster.coordinators.retain(|address| !HostNetwork::is_on(network, address));
+    let all_coordinators = cluster::avoid_network(cluster, network);
     sleep(OUTAGE_TIME.mul_f64(0.7)).await;
     let during_outage = cluster.state().await;
     cluster.coordinators = all_coordinators;
-    sleep(OUTAGE_TIME.saturating_sub(outage_start.elapsed())).await;
+    sleep((from + OUTAGE_TIME).saturating_sub(load.elapsed())).await;
     let acked = load.acked() - acked_before;
     match fault {
-        Fault::Cut => cluster.hosts.net.set_links_up(network, true)?,
-        Fault::BlackHole => cluster.hosts.net.restore()?,
+        Fault::Cut => networks.set_links_up(network, true)?,
+        Fault::BlackHole => networks.restore()?,
     }
     sleep(RECOVERY_TIME).await;
-    let (during_outage, until) = (during_outage?, load.elapsed_micros());
-    let rows = load.acked_since(acked_before.saturating_sub(1_000));
+    let (during_outage, until) = (during_outage?, load.elapsed());
+    let rows = load.acks_since(acked_before.saturating_sub(1_000));
     let silent = during_outage
         .instances
         .iter()
@@ -214,50 +185,37 @@ async fn run_outage(
     Ok(Case {
         network,
         fault,
-        stall_routed_ms: longest_stall_millis(&rows, WritePath::Routed, from, until),
-        stall_direct_ms: longest_stall_millis(&rows, WritePath::Direct, from, until),
+        stall_routed_ms: longest_stall_millis(&rows, WritePath::Routed, from..until),
+        stall_direct_ms: longest_stall_millis(&rows, WritePath::Direct, from..until),
         acked,
         instances_reported: silent.count(),
-        config_changes: versions(&during_outage).saturating_sub(versions(&before_outage)),
+        config_changes: cluster::versions(&during_outage)
+            .saturating_sub(cluster::versions(&before_outage)),
     })
 }
 
-fn versions(state: &ClusterState) -> u64 {
-    state.shards.iter().map(|shard| shard.version.0).sum()
-}
-
-/// Returns the longest time between two acknowledgements of one writer, in milliseconds. The span
-/// is in microseconds.
-fn longest_stall_millis(rows: &[AckedRow], path: WritePath, from: u64, until: u64) -> u64 {
-    let mut writers: Vec<u32> = rows.iter().map(|row| row.writer).collect();
-    writers.sort_unstable();
-    writers.dedup();
-    let longest = writers.iter().filter_map(|writer| {
-        let own_rows = rows.iter().filter(|row| row.writer == *writer && row.path == path);
-        let mut ack_times: Vec<u64> = own_rows.map(|row| row.acked_at).collect();
-        ack_times.first()?;
-        ack_times.retain(|at| (from..=until).contains(at));
-        ack_times.extend([from, until]);
-        ack_times.sort_unstable();
-        ack_times.windows(2).map(|two| two.last()?.checked_sub(*two.first()?)).max()?
+/// Returns the longest time within the span in which a writer on this path had no answer.
+fn longest_stall_millis(acks: &[Ack], path: WritePath, span: Range<Duration>) -> u128 {
+    let writers: BTreeSet<_> =
+        acks.iter().filter(|it| it.path == path).map(|it| it.writer).collect();
+    let stalls = writers.into_iter().filter_map(|writer| {
+        let times = acks.iter().filter(|ack| ack.writer == writer).map(|ack| ack.acked_at);
+        longest_pause(times.chain([span.start, span.end]), span.clone())
     });
-    longest.max().unwrap_or(until.saturating_sub(from)).div_ceil(1_000)
+    stalls.max().unwrap_or(span.end - span.start).as_micros().div_ceil(1_000)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn row(writer: u32, at: u64) -> AckedRow {
-        let (shard, path) = (ShardId(0), WritePath::Routed);
-        AckedRow { shard, path, writer, number: 1, epoch: 1, started_at: 0, acked_at: at * 1_000 }
-    }
-
     #[test]
     fn stalls_are_measured_per_writer_and_a_silent_path_stalls_throughout() {
-        let rows = [row(1, 90), row(1, 110), row(1, 160), row(2, 105), row(2, 190)];
-        assert_eq!(longest_stall_millis(&rows, WritePath::Routed, 100_000, 200_000), 85);
-        assert_eq!(longest_stall_millis(&[row(1, 90)], WritePath::Routed, 100_000, 200_000), 100);
-        assert_eq!(longest_stall_millis(&rows, WritePath::Direct, 100_000, 200_000), 100);
+        let ack = |(writer, millis)| Ack { writer, ..cluster::routed_ack(1, millis) };
+        let acks = [(1, 90), (1, 110), (1, 160), (2, 105), (2, 190)].map(ack);
+        let span = || Duration::from_millis(100)..Duration::from_millis(200);
+        assert_eq!(longest_stall_millis(&acks, WritePath::Routed, span()), 85);
+        assert_eq!(longest_stall_millis(&acks[..1], WritePath::Routed, span()), 100);
+        assert_eq!(longest_stall_millis(&acks, WritePath::Direct, span()), 100);
     }
 }

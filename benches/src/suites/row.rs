@@ -1,7 +1,8 @@
 //! Result of a benchmark case, and the table of all results.
 
+use outrigger_server::Verdict;
 use outrigger_server::output::{print_json, print_line};
-use outrigger_server::{Error, Verdict};
+use outrigger_testkit::Error;
 use serde::Serialize;
 
 use super::comparison::median;
@@ -67,6 +68,8 @@ pub(super) struct ResultTable {
     /// Why further cases are missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     failed: Option<String>,
+    #[serde(skip)]
+    is_json: bool,
 }
 
 impl Row {
@@ -107,29 +110,30 @@ impl Row {
             note: self.note,
         }
     }
+}
 
-    /// Prints the row as text.
-    pub(super) fn print(&self, case: &'static str) -> Result<(), Error> {
-        let line = self.clone().into_json_row(case);
+impl JsonRow {
+    fn print_text(&self) -> Result<(), Error> {
         let figure = |figure: Option<f64>| match figure {
             Some(figure) if figure >= 1000.0 => format!("{figure:.0}"),
             Some(figure) if !figure.is_nan() => format!("{figure:.2}"),
             _ => "-".to_owned(),
         };
-        let verdict = match line.reached {
+        let verdict = match self.reached {
             Some(true) => "reached",
             Some(false) => "NOT reached",
             None => "",
         };
         print_line(format_args!(
-            "{case:<38} {:>10} {:>10} {:<16} {:>6}  {} {verdict}",
-            figure(Some(line.ours)),
-            figure(line.raw),
-            line.unit,
-            figure(line.ratio),
-            line.aim,
+            "{:<38} {:>10} {:>10} {:<16} {:>6}  {} {verdict}",
+            self.case,
+            figure(Some(self.ours)),
+            figure(self.raw),
+            self.unit,
+            figure(self.ratio),
+            self.aim,
         ))?;
-        for more in line.raw_method.iter().chain(&line.note) {
+        for more in self.raw_method.iter().chain(&self.note) {
             print_line(format_args!("    {more}"))?;
         }
         Ok(())
@@ -137,7 +141,7 @@ impl Row {
 }
 
 impl ResultTable {
-    pub(super) fn new(bench: &'static str, method: String, rounds: u32) -> Self {
+    pub(super) fn new(bench: &'static str, method: String, rounds: u32, is_json: bool) -> Self {
         Self {
             bench,
             rounds,
@@ -146,38 +150,45 @@ impl ResultTable {
             load_average_after: String::new(),
             cases: Vec::new(),
             failed: None,
+            is_json,
         }
     }
 
-    pub(super) fn add(&mut self, case: &'static str, row: Row) {
-        self.cases.push(row.into_json_row(case));
+    /// Adds a row. As text it is printed at once, because a suite takes minutes.
+    pub(super) fn add(&mut self, case: &'static str, row: Row) -> Result<(), Error> {
+        let row = row.into_json_row(case);
+        if !self.is_json {
+            row.print_text()?;
+        }
+        self.cases.push(row);
+        Ok(())
     }
 
     /// Prints what was measured, even if a later case failed.
     ///
     /// # Errors
     /// The error with which the benchmark ended, or that of the output.
-    pub(super) fn finish(self, json: bool, outcome: Result<(), Error>) -> Result<Verdict, Error> {
-        let printed = self.into_printable(&outcome).map_or(Ok(()), |table| table.print(json));
+    pub(super) fn finish(self, outcome: Result<(), Error>) -> Result<Verdict, Error> {
+        let printed = self.into_printable(&outcome).map_or(Ok(()), Self::print);
         outcome.and(printed).map(|()| Verdict::Good)
     }
 
     /// Adds how the benchmark ended. Returns `None` if there is nothing to print.
     fn into_printable(mut self, outcome: &Result<(), Error>) -> Option<Self> {
-        self.failed = outcome.as_ref().err().and_then(Error::message);
+        self.failed = outcome.as_ref().err().map(Error::to_string);
         (self.failed.is_none() || !self.cases.is_empty()).then_some(self)
     }
 
     /// Prints the whole table as JSON, or the last line of the text.
-    fn print(mut self, json: bool) -> Result<(), Error> {
+    fn print(mut self) -> Result<(), Error> {
         self.load_average_after = load_average();
-        if json {
-            return print_json(&self);
+        if self.is_json {
+            return Ok(print_json(&self)?);
         }
-        print_line(format_args!(
+        Ok(print_line(format_args!(
             "write method: {}; medians of {} rounds; load average {} before, {} after",
             self.method, self.rounds, self.load_average_before, self.load_average_after
-        ))
+        ))?)
     }
 }
 
@@ -187,8 +198,8 @@ mod tests {
 
     #[test]
     fn a_skipped_row_has_a_reason_and_no_value() {
-        let mut table = ResultTable::new("stream", String::new(), 1);
-        table.add("processor", Row::skipped("cycles a byte", "no clock"));
+        let mut table = ResultTable::new("stream", String::new(), 1, true);
+        table.add("processor", Row::skipped("cycles a byte", "no clock")).unwrap();
         let printed = serde_json::to_value(&table).unwrap();
         let row = &printed["cases"][0];
         assert!(row["ours"].is_null() && row["reached"].is_null(), "{row}");
@@ -197,11 +208,11 @@ mod tests {
 
     #[test]
     fn measured_rows_are_printed_even_if_a_later_case_failed() {
-        let failed = Err(Error::Partial("no mirror".to_owned()));
-        let empty = || ResultTable::new("stream", String::new(), 1);
+        let failed = Err(Error::from("no mirror"));
+        let empty = || ResultTable::new("stream", String::new(), 1, true);
         assert!(empty().into_printable(&failed).is_none());
         let mut table = empty();
-        table.add("first", Row::default());
+        table.add("first", Row::default()).unwrap();
         let printed = serde_json::to_value(table.into_printable(&failed)).unwrap();
         assert_eq!(printed["cases"][0]["case"], "first");
         assert_eq!(printed["failed"], "no mirror");

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use crate::support::hosts::Hosts;
 use crate::support::wait_until;
 
-const KEYS: &str = "fts_probe_timeout = \"10000ms\"\nmirroring = \"none\"";
+const KEYS: &str = "fts_probe_timeout = \"10s\"\nmirroring = \"none\"";
 
 fn edit(cluster: &Hosts, name: &str, changes: &[(&str, &str)]) {
     let text = fs::read_to_string(cluster.path(name)).unwrap();

@@ -5,7 +5,9 @@ use std::time::Duration;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
 use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
-use outrigger_net::rpc::{Encoding, RpcClient};
+use outrigger_cluster::placement::CATALOG;
+use outrigger_net::message::Role;
+use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
 use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_wal::{Epoch, InstanceId};
 
@@ -15,7 +17,7 @@ use crate::support::{BINARY, wait_until};
 /// Sends a request to the agent of `sdw2`.
 fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {
     let addresses = [cluster.localize("sdw2:7070")];
-    let agent = AgentTarget::of_host(&RpcClient::default(), "sdw2", &addresses);
+    let agent = AgentTarget::of_host(&RpcClient::new(None), "sdw2", &addresses);
     let runtime = outrigger_node::process::runtime().unwrap();
     runtime.block_on(ask_agent(&agent, request, Duration::from_secs(30))).unwrap()
 }
@@ -96,7 +98,16 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
         op: 1,
         request: PaxosRequest::Prepare { epoch: Epoch { number: u64::MAX, nonce: 1 } },
     };
-    ask(&cluster, &AgentRequest::Vote { body: request.encode().unwrap() });
+    let target = RpcTarget {
+        addresses: vec![cluster.localize("sdw2:7070")],
+        cluster: before.cluster(),
+        shard: CATALOG,
+        instance: InstanceId::default(),
+        role: Role::Operator,
+    };
+    let client = RpcClient::new(None).for_cluster(before.cluster());
+    let vote = client.call(&target, &request, Duration::from_secs(30));
+    drop(outrigger_node::process::runtime().unwrap().block_on(vote).unwrap());
     assert_eq!(voter().promised(), before.promised());
 }
 

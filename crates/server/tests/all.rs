@@ -16,6 +16,7 @@ mod foreign_files;
 mod group_commands;
 mod history_loss;
 mod host_troubles;
+mod hostile_clients;
 mod identity;
 mod init_interruption;
 mod init_plan;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use outrigger_node::process::INIT_VARIABLE;
+use outrigger_cluster::daemon::INIT_VARIABLE;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -194,7 +194,7 @@ fn a_process_that_cannot_start_says_why_and_what_to_do() {
         );
         assert!(!dir.exists(), "nothing was made");
         let error = attempt(&listen("0.0.0.0"), "");
-        assert!(error.contains("outrigger cert DIR --host NAME"), "plaintext in public: {error}");
+        assert!(error.contains("is not a loopback address"), "plaintext in public: {error}");
         let error = attempt("2i lisen = 1", "");
         assert!(error.contains("line 2: unknown key lisen; did you mean listen?"), "{error}");
 

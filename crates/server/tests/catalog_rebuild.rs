@@ -8,11 +8,12 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use outrigger_testkit::Process;
 use serde_json::Value;
 
-use crate::support::{CommandResult, Process, begin, cluster_file, run, start_agent, wait_until};
+use crate::support::{CommandResult, begin, cluster_file, run, start_agent, wait_until};
 
-const COORDINATOR: &str = "127.0.9.1:5432";
+const COORDINATOR: &str = "127.0.9.1:7000";
 const HOSTS: u8 = 3;
 
 fn address(host: u8) -> String {
@@ -146,10 +147,10 @@ fn a_lost_catalog_is_rebuilt_and_no_acknowledged_row_is_lost() {
     world.write("second");
 
     // Nothing is rebuilt while the catalog exists.
-    let refused = world.rebuild(&["127.0.9.1:6900"]).error(2);
-    assert!(refused.contains("a coordinator serves at 127.0.9.1:5432"), "{refused}");
+    let refused = world.rebuild(&["127.0.9.1:7070"]).error(2);
+    assert!(refused.contains("a coordinator serves at 127.0.9.1:7000"), "{refused}");
     world.kill(1, 1);
-    let refused = world.rebuild(&["127.0.9.1:6900"]).error(2);
+    let refused = world.rebuild(&["127.0.9.1:7070"]).error(2);
     assert!(
         refused.contains("holds the catalog") && refused.contains("outrigger start"),
         "{refused}"
@@ -159,13 +160,13 @@ fn a_lost_catalog_is_rebuilt_and_no_acknowledged_row_is_lost() {
     let old_file = std::fs::read_to_string(world.home.join("h1/agent/instances/1.toml")).unwrap();
 
     // One agent is enough, because it knows the others.
-    let page = json(world.rebuild(&["127.0.9.2:6900"]), 0);
+    let page = json(world.rebuild(&["127.0.9.2:7070"]), 0);
     assert_eq!(page["contents"].as_array().unwrap().len(), 3);
     assert_eq!(page["contents"][1]["epoch"], 2, "the failover is known: {page}");
     assert_eq!(not_proved(&page).len(), 3, "rows, standby, history: {page}");
     world.assert_all_rows_present();
     world.write("third");
-    let again = world.rebuild(&["127.0.9.2:6900"]).error(2);
+    let again = world.rebuild(&["127.0.9.2:7070"]).error(2);
     assert!(again.contains("a coordinator serves"), "{again}");
 
     // The failed replica returns, and another primary fails over.
@@ -202,7 +203,7 @@ fn the_old_coordinator_is_refused(world: &TestCluster, old: &Path, old_file: &st
 fn rebuild_with_a_host_missing(world: &mut TestCluster) {
     world.lose_catalog("second-loss");
     world.lose_host(3);
-    let page = json(world.rebuild(&["127.0.9.1:6900"]), 1);
+    let page = json(world.rebuild(&["127.0.9.1:7070"]), 1);
     let doubts = not_proved(&page).join("\n");
     assert!(doubts.contains("host h3: its agent did not answer"), "{doubts}");
     assert!(doubts.contains("2 of 3 voters answered"), "{doubts}");
@@ -235,13 +236,13 @@ fn unproved_shards(world: &TestCluster) -> Vec<i64> {
 fn rebuild_after_a_kill(world: &mut TestCluster) {
     world.lose_catalog("third-loss");
     let before = world.pid(1, 1);
-    let arguments = ["rebuild-catalog", "-a", "--agent", "127.0.9.1:6900"];
+    let arguments = ["rebuild-catalog", "-a", "--agent", "127.0.9.1:7070"];
     let begun = begin(&arguments, &world.home);
     // Killed as soon as the coordinator is being created: it may already have its catalog or not.
     wait_until(|| world.pid(1, 1) != before);
     drop(begun);
     wait_until(|| {
-        let ran = world.rebuild(&["127.0.9.1:6900"]);
+        let ran = world.rebuild(&["127.0.9.1:7070"]);
         ran.code == Some(0) || ran.err.contains("a coordinator serves")
     });
     world.write("sixth");

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::support::{begin, cluster_file, run, start_agent, wait_until};
 
-const COORDINATORS: &str = "127.0.8.1:5432,127.0.8.2:5432";
+const COORDINATORS: &str = "127.0.8.1:7000,127.0.8.2:7000";
 
 fn file(home: &Path, hosts: u8) -> String {
     let hosts: Vec<_> = (1..=hosts).map(|host| vec![format!("127.0.8.{host}")]).collect();
@@ -76,7 +76,7 @@ fn an_expansion_keeps_every_acknowledged_row_exactly_once_despite_crashes() {
     // The primary of the first shard, from which rows move, then the coordinator.
     kill(home, 1, 2);
     kill(home, 1, 1);
-    let standby = ["activate-standby", "-a", "--standby", "127.0.8.2:5432"];
+    let standby = ["activate-standby", "-a", "--standby", "127.0.8.2:7000"];
     wait_until(|| run(&standby).code == Some(0));
     expand(&[]);
     assert_eq!(expanding(), Some(None), "the command waits for the last row");

@@ -183,6 +183,24 @@ fn a_lost_primary_loses_no_row_with_spread_mirrors() {
 }
 
 #[test]
+fn the_story_fits_on_a_screen_and_warns_of_nothing() {
+    let home = tempfile::tempdir().unwrap();
+    let ran = demo(home.path(), &[]).0.end();
+    assert_eq!((ran.code, &*ran.err), (Some(0), ""), "{}", ran.out);
+    assert!(ran.out.lines().count() <= 35, "{}", ran.out);
+    assert!(ran.out.contains("commits per second"), "{}", ran.out);
+    assert!(ran.out.ends_with("No acknowledged row was lost."), "{}", ran.out);
+}
+
+#[test]
+fn a_disaster_is_undone_from_the_archive() {
+    let home = tempfile::tempdir().unwrap();
+    let (demo, _) = demo(home.path(), &[&SMALL[..], &["--disaster", "--json"]].concat());
+    let found = demo.end().json().remove(0);
+    assert_eq!((&found["ok"], number(&found, "rows_lost")), (&true.into(), 0), "{found}");
+}
+
+#[test]
 fn a_lost_mirror_loses_no_row() {
     assert_recovered(&run_demo(&["--kill", "mirror"]));
 }
@@ -198,7 +216,7 @@ fn a_lost_coordinator_is_replaced_by_its_standby_and_comes_back_as_one() {
 #[test]
 fn a_lost_standby_blocks_nothing_and_returns_like_a_mirror_that_fails_meanwhile() {
     let found = run_disturbed_demo(&["--kill", "standby"], |dir| {
-        wait_until(|| fs::metadata(dir.join("acks.jsonl")).is_ok_and(|acks| acks.len() > 0));
+        wait_until(|| dir.join("acks.jsonl").exists());
         let text = fs::read_to_string(dir.join("h3/agent/instances/6.pid")).unwrap();
         let mirror = Pid::from_raw(text.split(' ').next().unwrap().parse().unwrap()).unwrap();
         kill_process(mirror, Signal::KILL).unwrap();

@@ -13,8 +13,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use crate::support::hosts::Hosts;
 use crate::support::{BINARY, wait_until};
 
-const KEYS: &str =
-    "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000\nmirroring = \"group\"";
+const KEYS: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"\nmirroring = \"group\"";
 /// The mirror of content 0 in a cluster of two hosts; its dbid is 4.
 const MIRROR: &str = "data/sdw2/mirror/gpseg0";
 const REBUILD: &str =

@@ -1,16 +1,9 @@
 //! Clients that send as much as they may and never read an answer. With default settings an
 //! instance and the coordinator stay below 256 MiB for all of them and a suspended mirror.
 //!
-//! `cargo test -p outrigger-server --test hostile_clients -- --ignored --nocapture` is the long
+//! `cargo test -p outrigger-server hostile_clients -- --ignored --nocapture` is the long
 //! run, and prints the peaks.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "a test may panic; the long run tells its figures"
-)]
-
-mod support;
+#![allow(clippy::print_stdout, reason = "the long run prints its figures")]
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -20,15 +13,19 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_kv::buckets::Buckets;
+use outrigger_kv::protocol::{Change, Request};
 use outrigger_net::frame::encode;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
+use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::Replica;
 use outrigger_wal::{Epoch, InstanceId, LogId, ShardId};
 use rustix::process::{Pid, Signal};
-use support::hosts::{Hosts, PATIENT, PRIMARY};
-use support::wait_until;
+
+use crate::support::hosts::{Hosts, PATIENT, PRIMARY};
+use crate::support::wait_until;
 
 /// Limit of the anonymous and shared memory of a process.
 const LIMIT: u64 = 256 << 20;
@@ -36,8 +33,6 @@ const LIMIT: u64 = 256 << 20;
 const CONNECTIONS: usize = 32 - 4;
 /// The largest value of a row.
 const VALUE_BYTES: usize = 960 * 1024;
-/// The key of a row of that size, which belongs to shard 0.
-const LARGE_ROW: &str = "large";
 /// A process that takes nothing for this long does not read. The limit belongs to this test, not to
 /// the server.
 const STUCK: Duration = Duration::from_millis(500);
@@ -133,14 +128,18 @@ impl Hostile {
 
     fn request(&mut self, body: &Bytes) -> Bytes {
         self.op += 1;
-        encode(&self.envelope, &Message::Request { op: self.op, body: body.clone() }).unwrap()
+        encode(
+            &self.envelope,
+            &Message::Request { op: self.op, service: Service::Rows, body: body.clone() },
+        )
+        .unwrap()
     }
 
     /// Sends until this many bytes are sent, or until the server reads no more.
     fn flood(&mut self, flood: Flood, bytes: usize) {
         let body = match flood {
-            Flood::Gets => get(LARGE_ROW),
-            Flood::Puts => put(self.op, LARGE_ROW),
+            Flood::Gets => get(&large_row()),
+            Flood::Puts => put(self.op, &large_row()),
             Flood::Nonsense => Bytes::from_static(b"\x01\xff"),
         };
         let mut sent = 0;
@@ -161,27 +160,22 @@ impl Hostile {
     }
 }
 
+/// Returns a key that belongs to shard 0, whose primary is attacked.
+fn large_row() -> String {
+    let buckets = Buckets::even(&[ShardId(0), ShardId(1)]).unwrap();
+    let mut keys = (0..100).map(|number| format!("large{number}"));
+    keys.find(|key| buckets.shard_of(key.as_bytes()) == ShardId(0)).unwrap()
+}
+
 fn get(key: &str) -> Bytes {
-    let mut body = vec![1, 2];
-    body.extend_from_slice(&u16::try_from(key.len()).unwrap().to_le_bytes());
-    body.extend_from_slice(key.as_bytes());
-    body.into()
+    Request::Get { key: key.to_owned().into() }.encode().unwrap()
 }
 
 /// Returns a write of one row of the largest size, by an anonymous client.
 fn put(sequence: u64, key: &str) -> Bytes {
-    let mut body = vec![2, 1];
-    body.extend_from_slice(&0_u128.to_le_bytes());
-    body.extend_from_slice(&sequence.to_le_bytes());
-    // The version of the first bucket map.
-    body.extend_from_slice(&1_u64.to_le_bytes());
-    body.extend_from_slice(&1_u16.to_le_bytes());
-    body.push(1);
-    body.extend_from_slice(&u16::try_from(key.len()).unwrap().to_le_bytes());
-    body.extend_from_slice(key.as_bytes());
-    body.extend_from_slice(&u32::try_from(VALUE_BYTES).unwrap().to_le_bytes());
-    body.resize(body.len() + VALUE_BYTES, b'x');
-    body.into()
+    let changes =
+        vec![Change::Put { key: key.to_owned().into(), value: vec![b'x'; VALUE_BYTES].into() }];
+    Request::Write { client: 0, sequence, map_version: 1, changes }.encode().unwrap()
 }
 
 /// Attacks the primary with all clients at once, with the given kinds of flood in turn.
@@ -215,7 +209,7 @@ fn cluster() -> Hosts {
     let cluster = Hosts::empty_cluster((2, 2), &format!("{PATIENT}\nsegment_bytes = 67108864"));
     // The row to read is as large as a row may be.
     let pad = "x".repeat(VALUE_BYTES - 64);
-    std::fs::write(cluster.path("rows.csv"), format!("id,pad\n{LARGE_ROW},{pad}\n")).unwrap();
+    std::fs::write(cluster.path("rows.csv"), format!("id,pad\n{},{pad}\n", large_row())).unwrap();
     cluster.ask("kv load rows.csv --key id").ok();
     assert_eq!(cluster.ask("kv count --direct --content 0 --at sdw1:6000").ok(), "1\n");
     cluster
@@ -235,7 +229,7 @@ fn instance_memory_is_bounded_with_clients_that_never_read() {
     let clients = attack(&cluster, &[Flood::Gets, Flood::Puts, Flood::Nonsense], 4 << 20);
     assert_below_limit(&peaks, "all kinds");
     // Other clients are served meanwhile.
-    assert!(!cluster.ask(&format!("kv get {LARGE_ROW}")).ok().is_empty());
+    assert!(!cluster.ask(&format!("kv get {}", large_row())).ok().is_empty());
     drop(clients);
 }
 

@@ -10,14 +10,14 @@ use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_net::message::Role;
-use outrigger_net::rpc::{Encoding, RpcClient, RpcConnection, RpcError, RpcTarget};
-use outrigger_server::launcher::LoopbackNetwork;
+use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget, Service};
+use outrigger_testkit::{LoopbackNetwork, PORTS, Process};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 use crate::backup_book::{ARCHIVED, site, wait_archived};
 use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::runbook::situation;
-use crate::support::{Process, wait_until};
+use crate::support::{BINARY, agent, wait_until};
 
 const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
 
@@ -35,54 +35,58 @@ fn nameless(cluster: &Hosts, address: &str, shard: i32, role: Role) -> RpcTarget
     }
 }
 
-async fn ask(connection: &RpcConnection, body: &Bytes) -> Result<Bytes, RpcError> {
-    let answer = connection.request(body.clone())?.wait();
+fn encoded(request: &impl Call) -> (Service, Bytes) {
+    (request.service(), request.encode().unwrap())
+}
+
+async fn ask(connection: &RpcConnection, request: &(Service, Bytes)) -> Result<Bytes, RpcError> {
+    let answer = connection.request(request.0, request.1.clone())?.wait();
     tokio::time::timeout(Duration::from_secs(60), answer).await.expect("an answer or a refusal")
 }
 
 #[tokio::test]
 async fn every_listener_serves_only_connections_that_name_it() {
     let cluster = production();
-    let agent = AgentRequest::LogEvent { text: "hello".to_owned() }.encode().unwrap();
+    let agent = encoded(&AgentRequest::LogEvent { text: "hello".to_owned() });
     let rows = outrigger_kv::protocol::Request::Status { shard: Some(0) };
-    let rows = rows.encode().unwrap();
+    let rows = (Service::Rows, rows.encode().unwrap());
     let listeners = [
         ("sdw3:7070", -1, Role::Operator, agent),
-        ("sdw1:7000", -1, Role::Operator, Request::Rebalance.encode().unwrap()),
-        ("sdw2:7000", -1, Role::Operator, outrigger_node::release::QUESTION.into()),
+        ("sdw1:7000", -1, Role::Operator, encoded(&Request::Rebalance)),
         ("sdw1:7000", -1, Role::Client, rows.clone()),
         ("sdw1:6000", 0, Role::Client, rows),
+        // A standby serves nothing else.
+        ("sdw2:7000", -1, Role::Operator, encoded(&Request::Activate { force: false })),
     ];
     let mut served = Vec::new();
     for (address, shard, role, body) in listeners {
         let target = nameless(&cluster, address, shard, role);
-        let named = RpcClient::default().connect(&target).await.unwrap();
-        ask(&named, &body).await.unwrap();
+        let named = RpcClient::new(None).connect(&target).await.unwrap();
         let (own, other) = (named.cluster(), ClusterId(7));
         let (this, another) = (named.instance(), InstanceId(7));
         let (no_cluster, nobody) = (target.cluster, target.instance);
         let mistakes = [(other, this), (own, another), (no_cluster, this), (own, nobody)];
         for (cluster, instance) in mistakes {
             let target = RpcTarget { cluster, instance, ..target.clone() };
-            if let Ok(connection) = RpcConnection::connect(&target).await
+            if let Ok(connection) = RpcConnection::connect(&target, None).await
                 && ask(&connection, &body).await.is_ok()
             {
                 served.push(target);
             }
         }
-        if RpcClient::from(other).connect(&target).await.is_ok() {
+        if RpcClient::new(None).for_cluster(other).connect(&target).await.is_ok() {
             served.push(target);
         }
-        // The refusals have not disturbed the process.
+        // The request itself is valid, and the refusals have not disturbed the process.
         ask(&named, &body).await.unwrap();
     }
     assert_eq!(served, []);
-    cluster.wait_in_sync();
+    cluster.assert_all_rows();
 }
 
 /// Boots copies of the agents' directories at other addresses, which `copy.toml` lists.
 fn boot_copies(cluster: &Hosts) -> (LoopbackNetwork, Vec<Process>) {
-    let network = LoopbackNetwork::reserve(3, &[7070, 7000, 6000, 8000]).unwrap();
+    let network = LoopbackNetwork::reserve(3, &PORTS).unwrap();
     let mut file = std::fs::read_to_string(cluster.path("cluster.toml")).unwrap();
     let mut agents = Vec::new();
     for host in 1..=3 {
@@ -96,7 +100,7 @@ fn boot_copies(cluster: &Hosts) -> (LoopbackNetwork, Vec<Process>) {
         let (dir, config) = (cluster.path(&format!("copy{host}")), cluster.path("agent.toml"));
         let text = format!("data_dir = '{}'\nlisten = '{new}:7070'\n", dir.display());
         std::fs::write(&config, text).unwrap();
-        agents.push(Process::start("agent", &config, false));
+        agents.push(agent(BINARY, &config));
     }
     std::fs::write(cluster.path("copy.toml"), file).unwrap();
     (network, agents)
@@ -237,16 +241,15 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
 async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the_voters() {
     let mut cluster = Hosts::cluster((3, 3), PATIENT);
     let target = nameless(&cluster, "sdw1:7070", -1, Role::Operator);
-    let agent = RpcClient::default().connect(&target).await.unwrap();
+    let agent = RpcClient::new(None).connect(&target).await.unwrap();
     let stop = AgentRequest::SetRunning { dbid: Dbid(1), up: false };
-    ask(&agent, &stop.encode().unwrap()).await.unwrap();
+    agent.call(&stop).await.unwrap();
     cluster.wait_for_state("--agent sdw1:7070", "was stopped");
     std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
     // Nothing kept the first connection alive while this thread waited.
-    let agent = RpcClient::default().connect(&target).await.unwrap();
-    let inventory = ask(&agent, &AgentRequest::Inspect.encode().unwrap()).await.unwrap();
+    let agent = RpcClient::new(None).connect(&target).await.unwrap();
     let Ok(AgentResponse::Inventory { cluster: id, coordinator_epoch, catalog_backup, .. }) =
-        AgentResponse::decode(&inventory)
+        agent.call(&AgentRequest::Inspect).await
     else {
         panic!("no inventory")
     };
@@ -259,7 +262,7 @@ async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the
         specs: Vec::new(),
         catalog_backup: backup.encode().unwrap(),
     };
-    ask(&agent, &order.encode().unwrap()).await.unwrap();
+    agent.call(&order).await.unwrap();
 
     cluster.shell("mkdir -p /data/other && touch /data/other/photo").ok();
     let rebuild = "rebuild-catalog --cluster cluster.toml --force -a";

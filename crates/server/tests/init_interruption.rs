@@ -3,11 +3,13 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
-use outrigger_node::process::INIT_VARIABLE;
+use outrigger_cluster::daemon::INIT_VARIABLE;
 use outrigger_replica::runtime::Replica;
+use outrigger_testkit::Process;
 
-use crate::support::Process;
+use crate::support::BINARY;
 use crate::support::hosts::{Hosts, PATIENT, PRIMARY};
 
 /// The states that the creation may leave behind when it is killed.
@@ -67,7 +69,9 @@ fn stopped_cluster() -> Hosts {
 /// Starts a process of `sdw1` as its agent does for a new instance, and kills it once it listens.
 fn create(cluster: &Hosts, verb: &str, dbid: u16) {
     let config = cluster.path(&format!("data/sdw1/agent/instances/{dbid}.toml"));
-    Process::start(verb, &config, true).kill();
+    let mut command = Command::new(BINARY);
+    command.args([verb, "--config"]).arg(&config).env(INIT_VARIABLE, "true");
+    Process::start(command, &config.with_extension("log")).unwrap().kill();
 }
 
 #[test]

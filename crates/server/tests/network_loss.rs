@@ -10,7 +10,7 @@ fn address(network: u8, host: u8) -> String {
 }
 
 fn coordinator(network: u8, host: u8) -> String {
-    format!("{}:5432", address(network, host))
+    format!("{}:7000", address(network, host))
 }
 
 /// Returns whether this many instances are shown as down.

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::support::hosts::Hosts;
 use crate::support::wait_until;
 
-const KEYS: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000\n\
+const KEYS: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"\n\
                     standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
 const COORDINATOR_LOG: &str = "data/sdw1/agent/instances/1.log";
 

@@ -3,7 +3,7 @@
 use crate::support::hosts::Hosts;
 use crate::support::wait_until;
 
-const KEYS: &str = "fts_probe_timeout = \"10000ms\"\nreplica_grace_ms = 1000\n\
+const KEYS: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"\n\
                     standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
 const COORDINATOR: u16 = 1;
 const STANDBY: u16 = 8;

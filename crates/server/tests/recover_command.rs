@@ -16,8 +16,7 @@ use serde_json::Value;
 use crate::support::hosts::Hosts;
 use crate::support::wait_until;
 
-const PATIENT: &str =
-    "mirroring = \"group\"\nfts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
+const PATIENT: &str = "mirroring = \"group\"\nfts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"";
 
 /// Settings that retain little log, so that a stopped mirror soon falls too far behind.
 const FRUGAL: [&str; 3] = ["slot_max_bytes=2097152", "retain_bytes=0", "checkpoint_bytes=1048576"];

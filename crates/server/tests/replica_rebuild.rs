@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
 use crate::support::{flip_bit, wait_until};
 
+const PRIMARY_FILE: &str = "data/sdw1/agent/instances/2.toml";
 const MIRROR_FILE: &str = "data/sdw2/agent/instances/4.toml";
 
 /// Loads this many rows, about half of them into shard 0, and stops the host of its mirror.
@@ -133,18 +134,19 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
 }
 
 #[test]
-fn running_and_in_sync_replicas_are_not_rebuilt() {
+fn running_and_in_sync_replicas_are_not_rebuilt_and_a_mirror_is_no_source() {
     let cluster = Hosts::empty_cluster((2, 2), PATIENT);
     cluster.expect_refusal(&rebuild_command("-a --timeout 1"), "in use by process");
     // The same instances in other directories.
-    for (file, reason) in [
-        (MIRROR_FILE, "cannot rebuild an in-sync replica"),
-        ("data/sdw1/agent/instances/2.toml", "cannot be rebuilt from itself"),
+    for (file, source, reason) in [
+        (MIRROR_FILE, "sdw1:6000", "cannot rebuild an in-sync replica"),
+        (PRIMARY_FILE, "sdw1:6000", "cannot be rebuilt from itself"),
+        (PRIMARY_FILE, "sdw2:8000", "does not serve as primary"),
     ] {
         let script = "s|^data_dir.*|data_dir = \"/data/clone\"|";
         cluster.shell(&format!("rm -rf data/clone; sed '{script}' {file} > clone.toml")).ok();
-        let command = "rebuild -a --config clone.toml --from sdw1:6000 --timeout 1";
-        cluster.expect_refusal(command, reason);
+        let command = format!("rebuild -a --config clone.toml --from {source} --timeout 1");
+        cluster.expect_refusal(&command, reason);
     }
 }
 

@@ -7,7 +7,7 @@ use crate::support::wait_until;
 
 #[test]
 fn certificates_limit_access_across_a_failover_and_a_revocation() {
-    let mut cluster = Hosts::new((2, 2), "fts_probe_timeout_ms = 3000\nreplica_grace_ms = 1000");
+    let mut cluster = Hosts::new((2, 2), "fts_probe_timeout = \"3s\"\nreplica_grace = \"1s\"");
     cluster.ask("cert tls --host sdw1 --host sdw2 --operator ann --client app").ok();
     cluster.ask("cert other --operator ann").ok();
     for host in 1..=2 {
@@ -30,7 +30,7 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
     cluster.expect_refusal("state", "without a certificate");
     cluster.expect_refusal("state --tls other/operator-ann", "of another authority");
     // A host's certificate is not an administrator's.
-    cluster.ask("state --tls tls/host-sdw1").error(2);
+    assert_eq!(cluster.ask("state --tls tls/host-sdw1").code, Some(2));
 
     // The port and the connections of the suspended primary stay open.
     cluster.signal(2, Signal::STOP);
@@ -52,7 +52,7 @@ fn a_public_port_in_plaintext_needs_the_plaintext_key() {
     let mut hosts = Hosts::new((1, 1), "");
     let file = "data/sdw1/etc/agent.toml";
     hosts.shell(&format!("sed -i 's/^listen.*/listen = \"0.0.0.0:0\"/' {file}")).ok();
-    hosts.expect_refusal(&format!("agent --config {file}"), "outrigger cert DIR --host NAME");
+    hosts.expect_refusal(&format!("agent --config {file}"), "is not a loopback address");
     hosts.shell(&format!("echo 'plaintext = true' >> {file}")).ok();
     hosts.start_agent(1);
     wait_until(|| hosts.shell("grep PLAINTEXT data/sdw1/etc/agent.log").code == Some(0));

@@ -1,258 +1,261 @@
-//! Cluster of real processes for a benchmark. Nothing of it is left, however this process ends.
-//!
-//! # Layout
-//! - `hosts`: agents, their processes, and the guard that ends them
-//! - `network`: loopback, or a network namespace for each host
+//! What an administrator asks of a running [`Cluster`]. Every connection that the harness makes to
+//! a coordinator, an agent or an instance is made here.
 
-mod hosts;
-mod network;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-
+use bytes::Bytes;
 use outrigger_cluster::admin::{
-    Answer, ClusterState, InstanceState, RecoverMode, ReplicaRole, Request, ShardState,
+    Answer, ClusterState, InstanceState, RecoverMode, Request, ShardState,
 };
 use outrigger_cluster::admin_rpc;
 use outrigger_cluster::agent::{AgentRequest, ProcessState};
 use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
-use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_cluster::placement::Layout;
-use outrigger_net::rpc::RpcClient;
-use outrigger_replica::config::Denial;
-use outrigger_server::Error;
-use outrigger_server::launcher::{
-    COORDINATOR_PORT, agent_addresses, create_cluster, plan_cluster, write_cluster_file,
-};
-use outrigger_wal::{InstanceId, ShardId};
-use tokio::time::{Instant, sleep};
+use outrigger_cluster::archive::ArchiveReport;
+use outrigger_cluster::catalog::tables::{HistoryEntry, PreferredRole};
+use outrigger_cluster::placement::{CATALOG, PlacedInstance, Role};
+use outrigger_kv::client::{Client, ClientOptions};
+use outrigger_kv::connector::Route;
+use outrigger_kv::protocol::{self as kv, Status};
+use outrigger_net::rpc::{RpcClient, RpcConnection, RpcTarget, Service};
+use outrigger_node::identity::{Certificates, ProcessKind};
+use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
-pub(super) use self::hosts::{Hosts, signal};
-pub(super) use self::network::{Endpoint, HostNetwork};
+use crate::{AGENT_PORT, Cluster, Error, ensure, retry};
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time before a command is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-pub(super) const CATALOG: ShardId = ShardId(-1);
-
-#[derive(Clone, Debug)]
-pub(super) struct ClusterSpec {
-    /// Folder for all files.
-    pub(super) dir: PathBuf,
-    pub(super) hosts: u8,
-    /// Primaries on each host.
-    pub(super) segments_per_host: u16,
-    /// Segment size of the logs.
-    pub(super) segment_bytes: u64,
-    /// Keep the files at the end.
-    pub(super) keep_files: bool,
-}
-
-#[derive(Debug)]
-pub(super) struct Cluster {
-    pub(super) hosts: Hosts,
-    pub(super) layout: Layout,
-    /// The coordinator and the standby, with their addresses on all networks.
-    pub(super) coordinators: Vec<String>,
-}
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for a page of a scan, which may have to wait for a failover.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
+const SCAN_ROWS: u32 = 4_096;
+const HISTORY_ROWS: u32 = 1_000;
+/// Pauses before a recovery and a rebalance are requested again.
+const RECOVER_INTERVAL: Duration = Duration::from_millis(500);
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Cluster {
-    /// Creates and starts the cluster, and waits until all replicas are in sync.
-    pub(super) async fn start(spec: &ClusterSpec, net: HostNetwork) -> Result<Self, Error> {
-        let hosts = Hosts::start(&spec.dir, spec.hosts, net, spec.keep_files)?;
-        let addresses: Vec<_> = hosts.all.iter().map(|host| host.addresses.clone()).collect();
-        let keys = format!(
-            "name = \"bench\"\nsegments_per_host = {}\nsegment_bytes = {}",
-            spec.segments_per_host, spec.segment_bytes
-        );
-        let file = write_cluster_file(&spec.dir, &addresses, Some("h2"), &keys)?;
-        let (config, layout) = plan_cluster(&file)?;
-        let deadline = Instant::now() + Duration::from_secs(20);
-        for host in &hosts.all {
-            let agent = agent_addresses(&host.addresses);
-            while let Err(error) = ask_agent(
-                &AgentTarget::at(&RpcClient::default(), &agent),
-                &AgentRequest::Watch { known_generation: 0 },
-                REQUEST_TIMEOUT,
-            )
-            .await
-            {
-                if Instant::now() >= deadline {
-                    return Err(error);
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        }
-        create_cluster(&config, &layout, false).await?;
-        let coordinators_on = |at: usize| {
-            hosts.all.get(at).into_iter().flat_map(|host| &host.addresses).map(coordinator_address)
-        };
-        let coordinators = coordinators_on(0).chain(coordinators_on(1)).collect();
-        Ok(Self { hosts, layout, coordinators })
+    pub(crate) fn use_certificate(&mut self) -> Result<(), Error> {
+        self.rpc =
+            Certificates::load(self.certificate().as_deref(), ProcessKind::Command)?.client();
+        Ok(())
     }
 
-    /// Returns the state that the coordinator with the newest epoch reports.
-    ///
-    /// # Errors
-    /// If no coordinator is serving.
-    pub(super) async fn state(&self) -> Result<ClusterState, Error> {
-        let mut last_error = None;
-        let mut found: Option<ClusterState> = None;
-        for address in &self.coordinators {
-            match admin_rpc::ask(&RpcClient::default(), address, &Request::State, REQUEST_TIMEOUT)
-                .await
-            {
-                Ok(Answer::State(state)) => {
-                    let newer = found
-                        .as_ref()
-                        .is_none_or(|found| found.coordinator_epoch < state.coordinator_epoch);
-                    if newer {
-                        found = Some(state);
-                    }
-                }
-                Ok(Answer::Denied(Denial { text, .. })) => last_error = Some(Error::Partial(text)),
+    /// Sends a request to the first of these coordinators that serves. A refusal is an error.
+    async fn ask_at(&self, addresses: &[String], request: &Request) -> Result<Answer, Error> {
+        match admin_rpc::ask(&self.rpc, &addresses.join(","), request, REQUEST_TIMEOUT).await? {
+            Answer::Denied(denial) => Err(denial.text.into()),
+            answer => Ok(answer),
+        }
+    }
+
+    /// Sends a request to the acting coordinator. A refusal is an error.
+    pub async fn ask(&self, request: &Request) -> Result<Answer, Error> {
+        self.ask_at(&self.coordinators, request).await
+    }
+
+    /// Returns the state that the coordinator with the newest epoch reports, because one that was
+    /// deposed may not know it yet.
+    pub async fn state(&self) -> Result<ClusterState, Error> {
+        let (mut states, mut failure) = (Vec::new(), "no coordinator is serving".into());
+        for address in self.coordinators.chunks(1) {
+            match self.ask_at(address, &Request::State).await {
+                Ok(Answer::State(state)) => states.push(state),
                 Ok(_) => {}
-                Err(error) => last_error = Some(error),
+                Err(error) => failure = error,
             }
         }
-        let none =
-            || last_error.unwrap_or_else(|| Error::Partial("no coordinator is serving".to_owned()));
-        found.ok_or_else(none)
+        states.into_iter().max_by_key(|state| state.coordinator_epoch).ok_or(failure)
     }
 
-    /// Sends a command to the acting coordinator.
-    pub(super) async fn command(&self, request: &Request) -> Result<String, Error> {
-        let mut last_error = Error::Partial("no coordinator is serving".to_owned());
-        for address in &self.coordinators {
-            match admin_rpc::ask(&RpcClient::default(), address, request, REQUEST_TIMEOUT).await {
-                Ok(Answer::Done { text }) => return Ok(text),
-                Ok(Answer::Denied(Denial { text, .. })) => last_error = Error::Partial(text),
-                Ok(_) => {}
-                Err(error) => last_error = error,
-            }
+    /// Returns the latest rows of the cluster's history, the newest last.
+    pub async fn history(&self) -> Result<Vec<HistoryEntry>, Error> {
+        match self.ask(&Request::History { limit: HISTORY_ROWS }).await? {
+            Answer::History(rows) => Ok(rows),
+            _ => Err("the coordinator did not send its history".into()),
         }
-        Err(last_error)
     }
 
-    /// Requests the recovery of all replicas, and waits until they are in sync.
-    pub(super) async fn recover(&self, max_wait: Duration) -> Result<ClusterState, Error> {
-        let deadline = Instant::now() + max_wait;
-        let mut last_request: Option<Instant> = None;
-        loop {
-            let missing = match self.state().await {
-                Ok(state) => {
-                    let unready = unready(&state);
-                    if unready.is_empty() {
-                        return Ok(state);
-                    }
-                    unready.join("; ")
-                }
-                Err(error) => error.to_string(),
+    /// Waits until the archive has every commit that was made before the call.
+    pub async fn wait_archived(&self, limit: Duration) -> Result<(), Error> {
+        let now = outrigger_archive::Time::now();
+        retry(limit, async || {
+            let report = match self.ask(&Request::Diagnostics).await? {
+                Answer::Diagnostics(found) => ArchiveReport::of(&found),
+                _ => None,
             };
-            if Instant::now() >= deadline {
-                let seconds = max_wait.as_secs();
-                return Err(Error::Partial(format!("not in sync within {seconds} s: {missing}")));
-            }
-            if last_request.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL) {
-                last_request = Some(Instant::now());
-                self.request_recovery().await;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+            let until = report.as_ref().and_then(ArchiveReport::restorable_until);
+            ensure(until >= Some(now), &format!("the archive does not catch up: {report:?}"))
+        })
+        .await
     }
 
-    async fn request_recovery(&self) {
+    /// Requests the recovery of all replicas until they are in sync, and returns that state.
+    pub async fn recover(&self, limit: Duration) -> Result<ClusterState, Error> {
         let mode = RecoverMode::Auto;
         let request = Request::RecoverReplicas { shards: Vec::new(), mode, max_rate_bytes: 0 };
-        if let Err(error) = self.command(&request).await {
-            tracing::debug!(%error, "recovery is not possible yet");
-        }
-    }
-
-    /// Returns every instance to its preferred role, and waits until it has it.
-    ///
-    /// Replicas that fall out of sync meanwhile are recovered. A killed mirror, for example, counts
-    /// as in sync until its primary has missed it.
-    pub(super) async fn rebalance(&self, max_wait: Duration) -> Result<ClusterState, Error> {
-        let deadline = Instant::now() + max_wait;
-        let mut last_request: Option<Instant> = None;
-        let mut refused = String::new();
-        loop {
+        let mut due = Instant::now();
+        retry(limit, async || {
             let state = self.state().await?;
-            let mut missing = unready(&state);
-            let out = !missing.is_empty();
-            let other = state.shards.iter().filter(|shard| !has_preferred_primary(&state, shard));
-            missing
-                .extend(other.map(|row| format!("shard {}: its mirror is the primary", row.shard)));
-            if missing.is_empty() {
-                return Ok(state);
+            let missing = unready(&state);
+            if !missing.is_empty() && Instant::now() >= due {
+                due = Instant::now() + RECOVER_INTERVAL;
+                // It is refused until the failure is detected, and the state says what is missing.
+                drop(self.ask(&request).await);
             }
-            if Instant::now() >= deadline {
-                let missing = missing.join("; ");
-                return Err(Error::Partial(format!(
-                    "not every instance has its preferred role: {missing}; last refusal: \
-                     {refused}"
-                )));
+            ensure(missing.is_empty(), &format!("not in sync: {}", missing.join("; ")))?;
+            Ok(state)
+        })
+        .await
+    }
+
+    /// Returns every instance to its preferred role, and recovers those that fall out of sync
+    /// meanwhile. On a busy machine a switchover may be abandoned, so it is requested again.
+    pub async fn rebalance(&self, limit: Duration) -> Result<(), Error> {
+        let (mut due, mut refusal) = (Instant::now(), None);
+        retry(limit, async || {
+            let switched = switched_shards(&self.recover(limit).await?);
+            if !switched.is_empty() && Instant::now() >= due {
+                due = Instant::now() + REBALANCE_INTERVAL;
+                refusal = self.ask(&Request::Rebalance).await.err();
             }
-            if last_request.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL * 4) {
-                last_request = Some(Instant::now());
-                if out {
-                    self.request_recovery().await;
+            ensure(switched.is_empty(), &format!("{switched:?} stay switched: {refusal:?}"))
+        })
+        .await
+    }
+
+    /// Makes the standby on this host the coordinator.
+    pub async fn activate_standby(&self, host: usize, limit: Duration) -> Result<(), Error> {
+        let standby = self.replicas(CATALOG).find(|it| self.host_index(&it.location.host) == host);
+        let addresses = self.addresses(standby.ok_or("this host has no standby")?);
+        let request = Request::Activate { force: false };
+        retry(limit, async || self.ask_at(&addresses, &request).await.map(drop)).await
+    }
+
+    /// Has their agents start the coordinator and the standby, unless they are running.
+    pub async fn start_coordinators(&self) -> Result<(), Error> {
+        for placed in self.replicas(CATALOG) {
+            if self.instance_processes(placed.dbid).is_empty() {
+                let host = self.layout.host(&placed.location.host);
+                let addresses = host.into_iter().flat_map(|host| &host.addresses);
+                let addresses: Vec<_> = addresses.map(|it| format!("{it}:{AGENT_PORT}")).collect();
+                let agent = AgentTarget::at(&self.rpc, &addresses);
+                let request = AgentRequest::SetRunning { dbid: placed.dbid, up: true };
+                ask_agent(&agent, &request, REQUEST_TIMEOUT).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops all instances in order, once their stores have applied every commit. The agents keep
+    /// running.
+    pub async fn shut_down(&self, limit: Duration) -> Result<(), Error> {
+        for shard in self.shards() {
+            retry(limit, async || {
+                let mut found = Vec::new();
+                for placed in self.replicas(shard) {
+                    found.push(self.status(placed).await?);
                 }
-                refused = match self.command(&Request::Rebalance).await {
-                    Ok(_) => String::new(),
-                    Err(error) => error.to_string(),
-                };
+                let commit = found.iter().map(|status| status.commit).max();
+                let is_applied = found.iter().all(|status| Some(status.applied) == commit);
+                ensure(is_applied, "a store has not applied the last commit")
+            })
+            .await?;
+        }
+        self.ask(&Request::Stop { host: None }).await?;
+        let is_stopped = |placed: &PlacedInstance| self.instance_processes(placed.dbid).is_empty();
+        let are_stopped = || self.layout.instances.iter().all(is_stopped);
+        retry(limit, async || ensure(are_stopped(), "instances are still running")).await
+    }
+
+    /// Returns a client of the rows.
+    pub fn client(&self, route: Route, request_timeout: Duration) -> Result<Client, Error> {
+        let coordinators = match route {
+            Route::Direct { .. } => Vec::new(),
+            _ => self.coordinators.clone(),
+        };
+        Ok(Client::new(ClientOptions {
+            coordinators,
+            route,
+            request_timeout,
+            tls: self.rpc.tls().cloned(),
+        })?)
+    }
+
+    /// Reads all rows from the primaries.
+    pub async fn scan(&self) -> Result<BTreeMap<Bytes, Bytes>, Error> {
+        let client = self.client(Route::ByKey, SCAN_TIMEOUT)?;
+        let mut rows = BTreeMap::<Bytes, Bytes>::new();
+        loop {
+            let next = rows.keys().next_back().map(|last| [last, &[0][..]].concat());
+            let from = next.unwrap_or_default().into();
+            match client.read(&kv::Request::Scan { from, limit: SCAN_ROWS, buckets: None }).await? {
+                kv::Answer::Rows(page) if page.is_empty() => return Ok(rows),
+                kv::Answer::Rows(page) => rows.extend(page),
+                _ => return Err("unexpected answer to a scan".into()),
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Starts the coordinator and the standby, unless they are running.
-    pub(super) async fn run_coordinators(&self) {
-        for placed in self.layout.instances.iter().filter(|placed| placed.shard == CATALOG) {
-            let runs =
-                !self.hosts.instance_processes(&placed.location.host, placed.dbid).is_empty();
-            let host = self.hosts.all.iter().find(|host| host.name == placed.location.host);
-            if let (false, Some(host)) = (runs, host) {
-                let ask = AgentRequest::SetRunning { dbid: placed.dbid, up: true };
-                drop(
-                    ask_agent(
-                        &AgentTarget::at(&RpcClient::default(), &agent_addresses(&host.addresses)),
-                        &ask,
-                        REQUEST_TIMEOUT,
-                    )
-                    .await,
-                );
-            }
+    /// Asks a replica for its own state.
+    pub async fn status(&self, placed: &PlacedInstance) -> Result<Status, Error> {
+        let exchange = async {
+            let connection =
+                connect(&self.rpc, self.addresses(placed), placed.shard, REQUEST_TIMEOUT).await?;
+            call(&connection, &kv::Request::Status { shard: None }).await
+        };
+        match tokio::time::timeout(REQUEST_TIMEOUT, exchange).await?? {
+            kv::Answer::Status(status) => Ok(status),
+            _ => Err(format!("dbid {} did not send its status", placed.dbid).into()),
         }
     }
-
-    /// Returns the addresses of the coordinator or standby on a host, separated by commas.
-    pub(super) fn coordinator_on(&self, host: usize) -> String {
-        let addresses = self.hosts.all.get(host).map(|host| host.addresses.as_slice());
-        let all: Vec<_> = addresses.unwrap_or_default().iter().map(coordinator_address).collect();
-        all.join(",")
-    }
-
-    pub(super) fn host_index(&self, host: &str) -> usize {
-        self.hosts.all.iter().position(|place| place.name == host).unwrap_or(0)
-    }
 }
 
-pub(super) fn find_instance(state: &ClusterState, id: InstanceId) -> Option<&InstanceState> {
-    state.instances.iter().find(|instance| instance.row.instance == id)
+/// Connects to a single replica as a client, whatever its role.
+pub(crate) async fn connect(
+    rpc: &RpcClient,
+    addresses: Vec<String>,
+    shard: ShardId,
+    idle_timeout: Duration,
+) -> Result<RpcConnection, Error> {
+    let (cluster, instance) = (ClusterId::default(), InstanceId::default());
+    let role = outrigger_net::message::Role::Client;
+    let target = RpcTarget { addresses, cluster, shard, instance, role };
+    // A replica serves only clients that name it, and the first handshake tells its name.
+    let found = RpcConnection::connect(&target, rpc.tls()).await?;
+    let target = RpcTarget { cluster: found.cluster(), instance: found.instance(), ..target };
+    Ok(RpcConnection::connect_with_idle_timeout(&target, rpc.tls(), idle_timeout).await?)
 }
 
-/// Returns the dbid and host of a shard's primary, and of its mirror.
-pub(super) fn replica_pair(state: &ClusterState, shard: ShardId) -> Option<[(Dbid, String); 2]> {
-    let found = state.shards.iter().find(|row| row.shard == shard)?;
-    let locate = |id| find_instance(state, id).map(|row| (row.dbid, row.row.host.clone()));
-    let mirror = found.replicas.iter().find(|replica| replica.role == ReplicaRole::Mirror)?;
-    Some([locate(found.primary)?, locate(mirror.instance)?])
+pub(crate) async fn call(
+    connection: &RpcConnection,
+    request: &kv::Request,
+) -> Result<kv::Answer, Error> {
+    let response = connection.request(Service::Rows, request.encode()?)?;
+    Ok(kv::Answer::decode(response.wait().await?)?)
 }
 
+/// Returns the state of one shard.
+pub fn find_shard(state: &ClusterState, shard: ShardId) -> Option<&ShardState> {
+    state.shards.iter().find(|found| found.shard == shard)
+}
+
+/// Returns the replica of a shard that has this role now.
+pub fn acting_replica(state: &ClusterState, shard: ShardId, role: Role) -> Option<&InstanceState> {
+    let primary = find_shard(state, shard)?.primary;
+    let mut replicas = state.instances.iter().filter(|it| it.row.shard == shard);
+    replicas.find(|it| (it.row.instance == primary) == (role == Role::Primary))
+}
+
+/// Returns the data shards whose primary is not the preferred one.
+pub fn switched_shards(state: &ClusterState) -> Vec<ShardId> {
+    let shards = state.shards.iter().map(|it| it.shard).filter(|shard| *shard != CATALOG);
+    let is_switched = |shard: &ShardId| {
+        acting_replica(state, *shard, Role::Primary)
+            .is_none_or(|primary| primary.row.preferred_role != PreferredRole::Primary)
+    };
+    shards.filter(is_switched).collect()
+}
+
+/// Describes what keeps the cluster from being healthy.
 fn unready(state: &ClusterState) -> Vec<String> {
     let mut unready = Vec::new();
     for shard in &state.shards {
@@ -261,30 +264,13 @@ fn unready(state: &ClusterState) -> Vec<String> {
         }
     }
     // A process that is starting, or was never reported, is not ready for the next step.
-    let runs =
-        |process: &Option<ProcessState>| matches!(process, Some(ProcessState::Running { .. }));
-    for row in state.instances.iter().filter(|row| row.row.shard != CATALOG && !runs(&row.process))
-    {
-        unready.push(format!("dbid {}: {:?}", row.dbid, row.process));
+    for row in state.instances.iter().filter(|row| row.row.shard != CATALOG) {
+        if !matches!(row.process, Some(ProcessState::Running { .. })) {
+            unready.push(format!("dbid {}: {:?}", row.dbid, row.process));
+        }
     }
-    if state.shards.is_empty() {
-        unready.push("no shards".to_owned());
+    if state.shards.is_empty() || !state.run_state.is_running() {
+        unready.push("the cluster is not running".to_owned());
     }
     unready
-}
-
-fn has_preferred_primary(state: &ClusterState, shard: &ShardState) -> bool {
-    use outrigger_cluster::catalog::tables::PreferredRole;
-    shard.shard == CATALOG
-        || find_instance(state, shard.primary)
-            .is_some_and(|row| row.row.preferred_role == PreferredRole::Primary)
-}
-
-fn coordinator_address(address: &String) -> String {
-    format!("{address}:{COORDINATOR_PORT}")
-}
-
-/// Returns the folder of this run, in `dir` or in the system's temporary folder.
-pub(super) fn run_dir(dir: Option<&Path>) -> Result<PathBuf, Error> {
-    super::run_dir(&dir.map_or_else(std::env::temp_dir, Path::to_owned))
 }

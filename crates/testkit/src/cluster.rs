@@ -1,24 +1,28 @@
-//! Hosts of a benchmark cluster: one agent for each, and the processes that it runs.
-//!
-//! A process is recognized by the path of its configuration, which lies in a folder of this run
-//! alone. So no foreign process is ever signalled. However this process ends, a guard process kills
-//! all others, and removes networks and files.
+//! A cluster of real processes: its hosts, their agents, and the instances that the agents run.
 
-use std::fs;
-use std::io::{self, Write};
+use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use outrigger_cluster::catalog::tables::Dbid;
-use outrigger_server::Error;
-use outrigger_server::launcher::AGENT_PORT;
-use rustix::process::{Pid, Signal, kill_process};
+use outrigger_cluster::config::{self, ClusterConfig};
+use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
+use outrigger_kv::buckets::Buckets;
+use outrigger_net::rpc::RpcClient;
+use outrigger_wal::ShardId;
+use rustix::process::{Pid, Signal};
 
-use super::network::HostNetwork;
+use crate::files::{PORTS, host_name, write_agent_file, write_cluster_file};
+use crate::process::{Process, configured_by, signal};
+use crate::{Error, LoopbackNetwork, Namespaces, POLL_INTERVAL, ensure, error_at, retry};
 
-/// Waits until its input ends. Then it kills every process that names the folder, runs `CLEAR`, and
-/// removes the folder.
+/// Time limit for processes to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Waits until its input is closed, which also happens if its parent is killed. Then it kills every
+/// process that names the directory, runs `CLEAR`, and removes the directory.
 const GUARD: &str = r#"
 cat >/dev/null
 for round in 1 2 3 4 5; do
@@ -30,163 +34,269 @@ for round in 1 2 3 4 5; do
   [ -n "$found" ] || break
 done
 eval "$CLEAR" >/dev/null 2>&1
-[ -n "$KEEP" ] || [ -e "$WHERE/keep" ] || rm -rf "$WHERE"
+[ -e "$WHERE/keep" ] || rm -rf "$WHERE"
 "#;
 
+/// What kind of cluster to run. The coordinator is on the first host, its standby on the second.
+#[derive(Clone, Debug)]
+pub struct ClusterSpec {
+    /// An executable with the commands of `outrigger`.
+    pub program: PathBuf,
+    /// The absolute path of a directory that the cluster has to itself.
+    pub dir: PathBuf,
+    /// The number of hosts.
+    pub hosts: u8,
+    /// The number of primaries on each host.
+    pub segments_per_host: u8,
+    /// Further lines of the cluster file.
+    pub keys: String,
+    /// `None` puts the hosts on loopback addresses.
+    pub namespaces: Option<Namespaces>,
+    /// The directory for new certificates; `None` for plaintext.
+    pub tls: Option<PathBuf>,
+    /// Whether instances survive their agent, as they do in production. A guard process then kills
+    /// them at the end, and removes `dir` and the namespaces. Otherwise each process dies with its
+    /// parent, and `dir` is left to the caller.
+    pub is_guarded: bool,
+}
+
+/// A cluster whose processes are killed when it is dropped. Hosts are counted from 0.
 #[derive(Debug)]
-pub(crate) struct Host {
-    /// Also the name of the host's folder.
-    pub(crate) name: String,
-    /// One for each network.
-    pub(crate) addresses: Vec<String>,
-    agent: Option<Child>,
+pub struct Cluster {
+    /// What the cluster was planned from.
+    pub spec: ClusterSpec,
+    /// The instances, in the roles with which they are created.
+    pub layout: Layout,
+    /// The addresses at which the coordinator and its standby are asked, at first on all networks.
+    pub coordinators: Vec<String>,
+    /// Which shard owns which keys.
+    pub buckets: Buckets,
+    pub(crate) rpc: RpcClient,
+    agents: BTreeMap<usize, Process>,
+    guard: Option<Guard>,
+    _loopback: Option<LoopbackNetwork>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Hosts {
-    dir: PathBuf,
-    /// In the order of the cluster file.
-    pub(crate) all: Vec<Host>,
-    pub(crate) net: HostNetwork,
-    guard: Child,
+struct Guard(Child);
+
+impl Guard {
+    fn start(spec: &ClusterSpec) -> Result<Self, Error> {
+        let clear = spec.namespaces.map(Namespaces::cleanup_script).unwrap_or_default();
+        let mut command = Command::new("sh");
+        command.args(["-c", GUARD]).env("WHERE", &spec.dir).env("CLEAR", clear);
+        Ok(Self(command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).spawn()?))
+    }
 }
 
-impl Hosts {
-    /// Creates the folder and the networks, and starts the agents.
-    pub(super) fn start(
-        dir: &Path,
-        count: u8,
-        net: HostNetwork,
-        keep: bool,
-    ) -> Result<Self, Error> {
-        fs::create_dir_all(dir).map_err(|cause| Error::file("cannot be made", dir, cause))?;
-        // ORDER: the guard starts first, so that nothing ever runs without it.
-        let guard = Command::new("sh")
-            .args(["-c", GUARD])
-            .env("WHERE", dir)
-            .env("CLEAR", net.cleanup_script())
-            .env("KEEP", if keep { "1" } else { "" })
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .process_group(0)
-            .spawn()
-            .map_err(|cause| system_error("cannot start the guard process", cause))?;
-        let mut hosts = Self { dir: dir.to_owned(), all: Vec::new(), net, guard };
-        for number in 1..=count {
-            let (name, addresses) = (format!("h{number}"), hosts.net.addresses(number));
-            hosts.all.push(Host { name, addresses, agent: None });
-        }
-        hosts.net.create(count)?;
-        for index in 0..hosts.all.len() {
-            hosts.start_agent(index)?;
-        }
-        Ok(hosts)
+impl Drop for Guard {
+    fn drop(&mut self) {
+        // `wait` closes the guard's input first.
+        drop(self.0.wait());
+    }
+}
+
+impl Cluster {
+    /// Sets up the network, writes the cluster file and places the instances. No agent runs yet.
+    pub fn plan(spec: ClusterSpec) -> Result<Self, Error> {
+        // ORDER: the guard starts first, so that nothing ever exists without it.
+        let guard = spec.is_guarded.then(|| Guard::start(&spec)).transpose()?;
+        let (hosts, loopback) = if let Some(namespaces) = spec.namespaces {
+            (namespaces.create(spec.hosts)?, None)
+        } else {
+            let [agent, coordinator, primaries, mirrors] = PORTS;
+            let slots = 0..u16::from(spec.segments_per_host);
+            let ports = slots.flat_map(|slot| [primaries + slot, mirrors + slot]);
+            let ports: Vec<_> = ports.chain([agent, coordinator]).collect();
+            let network = LoopbackNetwork::reserve(spec.hosts, &ports)?;
+            ((0..spec.hosts).map(|host| vec![network.address(host)]).collect(), Some(network))
+        };
+        let ClusterSpec { segments_per_host, keys, .. } = &spec;
+        let keys = format!("name = \"local\"\nsegments_per_host = {segments_per_host}\n{keys}");
+        let file = write_cluster_file(&spec.dir, &hosts, Some("h2"), &keys)?;
+        let layout = plan(&config::read::<ClusterConfig>(&file)?.layout_request())?;
+        let buckets = Buckets::even(&data_shards(&layout))?;
+        let (coordinators, rpc, agents) = (Vec::new(), RpcClient::new(None), BTreeMap::new());
+        let mut cluster =
+            Self { spec, layout, coordinators, buckets, rpc, agents, guard, _loopback: loopback };
+        cluster.coordinators = cluster.shard_addresses(CATALOG);
+        Ok(cluster)
     }
 
-    /// Keeps the files when this is dropped.
-    pub(crate) fn keep_files(&self) {
-        drop(fs::write(self.dir.join("keep"), ""));
-    }
-
-    pub(crate) fn host_dir(&self, host: &str) -> PathBuf {
-        self.dir.join(host)
-    }
-
-    /// Starts the agent of a host, unless it is running.
-    pub(crate) fn start_agent(&mut self, index: usize) -> Result<(), Error> {
-        let dir = self.dir.clone();
-        let Some(host) = self.all.get_mut(index) else { return Ok(()) };
-        if let Some(agent) = &mut host.agent
-            && matches!(agent.try_wait(), Ok(None))
-        {
-            return Ok(());
+    /// Starts the agents and creates the cluster. `verb` is `init`, or `restore` with its options.
+    pub async fn create(&mut self, verb: &[&str]) -> Result<(), Error> {
+        if let Some(tls) = &self.spec.tls {
+            let mut command = Command::new(&self.spec.program);
+            command.arg("cert").arg(tls).arg("--cluster").arg(self.file());
+            command.args(["--operator", "admin"]);
+            succeed(command).await?;
+            self.use_certificate()?;
         }
-        let folder = dir.join(&host.name);
-        fs::create_dir_all(&folder)
-            .map_err(|cause| Error::file("cannot be made", &folder, cause))?;
-        let config = folder.join("agent.toml");
-        let all = host.addresses.len() > 1;
-        let listen = host.addresses.first().filter(|_| !all).cloned();
-        let listen = listen.unwrap_or_else(|| "0.0.0.0".to_owned());
-        let text = format!(
-            "data_dir = \"{}\"\nlisten = \"{listen}:{AGENT_PORT}\"\nlog = \"info\"\nplaintext = true\n",
-            folder.join("agent").display()
-        );
-        fs::write(&config, text)
-            .map_err(|cause| Error::file("cannot be written", &config, cause))?;
-        let log = folder.join("agent.log");
-        let stderr = fs::File::options().create(true).append(true).open(&log);
-        let stderr = stderr.map_err(|cause| Error::file("cannot be made", &log, cause))?;
-        let failed = |cause| Error::file("cannot be started", &config, cause);
-        let executable = std::env::current_exe().map_err(failed)?;
-        let mut command = self.net.command_on(index, &executable);
-        let child = command
-            .args(["agent", "--config"])
-            .arg(&config)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(stderr)
-            .process_group(0)
-            .spawn()
-            .map_err(failed)?;
-        host.agent = Some(child);
+        self.start_agents()?;
+        let mut command = self.command(verb);
+        command.arg(self.file()).arg("-a");
+        succeed(command).await.map(drop)
+    }
+
+    /// Returns the path of the cluster file.
+    pub fn file(&self) -> PathBuf {
+        self.spec.dir.join("cluster.toml")
+    }
+
+    /// Returns the directory with the administrator's certificate, if the cluster uses TLS.
+    pub fn certificate(&self) -> Option<PathBuf> {
+        self.spec.tls.as_ref().map(|tls| tls.join("operator-admin"))
+    }
+
+    /// Returns an `outrigger` command as the administrator of this cluster would run it.
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(&self.spec.program);
+        command.args(arguments).env("OUTRIGGER_COORDINATOR", self.coordinators.join(","));
+        match self.certificate() {
+            Some(dir) => command.env("OUTRIGGER_TLS", dir),
+            None => command.env_remove("OUTRIGGER_TLS"),
+        };
+        command
+    }
+
+    /// Runs an `outrigger` command that must succeed, and returns what it has printed.
+    pub async fn run(&self, arguments: &[&str]) -> Result<String, Error> {
+        succeed(self.command(arguments)).await
+    }
+
+    /// Like [`Self::run`], for a command that may exit with any code.
+    pub async fn output(&self, arguments: &[&str]) -> Result<String, Error> {
+        Ok(Process::run(self.command(arguments)).await?.1)
+    }
+
+    /// Returns the shards that hold data.
+    pub fn shards(&self) -> Vec<ShardId> {
+        data_shards(&self.layout)
+    }
+
+    /// Returns the replicas of a shard, beginning with the one that was created as primary.
+    pub fn replicas(&self, shard: ShardId) -> impl Iterator<Item = &PlacedInstance> {
+        [Role::Primary, Role::Mirror]
+            .into_iter()
+            .filter_map(move |it| self.layout.replica(shard, it))
+    }
+
+    /// Returns the addresses of an instance, beginning with the one that it prefers.
+    pub fn addresses(&self, placed: &PlacedInstance) -> Vec<String> {
+        let place = &placed.location;
+        let all = self.layout.host(&place.host).into_iter().flat_map(|host| &host.addresses);
+        let all = std::iter::once(&place.address).chain(all.filter(|it| **it != place.address));
+        all.map(|address| format!("{address}:{}", place.port)).collect()
+    }
+
+    pub(crate) fn shard_addresses(&self, shard: ShardId) -> Vec<String> {
+        self.replicas(shard).flat_map(|placed| self.addresses(placed)).collect()
+    }
+
+    /// Returns the number of the host with this name.
+    pub fn host_index(&self, name: &str) -> usize {
+        self.layout.hosts.iter().position(|host| host.name == name).unwrap_or(0)
+    }
+
+    /// Returns the directory with all files of a host.
+    pub fn host_dir(&self, host: usize) -> PathBuf {
+        self.spec.dir.join(host_name(host))
+    }
+
+    /// Starts every agent that is not running.
+    pub fn start_agents(&mut self) -> Result<(), Error> {
+        self.agents.retain(|_, agent| agent.is_running());
+        for (index, host) in self.layout.hosts.iter().enumerate() {
+            if self.agents.contains_key(&index) {
+                continue;
+            }
+            let dir = self.host_dir(index);
+            let tls = self.spec.tls.as_ref().map(|tls| tls.join(format!("host-{}", host.name)));
+            let file = write_agent_file(&dir, &host.addresses, tls.as_deref())?;
+            let mut command = match self.spec.namespaces {
+                Some(_) => Namespaces::command_on(index, &self.spec.program),
+                None => Command::new(&self.spec.program),
+            };
+            command.args(["agent", "--config"]).arg(file);
+            let start = if self.guard.is_some() { Process::start_untied } else { Process::start };
+            self.agents.insert(index, start(command, &dir.join("agent.log"))?);
+        }
         Ok(())
     }
 
+    /// Stops the agents, which stop their instances in order.
+    pub async fn stop_agents(&mut self) -> Result<(), Error> {
+        self.agents.retain(|_, agent| agent.is_running());
+        signal(&self.agents.values().map(Process::pid).collect::<Vec<_>>(), Signal::TERM);
+        while let Some((host, mut agent)) = self.agents.pop_first() {
+            let log = self.host_dir(host).join("agent.log");
+            let status = tokio::time::timeout(EXIT_TIMEOUT, agent.exited()).await;
+            if !status.is_ok_and(|status| status.is_ok_and(|status| status.success())) {
+                return Err(error_at(&log, "the agent did not shut down cleanly"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Kills all processes of a host, and waits until they are gone.
+    pub async fn kill_host(&mut self, host: usize) -> Result<(), Error> {
+        self.agents.remove(&host);
+        retry(EXIT_TIMEOUT, async || {
+            let left = self.host_processes(host);
+            signal(&left, Signal::KILL);
+            ensure(left.is_empty(), "instances of the killed host are still running")
+        })
+        .await
+    }
+
     /// Returns the process of an instance, if it is running.
-    pub(crate) fn instance_processes(&self, host: &str, dbid: Dbid) -> Vec<Pid> {
-        let config = self.host_dir(host).join("agent/instances").join(format!("{dbid}.toml"));
-        find_processes(&config.display().to_string())
+    pub fn instance_processes(&self, dbid: Dbid) -> Vec<Pid> {
+        let name = format!("instances/{dbid}.toml");
+        configured_by(|file| file.starts_with(&self.spec.dir) && file.ends_with(&name))
     }
 
     /// Returns the process of a host's agent, if it is running.
-    pub(crate) fn agent_processes(&self, host: &str) -> Vec<Pid> {
-        find_processes(&self.host_dir(host).join("agent.toml").display().to_string())
+    pub fn agent_processes(&self, host: usize) -> Vec<Pid> {
+        let own = self.host_dir(host).join("agent.toml");
+        configured_by(|file| file == own)
     }
 
-    /// Returns the processes of a host, its agent included.
-    pub(crate) fn all_processes(&self, host: &str) -> Vec<Pid> {
-        find_processes(&format!("{}/", self.host_dir(host).display()))
+    /// Returns the processes of a host, including its agent.
+    pub fn host_processes(&self, host: usize) -> Vec<Pid> {
+        let dir = self.host_dir(host);
+        configured_by(|file| file.starts_with(&dir))
+    }
+
+    /// Tells the guard to leave the files, so that a failure can be examined.
+    pub fn keep_files(&self) {
+        drop(outrigger_wal::disk::private::write(self.spec.dir.join("keep"), ""));
     }
 }
 
-impl Drop for Hosts {
+impl Drop for Cluster {
     fn drop(&mut self) {
-        // The end of its input tells the guard to clean up.
-        drop(self.guard.stdin.take().map(|mut input| input.flush()));
-        drop(self.guard.wait());
-        for host in &mut self.all {
-            drop(host.agent.take().map(|mut agent| agent.wait()));
+        self.agents.clear();
+        // The caller may remove the directory next, so nothing may write to it any more.
+        let began = Instant::now();
+        for host in 0..self.layout.hosts.len() {
+            while let left @ [_, ..] = &*self.host_processes(host)
+                && began.elapsed() < EXIT_TIMEOUT
+            {
+                signal(left, Signal::KILL);
+                std::thread::sleep(POLL_INTERVAL);
+            }
         }
     }
 }
 
-/// Signals these processes. Those that have ended are ignored.
-pub(crate) fn signal(pids: &[Pid], signal: Signal) {
-    for pid in pids {
-        if let Err(error) = kill_process(*pid, signal) {
-            tracing::debug!(%error, "cannot signal a process");
-        }
-    }
+fn data_shards(layout: &Layout) -> Vec<ShardId> {
+    layout.segments(Role::Primary).iter().map(|placed| placed.shard).collect()
 }
 
-/// Returns the processes whose command line contains this text, except this one.
-fn find_processes(text: &str) -> Vec<Pid> {
-    let mut found = Vec::new();
-    let Ok(entries) = fs::read_dir("/proc") else { return found };
-    for entry in entries.flatten() {
-        let pid = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok());
-        let Some(pid) = pid.and_then(Pid::from_raw) else { continue };
-        let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        let contains_text =
-            |line: &[u8]| line.windows(text.len()).any(|part| part == text.as_bytes());
-        if contains_text(&line) && pid != rustix::process::getpid() {
-            found.push(pid);
-        }
-    }
-    found
-}
-
-pub(super) fn system_error(what: &'static str, cause: io::Error) -> Error {
-    Error::system(what, cause, "check permissions and the limit of processes")
+async fn succeed(command: Command) -> Result<String, Error> {
+    let verb = command.get_args().next().unwrap_or_default().display().to_string();
+    let (status, output) = Process::run(command).await?;
+    let last_line = output.lines().next_back().unwrap_or_default();
+    ensure(status.success(), &format!("`outrigger {verb}` failed ({status}): {last_line}"))?;
+    Ok(output)
 }

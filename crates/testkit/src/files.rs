@@ -1,57 +1,71 @@
-//! Hosts of a cluster on one machine: `h1`, `h2` and so on, each with its own folder and addresses.
+//! The configuration files of a cluster on one machine, whose hosts `h1`, `h2` and so on each have
+//! a directory of that name.
 
 use std::path::{Path, PathBuf};
 
 use outrigger_wal::disk::private;
 
-use crate::Error;
+use crate::{Error, error_at};
 
-/// Port of a host's agent.
-pub const AGENT_PORT: u16 = 6900;
-/// Port of the coordinator and of the standby.
-pub const COORDINATOR_PORT: u16 = 5432;
-/// Port of a host's first primary.
-pub const PRIMARY_PORTS: u16 = 6000;
-/// Port of a host's first mirror.
-pub const MIRROR_PORTS: u16 = 7000;
+/// The port of each host's agent.
+pub const AGENT_PORT: u16 = 7070;
+/// The ports of a host with one primary: agent, coordinator or standby, primary, mirror. All but
+/// the first are the defaults of a cluster file.
+pub const PORTS: [u16; 4] = [AGENT_PORT, 7000, 6000, 8000];
 
-/// Returns the addresses of the agent on a host with these addresses.
-#[must_use]
-pub fn agent_addresses(host: &[String]) -> Vec<String> {
-    host.iter().map(|address| format!("{address}:{AGENT_PORT}")).collect()
+pub(crate) fn host_name(index: usize) -> String {
+    format!("h{}", index + 1)
 }
 
-/// Writes the file of a cluster on hosts with these addresses, and returns its path. `keys` are
-/// the name, the number of segments, and whatever differs from the defaults.
-///
-/// # Errors
-/// The file cannot be written.
+/// Writes the file of a cluster on hosts with these addresses, and returns its path. The
+/// coordinator is on `h1`. `keys` are the name, the number of segments, and whatever differs from
+/// the defaults.
 pub fn write_cluster_file(
     dir: &Path,
     hosts: &[Vec<String>],
     standby: Option<&str>,
     keys: &str,
 ) -> Result<PathBuf, Error> {
-    let path = |below: &str| dir.join(below).display().to_string();
     let mut text = format!(
-        "{keys}\ndata_dirs = [{:?}]\nmirror_data_dirs = [{:?}]\nport_base = {PRIMARY_PORTS}\n\
-         mirror_port_base = {MIRROR_PORTS}\n\
-         coordinator = {{ host = \"h1\", port = {COORDINATOR_PORT}, data_dir = {:?} }}\n",
-        path("{host}/primaries"),
-        path("{host}/mirrors"),
-        path("h1/coordinator"),
+        "{keys}\ndata_dirs = [{:?}]\nmirror_data_dirs = [{:?}]\n\
+         coordinator = {{ host = \"h1\", data_dir = {:?} }}\n",
+        dir.join("{host}/primaries"),
+        dir.join("{host}/mirrors"),
+        dir.join("h1/coordinator"),
     );
     if let Some(host) = standby {
-        let data_dir = path(&format!("{host}/standby"));
+        let data_dir = dir.join(host).join("standby");
         text.push_str(&format!("standby = {{ host = {host:?}, data_dir = {data_dir:?} }}\n"));
     }
-    for (number, addresses) in (1..).zip(hosts) {
-        let agent = agent_addresses(addresses);
+    for (index, addresses) in hosts.iter().enumerate() {
+        let name = host_name(index);
+        let agent: Vec<_> = addresses.iter().map(|it| format!("{it}:{AGENT_PORT}")).collect();
         text.push_str(&format!(
-            "[[host]]\nname = \"h{number}\"\naddresses = {addresses:?}\nagent = {agent:?}\n"
+            "[[host]]\nname = {name:?}\naddresses = {addresses:?}\nagent = {agent:?}\n"
         ));
     }
-    let file = dir.join("cluster.toml");
-    private::write(&file, text).map_err(|cause| Error::file("cannot be written", &file, cause))?;
-    Ok(file)
+    write(dir, "cluster.toml", text)
+}
+
+/// Writes the file of the agent of the host in `dir`, and returns its path. `tls` is the host's
+/// certificate directory.
+pub(crate) fn write_agent_file(
+    dir: &Path,
+    addresses: &[String],
+    tls: Option<&Path>,
+) -> Result<PathBuf, Error> {
+    // Several addresses occur only in a network namespace, which the host has to itself.
+    let address = if let [only] = addresses { only } else { "0.0.0.0" };
+    let security = tls.map_or("plaintext = true".to_owned(), |tls| format!("tls = {tls:?}"));
+    let data_dir = dir.join("agent");
+    let text =
+        format!("data_dir = {data_dir:?}\nlisten = \"{address}:{AGENT_PORT}\"\n{security}\n");
+    write(dir, "agent.toml", text)
+}
+
+fn write(dir: &Path, name: &str, text: String) -> Result<PathBuf, Error> {
+    let path = dir.join(name);
+    let written = std::fs::create_dir_all(dir).and_then(|()| private::write(&path, text));
+    written.map_err(|cause| error_at(&path, cause))?;
+    Ok(path)
 }

@@ -1,247 +1,305 @@
-//! Background load for benchmarks: writes rows, and records when and in which epoch each was
-//! acknowledged.
+//! Background load that records when, where and in which epoch each row was acknowledged.
 //!
-//! The writers have a thread of their own, so that the benchmark does not slow them. Each key is
-//! written once, with a value that is derived from it.
+//! The writers have a thread of their own, so that whatever else the caller does cannot delay them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_kv::buckets::Buckets;
-use outrigger_kv::client::{Client, ClientError, ClientOptions};
+use outrigger_cluster::catalog::tables::Dbid;
+use outrigger_kv::client::{Client, ClientError};
 use outrigger_kv::connector::Route;
-use outrigger_kv::protocol::Change;
-use outrigger_node::process;
-use outrigger_server::Error;
+use outrigger_kv::protocol::{Answer, Change, CommitPosition, Request};
+use outrigger_net::rpc::RpcClient;
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task;
+use tokio::time::{sleep, timeout};
+use xxhash_rust::xxh3::xxh3_64;
 
-/// Path of a row to its shard.
+use crate::{Cluster, Error, POLL_INTERVAL, admin};
+
+/// A key and its value.
+pub type Row = (Bytes, Bytes);
+
+type Batches = Box<dyn Iterator<Item = Vec<Row>> + Send>;
+
+/// The way of a row to its shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum WritePath {
+pub enum WritePath {
     /// Through the coordinator's port.
     Routed,
-    /// Directly to the primary.
+    /// Directly to whichever replica is the primary.
     Direct,
-    /// To one replica, primary or mirror. Holds the number of the writer.
-    Replica(u32),
+    /// To this replica in any role, on a connection that stays open while its process is suspended.
+    /// It shows what a deposed primary acknowledges, however late, and refusals are no failures.
+    Replica(Dbid),
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct AckedRow {
-    pub(super) shard: ShardId,
-    pub(super) path: WritePath,
-    pub(super) writer: u32,
-    pub(super) number: u64,
-    /// Number of the epoch in which the row was appended; 0 if it is no longer known.
-    pub(super) epoch: u64,
-    /// In microseconds since the load began.
-    pub(super) started_at: u64,
-    /// In microseconds since the load began.
-    pub(super) acked_at: u64,
+/// A client that writes to one shard, one request after the other.
+pub struct Writer {
+    /// The shard that owns all its rows.
+    pub shard: ShardId,
+    /// How it reaches that shard.
+    pub path: WritePath,
+    /// The time between an answer and the next request.
+    pub pause: Duration,
+    /// The rows of each request.
+    pub batches: Batches,
 }
 
+/// An acknowledged row. Times are counted from the start of the load.
 #[derive(Clone, Debug)]
-pub(super) struct WriterSpec {
-    pub(super) shard: ShardId,
-    pub(super) path: WritePath,
-    pub(super) client: ClientOptions,
+pub struct Ack {
+    /// The number of its writer, in the order in which they were added.
+    pub writer: usize,
+    /// The writer's shard.
+    pub shard: ShardId,
+    /// The writer's path.
+    pub path: WritePath,
+    /// The row's key.
+    pub key: Bytes,
+    /// The CRC-32 of the row's value.
+    pub value_crc32: u32,
+    /// Where the row's record is. The epoch is 0 if the primary no longer knew.
+    pub position: CommitPosition,
+    /// When the request was sent.
+    pub started_at: Duration,
+    /// When the answer arrived.
+    pub acked_at: Duration,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Tally {
-    acked: Mutex<Vec<AckedRow>>,
-    refused: AtomicU64,
-    in_doubt: AtomicU64,
-    last_error: Mutex<String>,
-    stop: AtomicBool,
+/// The requests that did not end with a commit.
+#[derive(Clone, Debug, Default)]
+pub struct Failures {
+    /// All of them.
+    pub requests: u64,
+    /// Those that may have been committed nevertheless.
+    pub in_doubt: u64,
+    /// The error of the first one.
+    pub first: Option<String>,
 }
 
-#[derive(Debug)]
-pub(super) struct BackgroundLoad {
-    started_at: Instant,
+struct Tally {
+    began: Instant,
+    acks: Mutex<Vec<Ack>>,
+    failures: Mutex<Failures>,
+    is_stopped: AtomicBool,
+}
+
+/// Writers that run until they have no more rows, or are stopped.
+pub struct Load {
     tally: Arc<Tally>,
-    thread: Option<JoinHandle<()>>,
+    request_timeout: Duration,
+    runtime: Handle,
+    writers: Vec<task::JoinHandle<()>>,
+    /// The thread exits when the sender is dropped.
+    _thread: (oneshot::Sender<()>, JoinHandle<()>),
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct WriterOptions {
-    /// Between an acknowledgement and the next row.
-    pub(super) pause: Duration,
-    /// Approximate size of a value.
-    pub(super) value_bytes: usize,
-}
-
-impl BackgroundLoad {
-    /// Starts the writers; `shards` must name all shards that hold rows.
-    pub(super) fn start(
-        writers: Vec<WriterSpec>,
-        shards: &[ShardId],
-        options: WriterOptions,
-    ) -> Result<Self, Error> {
-        let tally = Arc::new(Tally::default());
-        let began = Instant::now();
-        let buckets = Buckets::even(shards).map(Arc::new);
-        let buckets = buckets.map_err(|error| Error::Partial(error.to_string()))?;
-        let runtime = process::runtime()?;
-        let shared_tally = Arc::clone(&tally);
-        let work = move || {
-            runtime.block_on(async {
-                let mut all = tokio::task::JoinSet::new();
-                for (number, writer) in (0..).zip(writers) {
-                    let (shared_tally, buckets) = (Arc::clone(&shared_tally), Arc::clone(&buckets));
-                    all.spawn(write(number, writer, options, began, shared_tally, buckets));
-                }
-                while all.join_next().await.is_some() {}
-            });
+impl Load {
+    /// Starts a load without writers. Their requests fail after `request_timeout`.
+    pub fn start(request_timeout: Duration) -> Result<Self, Error> {
+        let runtime = outrigger_node::process::runtime()?;
+        let (handle, (keep_alive, dropped)) = (runtime.handle().clone(), oneshot::channel());
+        let thread = std::thread::Builder::new().name("writers".to_owned());
+        let thread = thread.spawn(move || drop(runtime.block_on(dropped)))?;
+        let tally = Tally {
+            began: Instant::now(),
+            acks: Mutex::default(),
+            failures: Mutex::default(),
+            is_stopped: AtomicBool::new(false),
         };
-        let thread = std::thread::Builder::new().name("writers".to_owned()).spawn(work);
-        let thread = thread.map_err(|cause| {
-            Error::system("cannot start the writers", cause, "check the limit of threads")
-        })?;
-        Ok(Self { started_at: began, tally, thread: Some(thread) })
+        let (tally, writers) = (Arc::new(tally), Vec::new());
+        Ok(Self { tally, request_timeout, runtime: handle, writers, _thread: (keep_alive, thread) })
     }
 
-    pub(super) fn elapsed_micros(&self) -> u64 {
-        u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX)
+    /// Returns endless rows of a shard for the next writer, whose keys no other writer has. The
+    /// length of their values varies around `value_bytes`.
+    pub fn new_rows(
+        &self,
+        cluster: &Cluster,
+        shard: ShardId,
+        value_bytes: usize,
+    ) -> impl Iterator<Item = Row> + Send + use<> {
+        let (buckets, writer) = (cluster.buckets.clone(), self.writers.len());
+        let keys = (0_u64..).map(move |number| Bytes::from(format!("w{writer}-{number}")));
+        keys.filter(move |key| buckets.shard_of(key) == shard).map(move |key| {
+            let hash = xxh3_64(&key);
+            let bytes = usize::try_from(hash % 16).unwrap_or(0) * value_bytes / 8;
+            (key, format!("{hash:016x}").repeat(1 + bytes / 16).into())
+        })
     }
 
-    pub(super) const fn started_at(&self) -> Instant {
-        self.started_at
+    /// Adds a writer for each shard and each of these paths, which writes one new row at a time.
+    pub fn add_to_each_shard(
+        &mut self,
+        cluster: &Cluster,
+        paths: &[WritePath],
+        pause: Duration,
+        value_bytes: usize,
+    ) -> Result<(), Error> {
+        for shard in cluster.shards() {
+            for &path in paths {
+                let batches =
+                    Box::new(self.new_rows(cluster, shard, value_bytes).map(|it| vec![it]));
+                self.add(cluster, Writer { shard, path, pause, batches })?;
+            }
+        }
+        Ok(())
     }
 
-    pub(super) fn acked(&self) -> usize {
-        self.tally.acked.lock().len()
+    /// Starts a writer, and returns its number.
+    pub fn add(&mut self, cluster: &Cluster, writer: Writer) -> Result<usize, Error> {
+        let (number, tally, limit) = (self.writers.len(), self.tally.clone(), self.request_timeout);
+        let _within = self.runtime.enter();
+        let shard = writer.shard;
+        let route = match writer.path {
+            WritePath::Routed => Route::ByKey,
+            WritePath::Direct => Route::Direct { shard, addresses: cluster.shard_addresses(shard) },
+            WritePath::Replica(dbid) => {
+                let mut addresses =
+                    cluster.addresses(cluster.layout.instance(dbid).ok_or("no dbid")?);
+                addresses.truncate(1);
+                self.writers.push(task::spawn(tally.probe(
+                    number,
+                    writer,
+                    cluster.rpc.clone(),
+                    addresses,
+                    limit,
+                )));
+                return Ok(number);
+            }
+        };
+        self.writers.push(task::spawn(tally.write(number, writer, cluster.client(route, limit)?)));
+        Ok(number)
+    }
+
+    /// Waits until these writers have no more rows. Fails as soon as any request has failed.
+    pub async fn wait_finished(&self, writers: &[usize]) -> Result<(), Error> {
+        while !writers.iter().filter_map(|it| self.writers.get(*it)).all(|it| it.is_finished()) {
+            if let Some(cause) = self.failures().first {
+                return Err(format!("a request failed: {cause}").into());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the time since the load began.
+    pub fn elapsed(&self) -> Duration {
+        self.tally.began.elapsed()
+    }
+
+    /// Returns the number of acknowledged rows that were not taken yet.
+    pub fn acked(&self) -> usize {
+        self.tally.acks.lock().len()
+    }
+
+    /// Returns those rows from index `from` on.
+    pub fn acks_since(&self, from: usize) -> Vec<Ack> {
+        self.tally.acks.lock().get(from..).unwrap_or_default().to_vec()
     }
 
     /// Removes and returns the rows that were acknowledged so far.
-    pub(super) fn take_acked(&self) -> Vec<AckedRow> {
-        std::mem::take(&mut *self.tally.acked.lock())
+    pub fn take_acks(&self) -> Vec<Ack> {
+        std::mem::take(&mut *self.tally.acks.lock())
     }
 
-    /// Returns the acknowledged rows from index `from` on.
-    pub(super) fn acked_since(&self, from: usize) -> Vec<AckedRow> {
-        self.tally.acked.lock().get(from..).unwrap_or_default().to_vec()
+    /// Returns the failures so far.
+    pub fn failures(&self) -> Failures {
+        self.tally.failures.lock().clone()
     }
 
-    /// Returns how many requests were refused, and how many are in doubt.
-    pub(super) fn failed_requests(&self) -> (u64, u64) {
-        let of = |count: &AtomicU64| count.load(Ordering::SeqCst);
-        (of(&self.tally.refused), of(&self.tally.in_doubt))
-    }
-
-    pub(super) fn last_error(&self) -> String {
-        self.tally.last_error.lock().clone()
-    }
-
-    /// Begins no more writes, and waits until those in flight are decided.
-    pub(super) fn stop(&mut self) {
-        self.tally.stop.store(true, Ordering::SeqCst);
-        if let Some(thread) = self.thread.take() {
-            drop(thread.join());
+    /// Has all writers begin no more requests, and waits until those in flight are decided. Further
+    /// writers may be added afterwards.
+    pub async fn stop(&self) {
+        self.tally.is_stopped.store(true, Ordering::SeqCst);
+        while !self.writers.iter().all(task::JoinHandle::is_finished) {
+            sleep(POLL_INTERVAL).await;
         }
+        self.tally.is_stopped.store(false, Ordering::SeqCst);
     }
 }
 
-impl Drop for BackgroundLoad {
-    fn drop(&mut self) {
-        self.tally.stop.store(true, Ordering::SeqCst);
-    }
-}
-
-/// Returns the key of a row, chosen so that it belongs to this shard.
-pub(super) fn key(buckets: &Buckets, shard: ShardId, writer: u32, number: u64) -> Bytes {
-    let mut salt = 0_u32;
-    loop {
-        let key = format!("w{writer}-{number}-{salt}");
-        if buckets.shard_of(key.as_bytes()) == shard {
-            return Bytes::from(key);
-        }
-        salt = salt.wrapping_add(1);
-    }
-}
-
-/// Returns the value of a key. Its length varies around `bytes`.
-pub(super) fn value(key: &[u8], bytes: usize) -> Bytes {
-    let hash = xxhash_rust::xxh3::xxh3_64(key);
-    let target_bytes = usize::try_from(hash % 16).unwrap_or(0) * bytes / 8;
-    let hash_text = format!("{hash:016x}");
-    Bytes::from(hash_text.repeat(1 + target_bytes / 16))
-}
-
-async fn write(
-    number: u32,
-    writer: WriterSpec,
-    options: WriterOptions,
-    began: Instant,
-    tally: Arc<Tally>,
-    buckets: Arc<Buckets>,
-) {
-    let now = || u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
-    let failed = |why: &dyn std::fmt::Display| *tally.last_error.lock() = why.to_string();
-    let client = match Client::new(writer.client) {
-        Ok(client) => client,
-        Err(error) => return failed(&error),
-    };
-    let mut row = 0;
-    while !tally.stop.load(Ordering::SeqCst) {
-        row += 1;
-        let key = key(&buckets, writer.shard, number, row);
-        let value = value(&key, options.value_bytes);
-        let started_at = now();
-        match client.write_request(vec![Change::Put { key, value }]).await {
-            Ok(place) => {
-                let acked = AckedRow {
-                    shard: writer.shard,
-                    path: writer.path,
-                    writer: number,
-                    number: row,
-                    epoch: place.epoch,
-                    started_at,
-                    acked_at: now(),
-                };
-                tally.acked.lock().push(acked);
+impl Tally {
+    async fn write(self: Arc<Self>, number: usize, mut writer: Writer, client: Client) {
+        while let Some(rows) = self.next_batch(&mut writer) {
+            let started_at = self.began.elapsed();
+            match client.begin(puts(&rows)).await.wait_each().await {
+                Ok(positions) => self.record(number, &writer, started_at, rows, positions),
+                Err(error) => {
+                    self.record_failure(&error);
+                    sleep(POLL_INTERVAL).await;
+                }
             }
-            Err(error) => {
-                let counter = match &error {
-                    ClientError::Refused(_) => &tally.refused,
-                    _ => &tally.in_doubt,
-                };
-                counter.fetch_add(1, Ordering::SeqCst);
-                failed(&error);
-                tokio::time::sleep(Duration::from_millis(20)).await;
+            if !writer.pause.is_zero() {
+                sleep(writer.pause).await;
             }
         }
-        if !options.pause.is_zero() {
-            tokio::time::sleep(options.pause).await;
+    }
+
+    /// Writes single rows to one replica, without the retries and redirections of a client.
+    async fn probe(
+        self: Arc<Self>,
+        number: usize,
+        mut writer: Writer,
+        rpc: RpcClient,
+        addresses: Vec<String>,
+        limit: Duration,
+    ) {
+        let Ok(client) = outrigger_node::data_dir::random() else { return };
+        let (mut connection, mut sequence) = (None, 0);
+        while let Some(rows) = self.next_batch(&mut writer) {
+            sleep(writer.pause).await;
+            let Some(open) = &connection else {
+                connection =
+                    admin::connect(&rpc, addresses.clone(), writer.shard, limit).await.ok();
+                continue;
+            };
+            sequence += 1;
+            let request = Request::Write { client, sequence, map_version: 0, changes: puts(&rows) };
+            let started_at = self.began.elapsed();
+            if let Ok(Ok(Answer::Committed(at))) = timeout(limit, admin::call(open, &request)).await
+            {
+                self.record(number, &writer, started_at, rows, vec![at]);
+            }
+            connection.take_if(|open| open.is_closed());
         }
     }
-}
 
-/// Returns a writer that goes through the coordinator's port.
-pub(super) fn routed(
-    shard: ShardId,
-    coordinators: &[String],
-    request_timeout: Duration,
-) -> WriterSpec {
-    let client =
-        ClientOptions { coordinators: coordinators.to_vec(), route: Route::ByKey, request_timeout };
-    WriterSpec { shard, path: WritePath::Routed, client }
-}
-
-/// Returns a writer that goes directly to the primary among these replicas.
-pub(super) fn direct(
-    shard: ShardId,
-    addresses: Vec<String>,
-    request_timeout: Duration,
-) -> WriterSpec {
-    let route = Route::Direct { shard, addresses };
-    WriterSpec {
-        shard,
-        path: WritePath::Direct,
-        client: ClientOptions { coordinators: Vec::new(), route, request_timeout },
+    fn next_batch(&self, writer: &mut Writer) -> Option<Vec<Row>> {
+        if self.is_stopped.load(Ordering::SeqCst) { None } else { writer.batches.next() }
     }
+
+    fn record(
+        &self,
+        writer: usize,
+        &Writer { shard, path, .. }: &Writer,
+        started_at: Duration,
+        rows: Vec<Row>,
+        positions: Vec<CommitPosition>,
+    ) {
+        let acked_at = self.began.elapsed();
+        let acks = rows.into_iter().zip(positions).map(|((key, value), position)| {
+            let value_crc32 = crc32fast::hash(&value);
+            Ack { writer, shard, path, key, value_crc32, position, started_at, acked_at }
+        });
+        self.acks.lock().extend(acks);
+    }
+
+    fn record_failure(&self, error: &ClientError) {
+        let mut failures = self.failures.lock();
+        failures.requests += 1;
+        failures.in_doubt += u64::from(!matches!(error, ClientError::Refused(_)));
+        failures.first.get_or_insert_with(|| error.to_string());
+    }
+}
+
+fn puts(rows: &[Row]) -> Vec<Change> {
+    rows.iter().cloned().map(|(key, value)| Change::Put { key, value }).collect()
 }

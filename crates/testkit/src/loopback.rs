@@ -38,11 +38,7 @@ impl LoopbackNetwork {
                 Err(error) => cause = error,
             }
         }
-        Err(Error::system(
-            "no network between 127.0.32.0 and 127.0.231.0 is free",
-            cause,
-            "stop other demos and tests, and programs that use these addresses",
-        ))
+        Err(format!("no network between 127.0.32.0 and 127.0.231.0 is free: {cause}").into())
     }
 
     /// Returns the address of a host, counted from 0.

@@ -8,11 +8,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::process::Pid;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Peak of each process, by its kind and its id.
-type Peaks = BTreeMap<(&'static str, u32), u64>;
+type Peaks = BTreeMap<(&'static str, i32), u64>;
 
 /// Samples the memory of processes until it is dropped.
 #[derive(Debug)]
@@ -41,8 +42,8 @@ impl MemorySampler {
     }
 
     /// Starts to sample a process of this kind.
-    pub fn watch(&self, name: &'static str, pid: u32) {
-        self.watched.lock().entry((name, pid)).or_default();
+    pub fn watch(&self, name: &'static str, pid: Pid) {
+        self.watched.lock().entry((name, pid.as_raw_pid())).or_default();
     }
 
     /// Returns the highest peak of each kind.
@@ -66,7 +67,7 @@ impl Drop for MemorySampler {
 }
 
 /// Returns the anonymous and shared memory of a process, in bytes.
-fn resident_bytes(pid: u32) -> Option<u64> {
+fn resident_bytes(pid: i32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = |name: &str| -> u64 {
         status

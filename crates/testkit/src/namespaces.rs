@@ -1,229 +1,182 @@
-//! Networks of a benchmark's hosts: loopback addresses, or a network namespace for each host on one
-//! or two bridges.
+//! A network namespace for each host, on one or two bridges, so that networks can fail.
 //!
 //! Names and addresses are derived from the id of this process, so that two runs do not collide.
 //! Faults drop packets on the bridge, so that both ends see silence and no error.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Stdio, id as run_id};
 
-use outrigger_server::Error;
+use crate::{Error, ensure};
 
-use super::hosts::system_error;
+const HOOKS: [&str; 3] = ["forward", "input", "output"];
 
-#[derive(Debug)]
-pub(crate) enum HostNetwork {
-    /// Hosts are addresses on loopback, which cannot be isolated.
-    Loopback,
-    /// Hosts are network namespaces. Requires root, `ip` and `nft`.
-    Namespaces {
-        /// One or two.
-        bridges: u8,
-    },
+/// The networks between hosts that are network namespaces. Hosts and networks are counted from 0.
+#[derive(Clone, Copy, Debug)]
+pub struct Namespaces {
+    networks: u8,
 }
 
-/// End of a path on which packets are dropped.
+/// One end of a path on which packets are dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Endpoint {
-    /// By its index.
+pub enum Endpoint {
+    /// The host with this number.
     Host(usize),
     /// All other hosts, and this process.
     Others,
 }
 
-/// Distinguishes names and addresses of this run from those of others.
-fn run_id() -> u32 {
-    std::process::id()
-}
-
-impl HostNetwork {
-    /// Checks that network namespaces can be created here, or returns why not.
-    pub(crate) fn check_available() -> Result<(), String> {
-        if !rustix::process::getuid().is_root() {
-            return Err("network namespaces require root".to_owned());
-        }
-        for tool in ["ip", "nft"] {
-            let mut command = Command::new(tool);
-            command.arg("-V").stdout(Stdio::null()).stderr(Stdio::null());
-            if !command.status().is_ok_and(|status| status.success()) {
-                return Err(format!("{tool} is not installed"));
-            }
-        }
+impl Namespaces {
+    /// Plans one or two networks. Fails if they cannot be created here, which takes root, `ip` and
+    /// `nft`.
+    pub fn new(networks: u8) -> Result<Self, Error> {
         let name = format!("or{}t", run_id());
-        let created = run_shell(&format!("ip netns add {name} && ip netns del {name}"));
-        let bridged = created.and_then(|()| {
-            run_shell(&format!(
-                "nft add table bridge {name} && nft add chain bridge {name} c \
-                 '{{ type filter hook forward priority 0; }}'; e=$?; nft delete table bridge {name}; exit $e"
-            ))
-        });
-        bridged.map_err(|error| error.to_string())
+        let tried = run_shell(&format!(
+            "ip netns add {name} && ip netns del {name} && nft add table bridge {name} || exit 1
+             nft add chain bridge {name} c '{{ type filter hook forward priority 0; }}'
+             e=$?; nft delete table bridge {name}; exit $e"
+        ));
+        tried.map_err(|error| format!("no network namespaces: {error}"))?;
+        Ok(Self { networks })
     }
 
-    /// Returns the addresses of a host, counted from 1.
-    pub(super) fn addresses(&self, number: u8) -> Vec<String> {
-        let run_id = run_id();
-        match self {
-            Self::Loopback => {
-                vec![format!("127.{}.{}.{number}", 64 + run_id / 250 % 128, 1 + run_id % 250)]
-            }
-            Self::Namespaces { bridges } => (0..*bridges).map(|at| address(at, number)).collect(),
-        }
+    /// Returns the number of networks.
+    pub const fn networks(self) -> u8 {
+        self.networks
     }
 
     /// Returns the shell commands that remove the networks.
-    pub(super) fn cleanup_script(&self) -> String {
-        match self {
-            Self::Loopback => String::new(),
-            Self::Namespaces { bridges } => {
-                let run_id = run_id();
-                let mut text = format!("nft delete table bridge or{run_id};");
-                for at in 0..*bridges {
-                    text.push_str(&format!("ip link del or{run_id}b{at};"));
-                }
-                // There cannot be more hosts; those that do not exist are ignored.
-                for number in 1..=8 {
-                    text.push_str(&format!("ip netns del or{run_id}h{number};"));
-                }
-                text
-            }
+    pub(crate) fn cleanup_script(self) -> String {
+        let run_id = run_id();
+        let mut text = format!("nft delete table bridge or{run_id};");
+        for at in 0..self.networks {
+            text.push_str(&format!("ip link del or{run_id}b{at};"));
         }
+        // No run has more hosts, and those that do not exist are ignored.
+        for host in 0..8 {
+            text.push_str(&format!("ip netns del or{run_id}h{host};"));
+        }
+        text
     }
 
-    /// Creates the networks for this many hosts.
-    pub(super) fn create(&self, hosts: u8) -> Result<(), Error> {
-        let Self::Namespaces { bridges } = self else { return Ok(()) };
-        let run_id = run_id();
+    /// Creates the networks for this many hosts, and returns the addresses of each host.
+    pub(crate) fn create(self, hosts: u8) -> Result<Vec<Vec<String>>, Error> {
+        let (run_id, hosts) = (run_id(), 0..usize::from(hosts));
         let mut text = String::from("set -e\n");
-        for at in 0..*bridges {
-            let bridge = format!("or{run_id}b{at}");
+        for at in 0..self.networks {
+            let (bridge, prefix) = (format!("or{run_id}b{at}"), prefix(at));
             text.push_str(&format!(
-                "ip link add {bridge} type bridge\nip addr add {}/24 dev {bridge}\nip link set {bridge} up\n",
-                address(at, 254)
+                "ip link add {bridge} type bridge
+                 ip addr add {prefix}254/24 dev {bridge}
+                 ip link set {bridge} up\n"
             ));
         }
-        for number in 1..=hosts {
-            let namespace = format!("or{run_id}h{number}");
+        for host in hosts.clone() {
+            let namespace = format!("or{run_id}h{host}");
             text.push_str(&format!("ip netns add {namespace}\nip -n {namespace} link set lo up\n"));
-            for at in 0..*bridges {
-                let outer = format!("o{run_id}n{at}h{number}");
+            for at in 0..self.networks {
+                let (outer, address) = (format!("o{run_id}n{at}h{host}"), address(at, host));
                 text.push_str(&format!(
-                    "ip link add {outer} type veth peer name e{at} netns {namespace}\n\
-                     ip link set {outer} master or{run_id}b{at}\nip link set {outer} up\n\
-                     ip -n {namespace} addr add {}/24 dev e{at}\nip -n {namespace} link set e{at} up\n",
-                    address(at, number)
+                    "ip link add {outer} type veth peer name e{at} netns {namespace}
+                     ip link set {outer} master or{run_id}b{at}
+                     ip link set {outer} up
+                     ip -n {namespace} addr add {address}/24 dev e{at}
+                     ip -n {namespace} link set e{at} up\n"
                 ));
             }
         }
         text.push_str(&format!("nft add table bridge or{run_id}\n"));
-        for hook in ["forward", "input", "output"] {
-            text.push_str(&format!(
-                "nft add chain bridge or{run_id} {hook} '{{ type filter hook {hook} priority 0; }}'\n"
-            ));
+        for hook in HOOKS {
+            let chain = format!("{{ type filter hook {hook} priority 0; }}");
+            text.push_str(&format!("nft add chain bridge or{run_id} {hook} '{chain}'\n"));
         }
-        run_shell(&text)
+        run_shell(&text)?;
+        Ok(hosts.map(|host| (0..self.networks).map(|at| address(at, host)).collect()).collect())
     }
 
-    /// Returns a command that runs on a host.
-    pub(super) fn command_on(&self, at: usize, program: &Path) -> Command {
-        match self {
-            Self::Loopback => Command::new(program),
-            Self::Namespaces { .. } => {
-                let mut command = Command::new("ip");
-                command.args([
-                    "netns",
-                    "exec",
-                    &format!("or{}h{}", run_id(), at.saturating_add(1)),
-                ]);
-                command.arg(program);
-                command
-            }
-        }
+    pub(crate) fn command_on(host: usize, program: &Path) -> Command {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &format!("or{}h{host}", run_id())]).arg(program);
+        command
     }
 
     /// Drops all packets from one end to the other, on this network or on all (`None`).
-    ///
-    /// # Errors
-    /// On loopback, or if the system refuses.
-    pub(crate) fn drop_packets(
-        &self,
+    pub fn drop_packets(
+        self,
         from: Endpoint,
         to: Endpoint,
         network: Option<u8>,
     ) -> Result<(), Error> {
-        let Self::Namespaces { bridges } = self else {
-            let cause = std::io::Error::other("hosts on loopback cannot be isolated");
-            return Err(system_error("no network namespaces", cause));
-        };
-        let networks = (0..*bridges).filter(|at| network.is_none_or(|only| only == *at));
-        let mut text = String::new();
-        for at in networks {
-            let end = |end: Endpoint, direction: &str| match end {
-                Endpoint::Host(host) => {
-                    let number = u8::try_from(host).unwrap_or(u8::MAX).saturating_add(1);
-                    format!("ip {direction} {}", address(at, number))
-                }
+        let networks = (0..self.networks).filter(|at| network.is_none_or(|only| only == *at));
+        add_drop_rules(networks.map(|at| {
+            let end = |end, direction| match end {
+                Endpoint::Host(host) => format!("ip {direction} {}", address(at, host)),
                 Endpoint::Others => String::new(),
             };
-            let rule = format!("{} {} drop", end(from, "saddr"), end(to, "daddr"));
-            for hook in ["forward", "input", "output"] {
-                text.push_str(&format!("add rule bridge or{} {hook} {rule}\n", run_id()));
-            }
-        }
-        run_shell(&format!("nft -f - <<'END'\n{text}END"))
+            format!("{} {}", end(from, "saddr"), end(to, "daddr"))
+        }))
+    }
+
+    /// Drops all packets between two ends, in both directions.
+    pub fn separate(
+        self,
+        one: Endpoint,
+        other: Endpoint,
+        network: Option<u8>,
+    ) -> Result<(), Error> {
+        self.drop_packets(one, other, network)?;
+        self.drop_packets(other, one, network)
+    }
+
+    /// Cuts a host off from all others.
+    pub fn isolate_host(self, host: usize) -> Result<(), Error> {
+        self.separate(Endpoint::Host(host), Endpoint::Others, None)
     }
 
     /// Drops all packets on one network.
-    pub(crate) fn drop_network(&self, network: u8) -> Result<(), Error> {
-        let subnet = address(network, 0);
-        let rules = ["forward", "input", "output"].map(|hook| {
-            format!("add rule bridge or{} {hook} ip daddr {subnet}/24 drop\n", run_id())
-        });
-        run_shell(&format!("nft -f - <<'END'\n{}END", rules.concat()))
-    }
-
-    /// Takes the links of one network down on every host, which the kernels notice, or up again.
-    pub(crate) fn set_links_up(&self, network: u8, up: bool) -> Result<(), Error> {
-        let (run_id, to) = (run_id(), if up { "up" } else { "down" });
-        run_shell(&format!(
-            "for link in /sys/class/net/o{run_id}n{network}h*; do ip link set \"${{link##*/}}\" {to} || exit 1; done"
-        ))
-    }
-
-    pub(crate) fn is_on(network: u8, host_and_port: &str) -> bool {
-        let subnet = address(network, 0);
-        host_and_port.starts_with(subnet.trim_end_matches('0'))
-    }
-
-    /// Cuts a host off from all others, in both directions.
-    pub(crate) fn isolate_host(&self, host: usize) -> Result<(), Error> {
-        self.drop_packets(Endpoint::Host(host), Endpoint::Others, None)?;
-        self.drop_packets(Endpoint::Others, Endpoint::Host(host), None)
+    pub fn drop_network(self, network: u8) -> Result<(), Error> {
+        add_drop_rules([format!("ip daddr {}0/24", prefix(network))].into_iter())
     }
 
     /// Lets all packets pass again.
-    pub(crate) fn restore(&self) -> Result<(), Error> {
-        match self {
-            Self::Loopback => Ok(()),
-            Self::Namespaces { .. } => run_shell(&format!("nft flush table bridge or{}", run_id())),
-        }
+    pub fn restore(self) -> Result<(), Error> {
+        run_shell(&format!("nft flush table bridge or{}", run_id()))
+    }
+
+    /// Takes the links of one network down on every host, which the kernels notice, or up again.
+    pub fn set_links_up(self, network: u8, is_up: bool) -> Result<(), Error> {
+        let (run_id, to) = (run_id(), if is_up { "up" } else { "down" });
+        run_shell(&format!(
+            "for link in /sys/class/net/o{run_id}n{network}h*; do
+               ip link set \"${{link##*/}}\" {to} || exit 1
+             done"
+        ))
+    }
+
+    /// Returns whether an address belongs to this network.
+    pub fn is_on(network: u8, address: &str) -> bool {
+        address.starts_with(&prefix(network))
     }
 }
 
-fn address(network: u8, number: u8) -> String {
+/// Returns what all addresses of a network begin with.
+fn prefix(network: u8) -> String {
     let run_id = run_id();
-    format!("10.{}.{}.{number}", 128 + run_id / 100 % 100, run_id % 100 * 2 + u32::from(network))
+    format!("10.{}.{}.", 128 + run_id / 100 % 100, run_id % 100 * 2 + u32::from(network))
+}
+
+fn address(network: u8, host: usize) -> String {
+    format!("{}{}", prefix(network), host + 1)
+}
+
+/// Drops the packets that match any of these conditions, all from the same moment.
+fn add_drop_rules(conditions: impl Iterator<Item = String>) -> Result<(), Error> {
+    let rules = conditions.flat_map(|condition| {
+        HOOKS.map(|hook| format!("add rule bridge or{} {hook} {condition} drop\n", run_id()))
+    });
+    run_shell(&format!("nft -f - <<'END'\n{}END", rules.collect::<String>()))
 }
 
 fn run_shell(text: &str) -> Result<(), Error> {
-    let done = Command::new("sh")
-        .args(["-c", text])
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|cause| system_error("cannot run a shell", cause))?;
-    if done.status.success() {
-        return Ok(());
-    }
-    let stderr = String::from_utf8_lossy(&done.stderr).trim().to_owned();
-    Err(system_error("cannot set up the network", std::io::Error::other(stderr)))
+    let done = Command::new("sh").args(["-c", text]).stdin(Stdio::null()).output()?;
+    ensure(done.status.success(), String::from_utf8_lossy(&done.stderr).trim())
 }

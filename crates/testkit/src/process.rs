@@ -1,158 +1,128 @@
-//! Child processes that run this program: started, awaited, stopped or killed.
+//! Child processes, and the processes that they start in turn.
 //!
-//! A child ends with its handle, and also when this process is killed (`--die-with`). Ctrl-C at a
-//! terminal reaches this process alone, which then stops its children in order.
+//! Each child has its own process group, so that Ctrl-C at a terminal reaches only this process,
+//! which can then stop its children in order.
 
+use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
 
 use outrigger_wal::disk::private;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tokio::time::{sleep, timeout};
 
-use crate::Error;
+use crate::{Error, POLL_INTERVAL, error_at};
 
-/// Time limit for a child to become ready, and to end.
-const MAX_WAIT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A process of a cluster, started from this executable.
+/// A child process, which is killed when this is dropped.
 #[derive(Debug)]
-pub struct ChildProcess {
-    name: &'static str,
+pub struct Process {
     child: Child,
-    lines: UnboundedReceiver<String>,
-    log: PathBuf,
-    has_ended: bool,
+    output: Mutex<Receiver<String>>,
+    address: String,
 }
 
-impl ChildProcess {
-    /// Starts this program with other arguments. Its standard error goes to `log`.
-    pub fn start(name: &'static str, arguments: &[&str], log: &Path) -> Result<Self, Error> {
-        let start_error = |cause| Error::file("cannot be started", Path::new(name), cause);
-        let program = std::env::current_exe().map_err(start_error)?;
-        let stderr = private::options()
-            .append(true)
-            .open(log)
-            .map_err(|cause| Error::file("cannot be made", log, cause))?;
-        let mut child = Command::new(program)
-            .args(arguments)
-            .args(["--die-with", &std::process::id().to_string()])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(stderr)
-            .process_group(0)
-            .spawn()
-            .map_err(start_error)?;
-        let (sender, lines) = unbounded_channel();
-        if let Some(out) = child.stdout.take() {
-            let read = move || {
-                for line in BufReader::new(out).lines().map_while(Result::ok) {
-                    if sender.send(line).is_err() {
-                        return;
-                    }
-                }
-            };
-            std::thread::Builder::new().name(name.to_owned()).spawn(read).map_err(start_error)?;
-        }
-        Ok(Self { name, child, lines, log: log.to_owned(), has_ended: false })
+impl Process {
+    /// Starts a server, and waits until it prints where it listens. Its standard error is appended
+    /// to `log`. It gets the option `--die-with`, so it also exits if this process is killed.
+    pub fn start(mut command: Command, log: &Path) -> Result<Self, Error> {
+        command.args(["--die-with", &std::process::id().to_string()]);
+        Self::start_untied(command, log)
     }
 
-    /// Waits until the process prints where it listens, and returns that address.
-    pub async fn wait_ready(&mut self) -> Result<String, Error> {
-        let listening = async {
-            while let Some(line) = self.lines.recv().await {
-                if let Some(address) = line.strip_prefix("listening ") {
-                    return Some(address.to_owned());
-                }
-            }
-            None
+    pub(crate) fn start_untied(command: Command, log: &Path) -> Result<Self, Error> {
+        let file = private::options().append(true).open(log);
+        let file = file.map_err(|cause| error_at(log, cause))?;
+        let mut process = Self::spawn(command, Some(file.into()))?;
+        let line = process.output.get_mut().recv_timeout(START_TIMEOUT).unwrap_or_default();
+        let Some(address) = line.strip_prefix("listening ") else {
+            let logged = std::fs::read_to_string(log).unwrap_or_default();
+            let last_line = logged.lines().next_back().unwrap_or("nothing was logged");
+            return Err(error_at(log, format!("the process did not start: {last_line}")));
         };
-        match timeout(MAX_WAIT, listening).await {
-            Ok(Some(address)) => Ok(address),
-            Ok(None) => Err(self.error("ended before it was ready")),
-            Err(_) => Err(self.error("was not ready within 20 s")),
-        }
+        process.address = address.to_owned();
+        Ok(process)
+    }
+
+    /// Runs a command to its end, and returns its status with all that it has printed.
+    pub(crate) async fn run(command: Command) -> Result<(ExitStatus, String), Error> {
+        let mut process = Self::spawn(command, None)?;
+        let status = process.exited().await?;
+        Ok((status, process.output.get_mut().iter().collect::<Vec<_>>().join("\n")))
+    }
+
+    /// Without `stderr`, standard error is read together with standard output.
+    fn spawn(mut command: Command, stderr: Option<Stdio>) -> Result<Self, Error> {
+        let (reader, writer) = std::io::pipe()?;
+        command.stdin(Stdio::null()).stdout(writer.try_clone()?).process_group(0);
+        let child = command.stderr(stderr.unwrap_or_else(|| writer.into())).spawn();
+        let child = child.map_err(|cause| error_at(command.get_program().as_ref(), cause))?;
+        let (sender, output) = channel();
+        let process = Self { child, output: Mutex::new(output), address: String::new() };
+        std::thread::Builder::new().name("child output".to_owned()).spawn(move || {
+            BufReader::new(reader).lines().map_while(Result::ok).try_for_each(|it| sender.send(it))
+        })?;
+        Ok(process)
+    }
+
+    /// Returns the address at which the server listens.
+    pub fn address(&self) -> &str {
+        &self.address
     }
 
     /// Returns the process id.
-    pub fn id(&self) -> u32 {
-        self.child.id()
+    pub fn pid(&self) -> Pid {
+        Pid::from_child(&self.child)
     }
 
-    /// Sends SIGKILL, and waits for the end of the process.
-    pub fn kill(&mut self) -> Result<(), Error> {
-        self.signal(Signal::KILL)?;
-        self.child
-            .wait()
-            .map_err(|cause| Error::file("cannot wait for its process", &self.log, cause))?;
-        self.has_ended = true;
-        Ok(())
+    /// Sends SIGKILL, and waits until the process has exited.
+    pub fn kill(&mut self) {
+        // Both fail only if it is gone already.
+        drop(self.child.kill());
+        drop(self.child.wait());
     }
 
-    /// Sends SIGTERM, on which the process shuts down in order.
-    pub fn terminate(&self) -> Result<(), Error> {
-        self.signal(Signal::TERM)
+    pub(crate) fn is_running(&mut self) -> bool {
+        matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Sends SIGTERM, and waits until the process has shut down cleanly.
-    pub async fn stop(&mut self) -> Result<(), Error> {
-        if self.has_ended {
-            return Ok(());
-        }
-        self.terminate()?;
-        let deadline = Instant::now() + MAX_WAIT;
+    pub(crate) async fn exited(&mut self) -> Result<ExitStatus, Error> {
         loop {
-            let ended = self.child.try_wait();
-            match ended
-                .map_err(|cause| Error::file("cannot wait for its process", &self.log, cause))?
-            {
-                Some(status) if status.success() => {
-                    self.has_ended = true;
-                    return Ok(());
-                }
-                Some(status) => {
-                    self.has_ended = true;
-                    return Err(self.error(&format!("did not shut down cleanly: {status}")));
-                }
-                None if Instant::now() >= deadline => {
-                    return Err(self.error("did not end within 20 s"));
-                }
-                None => sleep(POLL_INTERVAL).await,
+            match self.child.try_wait()? {
+                Some(status) => return Ok(status),
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
+}
 
-    fn signal(&self, signal: Signal) -> Result<(), Error> {
-        let signal_error =
-            |cause: std::io::Error| Error::file("cannot be signalled", Path::new(self.name), cause);
-        let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| signal_error(std::io::ErrorKind::NotFound.into()))?;
-        kill_process(pid, signal).map_err(|errno| signal_error(errno.into()))
-    }
-
-    fn error(&self, what: &str) -> Error {
-        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let last_line =
-            log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("nothing was logged");
-        Error::path(
-            &self.log,
-            format!("the {} {what}; last line of its log: {last_line}", self.name),
-            "see its log (run the demo with --keep)",
-        )
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.kill();
     }
 }
 
-impl Drop for ChildProcess {
-    fn drop(&mut self) {
-        if !self.has_ended {
-            // A process that SIGSTOP has frozen receives this signal, too.
-            drop(self.child.kill());
-            drop(self.child.wait());
-        }
+/// Sends a signal to those of these processes that still exist.
+pub fn signal(pids: &[Pid], signal: Signal) {
+    for pid in pids {
+        kill_process(*pid, signal).ok();
     }
+}
+
+/// Returns the processes whose option `--config` names such a file. The files of a cluster lie in
+/// its own directory, so this never finds the processes of anybody else.
+pub(crate) fn configured_by(is_wanted: impl Fn(&Path) -> bool) -> Vec<Pid> {
+    let found = std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let line = std::fs::read(entry.path().join("cmdline")).ok()?;
+        let config = line.split(|byte| *byte == 0).skip_while(|it| *it != b"--config").nth(1)?;
+        is_wanted(OsStr::from_bytes(config).as_ref()).then_some(pid)
+    });
+    found.collect()
 }

@@ -1,209 +1,278 @@
-//! Checks at the end of a fault test.
+//! The proof that no acknowledged row was lost, and that no two primaries acknowledged at once.
 //!
-//! Every acknowledged row is looked up at the primaries, with its value. Then the cluster is shut
-//! down in order. All rows of the closed replicas are compared, and all logs are verified.
+//! A row counts as present only if the cluster serves it, and if the files of every stopped replica
+//! have it too: the log at the LSN that the acknowledgement named, unless that part was recycled,
+//! and the store with the last value that was written to its key.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::admin::Request as AdminRequest;
-use outrigger_cluster::placement::Role;
-use outrigger_kv::buckets::Buckets;
-use outrigger_kv::client::{Client, ClientOptions};
-use outrigger_kv::connector::Route;
+use outrigger_cluster::placement::CATALOG;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_kv::protocol::{Answer, Request};
-use outrigger_kv::store as kv;
+use outrigger_kv::store::{self as kv, Op, Rows, Write};
 use outrigger_replica::store::StateStore;
-use outrigger_server::Error;
-use outrigger_server::output::print_error;
+use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
+use outrigger_wal::format::{Block, RecordFlag};
+use outrigger_wal::verify::blocks;
 use outrigger_wal::{Lsn, ShardId};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::super::cluster::Cluster;
-use super::super::load::{AckedRow, WritePath, key, value};
+use crate::{Ack, Cluster, Error, WritePath, error_at};
 
-/// Time limit for the cluster to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-const PAGE_ROWS: u32 = 4_096;
-/// Number of problems of one kind that are printed.
-const MAX_REPORTED: usize = 10;
+const MAX_PROBLEMS: usize = 10;
 
+/// What [`verify`] has found.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct VerifyReport {
+pub struct Verification {
     /// Acknowledged rows.
-    pub(crate) acked: usize,
+    pub acked: usize,
     /// Rows that a replica acknowledged to a client connected to it alone.
-    acked_by_replicas: usize,
-    /// Acknowledged rows that are missing, or have another value.
-    pub(crate) lost: usize,
+    pub acked_by_replicas: usize,
+    /// Acknowledged rows that are missing somewhere, or have another value.
+    pub lost: usize,
     /// Rows that an epoch acknowledged although a newer one had acknowledged others before they
     /// were sent. Epochs in which two replicas acknowledged count, too.
-    pub(crate) out_of_turn: usize,
+    pub out_of_turn: usize,
     /// Epochs that acknowledged a row.
-    epochs: usize,
-    /// Pairs of replicas that were compared.
-    pub(crate) compared: usize,
-    /// Pairs with the same rows at the same LSN.
-    pub(crate) equal: usize,
-    pub(crate) logs: usize,
-    /// Logs without errors.
-    pub(crate) sound: usize,
+    pub epochs: usize,
+    /// Shards whose stores were compared.
+    pub compared: usize,
+    /// Shards whose stores have the same rows at the same LSN.
+    pub equal: usize,
+    /// Logs of data shards.
+    pub logs: usize,
+    /// Logs in which `outrigger wal verify` finds no error.
+    pub sound: usize,
+    /// Whether the logs of each shard, and of the catalog, have the same bytes where they overlap.
+    pub logs_identical: bool,
+    /// Descriptions of the first problems.
+    pub problems: Vec<String>,
+    /// The blocks that were found in all logs of a shard.
+    #[serde(skip)]
+    common_blocks: BTreeMap<ShardId, Blocks>,
 }
 
-impl VerifyReport {
-    pub(crate) const fn is_good(&self) -> bool {
-        self.acked > 0
-            && self.lost == 0
-            && self.out_of_turn == 0
-            && self.compared > 0
-            && self.equal == self.compared
-            && self.sound == self.logs
-    }
+/// The blocks of a log by their LSN.
+type Blocks = BTreeMap<u64, BlockDigest>;
+
+#[derive(PartialEq, Eq, Debug)]
+struct BlockDigest {
+    end: u64,
+    stored_bytes: u64,
+    hash: u128,
 }
 
-/// Runs all checks, for which the cluster is shut down.
-pub(crate) async fn verify(
-    cluster: &Cluster,
-    shards: &[ShardId],
-    acked: &[AckedRow],
-    value_bytes: usize,
-) -> Result<VerifyReport, Error> {
-    let mut found = VerifyReport { acked: acked.len(), ..VerifyReport::default() };
-    found.acked_by_replicas =
-        acked.iter().filter(|ack| matches!(ack.path, WritePath::Replica(_))).count();
-    found.epochs = acked.iter().map(|ack| (ack.shard, ack.epoch)).collect::<BTreeSet<_>>().len();
-    found.out_of_turn = out_of_turn(acked);
-    let buckets = Buckets::even(shards).map_err(|error| Error::Partial(error.to_string()))?;
-    let rows = read_all_rows(cluster).await?;
-    for ack in acked {
-        let key = key(&buckets, ack.shard, ack.writer, ack.number);
-        if rows.get(&key) != Some(&value(&key, value_bytes)) {
-            found.lost += 1;
-            if found.lost <= MAX_REPORTED {
-                print_error(format_args!("LOST {:?}: {ack:?}", key));
-            }
+/// The CRC-32 of the last value of each key; `None` if the key was deleted.
+type Values = BTreeMap<Bytes, Option<u32>>;
+
+/// Reads all rows of a healthy cluster without load, shuts it down, and checks its files.
+pub async fn verify(cluster: &Cluster, acks: Vec<Ack>) -> Result<Verification, Error> {
+    let served = cluster.scan().await?.into_iter();
+    let served: Values = served.map(|(key, value)| (key, Some(crc32fast::hash(&value)))).collect();
+    cluster.shut_down(STOP_TIMEOUT).await?;
+    let mut found = Verification { logs_identical: true, ..Verification::default() };
+    for placed in cluster.layout.instances.iter().filter(|placed| placed.shard != CATALOG) {
+        found.logs += 1;
+        match cluster.run(&["wal", "verify", &placed.location.data_dir]).await {
+            Ok(_) => found.sound += 1,
+            Err(error) => found.report(error.to_string()),
         }
     }
-    stop_instances(cluster).await?;
-    for shard in shards {
-        let mut replicas = Vec::new();
-        for role in [Role::Primary, Role::Mirror] {
-            let placed = cluster.layout.instances.iter();
-            let placed = placed.filter(|placed| placed.shard == *shard && placed.role == role);
-            for placed in placed {
-                let dir = Path::new(&placed.location.data_dir);
-                found.logs += 1;
-                found.sound += usize::from(is_log_sound(dir));
-                replicas.push(store_digest(dir)?);
-            }
+    let shards = cluster.shards().into_iter().chain([CATALOG]);
+    let dirs = |shard| cluster.replicas(shard).map(|it| it.location.data_dir.clone().into());
+    let shards: Vec<(_, Vec<PathBuf>)> = shards.map(|it| (it, dirs(it).collect())).collect();
+    // On another thread, so that the caller can still react to Ctrl-C.
+    let checking = tokio::task::spawn_blocking(move || {
+        for (shard, dirs) in shards {
+            let mut acks: Vec<_> = acks.iter().filter(|ack| ack.shard == shard).collect();
+            acks.sort_by_key(|ack| ack.acked_at);
+            found.check_epochs(&acks);
+            found.check_shard(shard, &dirs, &acks, &served)?;
         }
-        found.compared += 1;
-        let same = replicas.windows(2).all(|two| two.first() == two.last());
-        found.equal += usize::from(same);
-        if !same {
-            print_error(format_args!("shard {shard}: its replicas differ: {replicas:?}"));
-        }
-    }
-    Ok(found)
+        Ok(found)
+    });
+    checking.await?
 }
 
-/// Counts the rows that were acknowledged by an outdated epoch.
-fn out_of_turn(acked: &[AckedRow]) -> usize {
-    let mut wrong = 0;
-    let mut report = |text: String| {
-        wrong += 1;
-        if wrong <= MAX_REPORTED {
-            print_error(format_args!("OUTDATED EPOCH {text}"));
-        }
-    };
-    let mut shards: BTreeMap<ShardId, Vec<&AckedRow>> = BTreeMap::new();
-    for ack in acked.iter().filter(|ack| ack.epoch > 0) {
-        shards.entry(ack.shard).or_default().push(ack);
+impl Verification {
+    /// Returns whether something was checked, and nothing is wrong.
+    pub const fn is_good(&self) -> bool {
+        self.acked > 0 && self.compared > 0 && self.problems.is_empty()
     }
-    for (shard, mut acks) in shards {
-        acks.sort_by_key(|ack| ack.acked_at);
-        let mut highest = Vec::with_capacity(acks.len());
-        let mut newest_epoch = 0;
-        for ack in &acks {
-            newest_epoch = newest_epoch.max(ack.epoch);
-            highest.push(newest_epoch);
+
+    /// Returns the stored bytes of the blocks in this range of a shard's log. `None` unless the
+    /// logs of its replicas were compared from before the range up to its end.
+    pub fn compared_bytes(&self, shard: ShardId, range: Range<u64>) -> Option<u64> {
+        let blocks = self.common_blocks.get(&shard)?;
+        let (first, last) = (blocks.keys().next()?, blocks.values().next_back()?);
+        let within = blocks.iter().filter(|(lsn, _)| range.contains(lsn));
+        let bytes = within.map(|(_, block)| block.stored_bytes).sum();
+        (*first < range.start && range.end <= last.end).then_some(bytes)
+    }
+
+    fn report(&mut self, problem: String) {
+        if self.problems.len() < MAX_PROBLEMS {
+            self.problems.push(problem);
         }
-        for ack in &acks {
+    }
+
+    /// Takes the acknowledgements of one shard, in the order of their arrival.
+    fn check_epochs(&mut self, acks: &[&Ack]) {
+        self.acked += acks.len();
+        let (mut newest_so_far, mut replicas) = (Vec::<u64>::new(), BTreeMap::new());
+        for ack in acks {
+            let epoch = ack.position.epoch;
             let before = acks.partition_point(|other| other.acked_at < ack.started_at);
-            let latest_before = before.checked_sub(1).and_then(|at| highest.get(at));
-            if latest_before.is_some_and(|latest_before| *latest_before > ack.epoch) {
-                report(format!("{ack:?}: epoch {latest_before:?} had acknowledged before"));
+            let newest = before.checked_sub(1).and_then(|at| newest_so_far.get(at));
+            let mut is_late = newest.is_some_and(|newest| *newest > epoch);
+            if let WritePath::Replica(dbid) = ack.path {
+                self.acked_by_replicas += 1;
+                is_late |= *replicas.entry(epoch).or_insert(dbid) != dbid;
+            }
+            if is_late && epoch > 0 {
+                self.out_of_turn += 1;
+                self.report(format!("acknowledged by an outdated primary: {ack:?}"));
+            }
+            newest_so_far.push(newest_so_far.last().map_or(epoch, |last| epoch.max(*last)));
+        }
+        self.epochs += acks.iter().map(|ack| ack.position.epoch).collect::<BTreeSet<_>>().len();
+    }
+
+    fn check_shard(
+        &mut self,
+        shard: ShardId,
+        dirs: &[PathBuf],
+        acks: &[&Ack],
+        served: &Values,
+    ) -> Result<(), Error> {
+        let (mut lost, mut stores, mut common) = (BTreeSet::new(), BTreeSet::new(), None);
+        for dir in dirs {
+            let log = Log::read(dir, shard).map_err(|cause| error_at(dir, cause))?;
+            if shard != CATALOG {
+                let missing = log.missing_rows(dir, acks, served);
+                lost.extend(missing.map_err(|cause| error_at(dir, cause))?);
+                stores.insert(store_digest(dir)?);
+            }
+            common = Some(match common {
+                Some(common) => self.intersect(shard, common, &log.blocks),
+                None => log.blocks,
+            });
+        }
+        self.common_blocks.insert(shard, common.unwrap_or_default());
+        self.lost += lost.iter().map(|(index, _)| index).collect::<BTreeSet<_>>().len();
+        lost.into_iter().for_each(|(_, problem)| self.report(problem));
+        self.compared += usize::from(shard != CATALOG);
+        self.equal += usize::from(stores.len() == 1);
+        if stores.len() > 1 {
+            self.report(format!("the stores of shard {shard} differ: {stores:?}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the blocks of one log in the range that another one has too, and checks that the two
+    /// agree there.
+    fn intersect(&mut self, shard: ShardId, mut one: Blocks, other: &Blocks) -> Blocks {
+        let (first, last) = (other.keys().next(), other.keys().next_back());
+        one.retain(|lsn, _| first <= Some(lsn) && Some(lsn) <= last);
+        if let Some((lsn, _)) = one.iter().find(|(lsn, block)| other.get(lsn) != Some(block)) {
+            self.logs_identical = false;
+            self.report(format!("the logs of shard {shard} differ at {}", Lsn(*lsn)));
+        }
+        one
+    }
+}
+
+/// What the log of a stopped replica holds.
+#[derive(Default)]
+struct Log {
+    start: u64,
+    blocks: Blocks,
+    /// The key and the CRC-32 of the value of each row, by the LSN of its record.
+    rows: BTreeMap<u64, (Bytes, u32)>,
+    latest: Values,
+}
+
+impl Log {
+    fn read(dir: &Path, shard: ShardId) -> Result<Self, Error> {
+        let mut disk = PlainDisk::open(PlainOptions::new(dir.join("wal")))?;
+        let mut log = Self::default();
+        if let Err(outrigger_wal::Error::Recycled { start, .. }) = blocks(&mut disk, Lsn::ZERO) {
+            log.start = start.0;
+        }
+        for block in blocks(&mut disk, Lsn(log.start))? {
+            let block = block?;
+            let (stored_bytes, hash) = (block.stored().len() as u64, xxh3_128(block.stored()));
+            log.blocks
+                .insert(block.lsn().0, BlockDigest { end: block.end().0, stored_bytes, hash });
+            if shard != CATALOG {
+                log.add_rows(&block)?;
             }
         }
-        let mut writers_by_epoch: BTreeMap<u64, BTreeSet<u32>> = BTreeMap::new();
-        for ack in &acks {
-            if let WritePath::Replica(replica) = ack.path {
-                writers_by_epoch.entry(ack.epoch).or_default().insert(replica);
+        Ok(log)
+    }
+
+    fn add_rows(&mut self, block: &Block) -> Result<(), Error> {
+        for record in block.records()? {
+            let record = record?;
+            if record.flag == RecordFlag::Void {
+                continue;
+            }
+            // The keys are copied, because a slice would keep its whole block in memory.
+            match Write::decode(&record.body)?.op {
+                Op::Put { key, value } => {
+                    let (key, crc32) = (Bytes::copy_from_slice(&key), crc32fast::hash(&value));
+                    self.latest.insert(key.clone(), Some(crc32));
+                    self.rows.insert(record.lsn.0, (key, crc32));
+                }
+                Op::Delete { key } => drop(self.latest.insert(Bytes::copy_from_slice(&key), None)),
+                _ => {}
             }
         }
-        for (epoch, replicas) in writers_by_epoch.iter().filter(|(_, replicas)| replicas.len() > 1)
-        {
-            report(format!("shard {shard}, epoch {epoch}: replicas {replicas:?} acknowledged"));
+        Ok(())
+    }
+
+    /// Returns the index of each acknowledgement whose row is not where it must be, and why.
+    fn missing_rows(
+        &self,
+        dir: &Path,
+        acks: &[&Ack],
+        served: &Values,
+    ) -> Result<Vec<(usize, String)>, Error> {
+        let store = LsmStore::open(&dir.join("store"), LsmOptions::default())?;
+        let mut missing = Vec::new();
+        for (index, Ack { key, value_crc32, position, .. }) in acks.iter().enumerate() {
+            let must_be_logged = position.epoch > 0 && position.lsn >= self.start;
+            let is_logged = self.rows.get(&position.lsn) == Some(&(key.clone(), *value_crc32));
+            // A later write to the key may have been committed without being acknowledged.
+            let expected = self.latest.get(key).copied().unwrap_or(Some(*value_crc32));
+            let place = if must_be_logged && !is_logged {
+                "its log"
+            } else if store.get(key)?.map(|value| crc32fast::hash(&value)) != expected {
+                "its store"
+            } else if served.get(key).copied().flatten() != expected {
+                "a scan of its shard"
+            } else {
+                continue;
+            };
+            let (dir, lsn) = (dir.display(), Lsn(position.lsn));
+            missing.push((index, format!("{dir}: {place} lacks {key:?}, acknowledged at {lsn}")));
         }
-    }
-    wrong
-}
-
-/// Reads all rows from the primaries.
-async fn read_all_rows(cluster: &Cluster) -> Result<HashMap<Bytes, Bytes>, Error> {
-    let client = Client::new(ClientOptions {
-        coordinators: cluster.coordinators.clone(),
-        route: Route::ByKey,
-        request_timeout: STOP_TIMEOUT,
-    })?;
-    let mut rows = HashMap::new();
-    let mut from = Bytes::new();
-    loop {
-        let request = Request::Scan { from: from.clone(), limit: PAGE_ROWS, buckets: None };
-        let answer = client.read(&request).await;
-        let Answer::Rows(page) = answer.map_err(|error| Error::Partial(error.to_string()))? else {
-            return Err(Error::Partial("unexpected answer to a scan".to_owned()));
-        };
-        let Some((last, _)) = page.last() else { return Ok(rows) };
-        let mut next = last.to_vec();
-        next.push(0);
-        from = Bytes::from(next);
-        rows.extend(page);
+        Ok(missing)
     }
 }
 
-/// Stops all instances but the coordinators, in order.
-async fn stop_instances(cluster: &Cluster) -> Result<(), Error> {
-    cluster.command(&AdminRequest::Stop { host: None }).await?;
-    let deadline = Instant::now() + STOP_TIMEOUT;
-    let running = || {
-        let data = cluster.layout.instances.iter().filter(|placed| placed.shard.0 >= 0);
-        data.flat_map(|placed| cluster.hosts.instance_processes(&placed.location.host, placed.dbid))
-            .count()
-    };
-    while running() > 0 {
-        if Instant::now() >= deadline {
-            return Err(Error::Partial(format!("{} instances are still running", running())));
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
-    Ok(())
-}
-
-/// Returns the LSN of a closed store, the number of its rows, and their hash.
-pub(super) fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
-    let folder = dir.join("store");
-    let failed = |error| Error::at(&folder, error);
-    let store = LsmStore::open(&folder, LsmOptions::default()).map_err(failed)?;
+/// Returns the LSN of the closed store in a data directory, the number of its rows, and their hash.
+pub fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
+    let dir = dir.join("store");
+    let failed = |cause| error_at(&dir, cause);
+    let store = LsmStore::open(&dir, LsmOptions::default()).map_err(failed)?;
     let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
-    let at = rows.at();
-    let (mut count, mut hash) = (0, Xxh3::new());
+    let (at, mut count, mut hash) = (rows.at(), 0, Xxh3::new());
     for pair in rows {
         let (key, value) = pair.map_err(failed)?;
         count += 1;
@@ -215,41 +284,72 @@ pub(super) fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
     Ok((at, count, hash.digest128()))
 }
 
-fn is_log_sound(dir: &Path) -> bool {
-    let Ok(executable) = std::env::current_exe() else { return false };
-    let mut command = Command::new(executable);
-    command.args(["wal", "verify"]).arg(dir).stdin(Stdio::null()).stdout(Stdio::null());
-    let sound = command.status().is_ok_and(|status| status.success());
-    if !sound {
-        print_error(format_args!("{}: `wal verify` found errors in the log", dir.display()));
-    }
-    sound
-}
-
 #[cfg(test)]
 mod tests {
+    use outrigger_cluster::catalog::tables::Dbid;
+    use outrigger_kv::protocol::CommitPosition;
+
     use super::*;
 
-    fn ack(path: WritePath, epoch: u64, started_at: u64, at: u64) -> AckedRow {
-        AckedRow { shard: ShardId(0), path, writer: 0, number: 0, epoch, started_at, acked_at: at }
+    fn ack(path: WritePath, epoch: u64, started_ms: u64, acked_ms: u64) -> Ack {
+        Ack {
+            writer: 0,
+            shard: ShardId(0),
+            path,
+            key: Bytes::new(),
+            value_crc32: 0,
+            position: CommitPosition { shard: 0, epoch, lsn: 0, end: 0 },
+            started_at: Duration::from_millis(started_ms),
+            acked_at: Duration::from_millis(acked_ms),
+        }
+    }
+
+    fn out_of_turn(first: Ack, second: Ack) -> usize {
+        let mut found = Verification::default();
+        found.check_epochs(&[&first, &second]);
+        found.out_of_turn
     }
 
     #[test]
     fn an_old_epoch_that_acknowledges_after_a_newer_one_is_found() {
-        let old = WritePath::Replica(1);
+        let (old, newer) = (WritePath::Replica(Dbid(1)), || ack(WritePath::Routed, 2, 20, 30));
         // The row was sent before the newer epoch acknowledged anything, so it may also have been
         // decided before.
-        let fine = [ack(old, 1, 10, 50), ack(WritePath::Routed, 2, 20, 30)];
-        assert_eq!(out_of_turn(&fine), 0);
-        let late = [ack(old, 1, 31, 50), ack(WritePath::Routed, 2, 20, 30)];
-        assert_eq!(out_of_turn(&late), 1);
+        assert_eq!(out_of_turn(newer(), ack(old, 1, 10, 50)), 0);
+        assert_eq!(out_of_turn(newer(), ack(old, 1, 31, 50)), 1);
         // Settled so late that its epoch is no longer known, which proves nothing.
-        assert_eq!(out_of_turn(&[ack(old, 0, 31, 50), ack(WritePath::Routed, 2, 20, 30)]), 0);
+        assert_eq!(out_of_turn(newer(), ack(old, 0, 31, 50)), 0);
     }
 
     #[test]
     fn two_replicas_that_acknowledge_in_one_epoch_are_found() {
-        let both = [ack(WritePath::Replica(1), 1, 1, 2), ack(WritePath::Replica(2), 1, 3, 4)];
-        assert_eq!(out_of_turn(&both), 1);
+        let [one, other] = [1, 2].map(|dbid| WritePath::Replica(Dbid(dbid)));
+        assert_eq!(out_of_turn(ack(one, 1, 1, 2), ack(other, 1, 3, 4)), 1);
+    }
+
+    #[test]
+    fn logs_must_agree_only_where_they_overlap() {
+        let are_identical = |other: &[(u64, u128)]| {
+            let block = |&(lsn, hash)| (lsn, BlockDigest { end: lsn + 1, stored_bytes: 1, hash });
+            let one = [(0, 7), (1, 8), (2, 9)].iter().map(block).collect();
+            let mut found = Verification { logs_identical: true, ..Verification::default() };
+            found.intersect(ShardId(0), one, &other.iter().map(block).collect());
+            found.logs_identical
+        };
+        assert!(are_identical(&[(1, 8), (2, 9), (3, 1)]));
+        assert!(!are_identical(&[(1, 8), (2, 1)]));
+    }
+
+    #[test]
+    fn a_row_that_a_log_or_a_store_lacks_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = |log: &Log| {
+            let acked = Ack { key: "a".into(), ..ack(WritePath::Routed, 1, 0, 1) };
+            log.missing_rows(dir.path(), &[&acked], &Values::new()).unwrap().remove(0).1
+        };
+        let mut log = Log::default();
+        assert!(place(&log).contains("its log lacks"));
+        log.rows.insert(0, ("a".into(), 0));
+        assert!(place(&log).contains("its store lacks"));
     }
 }

@@ -1,5 +1,6 @@
 //! Plain programs that copy a log, and that fill a tree from a file of rows.
 
+use outrigger_testkit::Error;
 use std::fs::{self, File};
 use std::io::{BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -13,15 +14,13 @@ use outrigger_wal::disk::FileId;
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use rustix::fs::{Advice, fadvise};
 
-use super::Outcome;
-
 pub(super) const KEY_BYTES: usize = 16;
 /// Key and value.
 pub(super) const ROW_BYTES: usize = 1024;
 const FILE_BYTES: usize = 16 << 20;
 
 /// Removes the files below a path from the page cache. A compaction may delete some meanwhile.
-pub(super) fn evict(path: &Path) -> Outcome<()> {
+pub(super) fn evict(path: &Path) -> Result<(), Error> {
     match (fs::read_dir(path), File::open(path)) {
         (Ok(mut entries), _) => entries.try_for_each(|entry| evict(&entry?.path())),
         (_, Ok(file)) => Ok(fadvise(file, 0, None, Advice::DontNeed)?),
@@ -30,7 +29,7 @@ pub(super) fn evict(path: &Path) -> Outcome<()> {
 }
 
 /// Copies the log up to `end` into durable files of 16 MiB.
-pub(super) fn copy_log(log: &Path, end: Lsn, target: &Path) -> Outcome<()> {
+pub(super) fn copy_log(log: &Path, end: Lsn, target: &Path) -> Result<(), Error> {
     fs::create_dir(target)?;
     let mut buffer = vec![0; FILE_BYTES];
     for at in (0..end.0).step_by(FILE_BYTES) {
@@ -43,7 +42,7 @@ pub(super) fn copy_log(log: &Path, end: Lsn, target: &Path) -> Outcome<()> {
 }
 
 /// Checks each row and inserts it into the bare tree. Another thread flushes, and nothing compacts.
-pub(super) fn insert_rows(rows: &Path, target: &Path) -> Outcome<()> {
+pub(super) fn insert_rows(rows: &Path, target: &Path) -> Result<(), Error> {
     let counter = SequenceNumberCounter::default;
     let tree = Config::new(target, counter(), counter()).open()?;
     let flush = || tree.flush(&tree.get_flush_lock(), u64::MAX).map(drop);

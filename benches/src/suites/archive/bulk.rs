@@ -1,5 +1,6 @@
 //! The upload of a backlog, and restores from log and from a snapshot. All input is read from disk.
 
+use outrigger_testkit::Error;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
@@ -16,9 +17,7 @@ use outrigger_replica::store::KeyRange;
 use outrigger_wal::Lsn;
 
 use super::baselines::{self, KEY_BYTES, ROW_BYTES, evict};
-use super::{
-    AddRow, ArchiveBench, MAX_WAIT, Outcome, compared, more_memory, open, peak_mib, wait_for,
-};
+use super::{AddRow, MAX_WAIT, Options, compared, more_memory, open, peak_mib, wait_for};
 use crate::suites::InterruptFlag;
 
 /// The memory of the idle replica is sampled for this long.
@@ -26,15 +25,15 @@ const IDLE_TIME: Duration = Duration::from_millis(300);
 
 pub(super) fn run(
     dir: &Path,
-    bench: &ArchiveBench,
+    bench: &Options,
     interrupts: &InterruptFlag,
     add: AddRow<'_>,
-) -> Outcome<()> {
+) -> Result<(), Error> {
     let (store, cluster) = (open_store(&dir.join("store"))?, LocalCluster::new()?);
     let replica = cluster.open(&dir.join("replica"), Arc::clone(&store))?;
     replica.wait_serving(MAX_WAIT).then_some(()).ok_or("the replica does not serve")?;
     replica.retain_log(RetainReason::Repair, Some(Lsn::ZERO));
-    let start = |archive: &Path| -> Outcome<Archiver> {
+    let start = |archive: &Path| -> Result<Archiver, Error> {
         let mut options = ArchiveOptions::default();
         options.snapshot_bytes = u64::MAX;
         Ok(Archiver::start(&replica, Arc::clone(&store), open(archive)?, options)?)
@@ -59,14 +58,14 @@ pub(super) fn run(
     add("more memory, snapshot and backlog", more_memory(with_mib, without_mib))?;
 
     // Returns MiB of rows per second.
-    let rate = |work: &dyn Fn() -> Outcome<()>| -> Outcome<f64> {
+    let rate = |work: &dyn Fn() -> Result<(), Error>| -> Result<f64, Error> {
         interrupts.check()?;
         outrigger_wal::disk::plain::remove_all(&output)?;
         evict(dir)?;
         let began = Instant::now();
         work().map(|()| bench.rows_mib as f64 / began.elapsed().as_secs_f64())
     };
-    let restore = |archive: &Path| -> Outcome<f64> {
+    let restore = |archive: &Path| -> Result<f64, Error> {
         let rate = rate(&|| {
             let archive = open(archive)?;
             let plan = Inventory::read(&archive)?.plan(&Target::Latest)?;
@@ -95,7 +94,12 @@ pub(super) fn run(
 }
 
 /// Commits rows with ascending keys and random values, and writes them to a file with checksums.
-fn write_rows(replica: &Replica, path: &Path, mib: u64, interrupts: &InterruptFlag) -> Outcome<()> {
+fn write_rows(
+    replica: &Replica,
+    path: &Path,
+    mib: u64,
+    interrupts: &InterruptFlag,
+) -> Result<(), Error> {
     let (mut file, mut number) = (BufWriter::with_capacity(1 << 20, File::create(path)?), 0_u64);
     for _ in 0..mib {
         interrupts.check()?;

@@ -8,7 +8,7 @@
 mod baselines;
 mod bulk;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,13 +17,14 @@ use outrigger_archive::{Archive, ArchiveOptions, ArchiveStatus, Archiver, Locati
 use outrigger_kv::store::MemoryStore;
 use outrigger_node::process;
 use outrigger_replica::runtime::RetainReason;
-use outrigger_server::launcher::MemorySampler;
-use outrigger_server::{Error, Verdict};
+use outrigger_server::Verdict;
+use outrigger_testkit::{Error, MemorySampler};
 
 use super::comparison::median;
 use super::group::{load_replica, open_pair};
 use super::row::{Aim, ResultTable, Row};
 use super::{InterruptFlag, ScratchDir};
+use crate::arguments::Common;
 
 /// One side of a round. It includes at least one upload of the default interval.
 const ROUND: Duration = Duration::from_millis(5500);
@@ -31,50 +32,41 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_WAIT: Duration = Duration::from_secs(600);
 const MAX_MORE_MIB: f64 = 64.0;
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
-type AddRow<'a> = &'a mut dyn FnMut(&'static str, Row) -> Outcome<()>;
+type AddRow<'a> = &'a mut dyn FnMut(&'static str, Row) -> Result<(), Error>;
 
 #[derive(Debug, Args)]
-pub(crate) struct ArchiveBench {
-    /// Create the temporary directory here; it needs five times the size of the rows
-    #[arg(long)]
-    dir: PathBuf,
+pub(crate) struct Options {
     /// Rounds of backlog and restore; commits get twice as many
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Size of the rows that are archived and restored
+    /// Size of the rows that are archived and restored; `--dir` needs five times as much
     #[arg(long, value_name = "MIB", default_value_t = 4_096, value_parser = value_parser!(u64).range(1..=32_768))]
     rows_mib: u64,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    common: Common,
 }
 
-pub(crate) fn archive(options: &ArchiveBench) -> Result<Verdict, Error> {
-    let (interrupts, scratch) = (InterruptFlag::new()?, ScratchDir::new(&options.dir)?);
-    let mut table = ResultTable::new("archive", "plain programs".to_owned(), options.rounds);
-    let mut add = |case, row: Row| {
-        if !options.json {
-            row.print(case)?;
-        }
-        table.add(case, row);
-        Ok(())
-    };
+pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
+    let (interrupts, scratch) = (InterruptFlag::new()?, ScratchDir::new(&options.common.dir)?);
+    let mut table = ResultTable::new(
+        "archive",
+        "plain programs".to_owned(),
+        options.rounds,
+        options.common.json,
+    );
+    let mut add = |case, row| table.add(case, row);
     let measured = scratch.path().canonicalize().map_err(Into::into).and_then(|dir| {
         commits(&dir.join("commits"), 2 * options.rounds, &interrupts, &mut add)?;
         bulk::run(&dir, options, &interrupts, &mut add)
     });
-    table.finish(
-        options.json,
-        interrupts.check().and(measured.map_err(|it| Error::Partial(it.to_string()))),
-    )
+    table.finish(interrupts.check().and(measured))
 }
 
-fn open(dir: &Path) -> Outcome<Archive> {
+fn open(dir: &Path) -> Result<Archive, Error> {
     Ok(Archive::open(&Location::new(format!("file://{}", dir.display())))?)
 }
 
-fn wait_for(archiver: &Archiver, is_reached: impl Fn(&ArchiveStatus) -> bool) -> Outcome<()> {
+fn wait_for(archiver: &Archiver, is_reached: impl Fn(&ArchiveStatus) -> bool) -> Result<(), Error> {
     let began = Instant::now();
     loop {
         match archiver.status() {
@@ -102,9 +94,9 @@ fn compared(rounds: &[(f64, f64)], baseline: &str, unit: &'static str, aim: f64)
 }
 
 /// Returns the peak of this process's memory during some work, in MiB.
-fn peak_mib(work: impl FnOnce() -> Outcome<()>) -> Outcome<f64> {
+fn peak_mib(work: impl FnOnce() -> Result<(), Error>) -> Result<f64, Error> {
     let sampler = MemorySampler::start();
-    sampler.watch("bench", std::process::id());
+    sampler.watch("bench", rustix::process::getpid());
     work()?;
     let peak = sampler.peaks().into_values().find(|bytes| *bytes > 0);
     Ok(peak.ok_or("the memory was not sampled; use more rows")? as f64 / f64::from(1 << 20))
@@ -117,11 +109,16 @@ fn more_memory(with_mib: f64, without_mib: f64) -> Row {
         .with_aim("MiB", Aim::AtMost(MAX_MORE_MIB))
 }
 
-fn commits(dir: &Path, rounds: u32, interrupts: &InterruptFlag, add: AddRow<'_>) -> Outcome<()> {
+fn commits(
+    dir: &Path,
+    rounds: u32,
+    interrupts: &InterruptFlag,
+    add: AddRow<'_>,
+) -> Result<(), Error> {
     let (runtime, stores) = (process::runtime()?, <[Arc<MemoryStore>; 2]>::default());
     let pair = open_pair(dir, &stores)?;
     // Returns commits per second, and the greatest age of the newest restorable moment.
-    let measure = |interval: Option<Duration>| -> Outcome<(f64, f64)> {
+    let measure = |interval: Option<Duration>| -> Result<(f64, f64), Error> {
         interrupts.check()?;
         let (target, mut archivers, mut age) =
             (tempfile::tempdir_in(dir)?, Vec::new(), Duration::ZERO);

@@ -5,17 +5,15 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, ClusterState, Request};
-use outrigger_cluster::admin_rpc;
-use outrigger_net::rpc::RpcClient;
-use outrigger_replica::config::Denial;
-use outrigger_server::Error;
+use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::placement::{CATALOG, Role};
+use outrigger_testkit::{Cluster, Endpoint, Error, Namespaces, signal};
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
 
-use super::super::cluster::{CATALOG, Cluster, Endpoint, HostNetwork, replica_pair, signal};
-use super::ChaosOptions;
+use super::HOSTS;
+use crate::suites::cluster::{avoid_network, host_of, processes};
 
 /// Time limit for a standby to become the coordinator.
 const ACTIVATION_TIME: Duration = Duration::from_secs(30);
@@ -89,19 +87,14 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(super) fn draw(
-        rng: &mut SeededRng,
-        options: &ChaosOptions,
-        net: &HostNetwork,
-        shards: usize,
-    ) -> Self {
-        let hosts = 4;
-        if let HostNetwork::Namespaces { bridges } = net
-            && rng.below(2) == 0
-        {
+    /// Draws a fault. `networks` is 0 for hosts on loopback, whose network cannot fail.
+    pub(super) fn draw(rng: &mut SeededRng, networks: u8, longest_stop_ms: u64) -> Self {
+        // Each host has the primary of one shard.
+        let (hosts, shards) = (usize::from(HOSTS), usize::from(HOSTS));
+        if networks > 0 && rng.below(2) == 0 {
             let duration = rng.millis(200, 3_000);
             let host = rng.pick(hosts);
-            return match rng.below(if *bridges > 1 { 8 } else { 5 }) {
+            return match rng.below(if networks > 1 { 8 } else { 5 }) {
                 0 => Self::HostIsolated(host, duration),
                 1 => Self::OneWay(host, (host + 1 + rng.pick(hosts - 1)) % hosts, duration),
                 2 => Self::HostMuted(host, duration),
@@ -129,11 +122,10 @@ impl Fault {
             6 => Victim::Agent(rng.pick(hosts)),
             _ => Victim::Host(rng.pick(hosts)),
         };
-        let max_millis = u64::try_from(options.longest_stop.as_millis()).unwrap_or(30_000);
         if rng.below(2) == 0 {
             Self::Kill(victim)
         } else {
-            Self::Stop(victim, rng.millis(200, max_millis))
+            Self::Stop(victim, rng.millis(200, longest_stop_ms))
         }
     }
 
@@ -168,113 +160,77 @@ pub(super) async fn inject(
     state: &ClusterState,
     rng: &mut SeededRng,
 ) -> Result<bool, Error> {
-    if let Fault::NetworkLoss(network, shard) = fault {
-        return lose_network(cluster, state, *network, *shard).await;
-    }
-    let hosts = &cluster.hosts;
-    let catalog_pair = replica_pair(state, CATALOG);
-    let host_of = |replica_index: usize| {
-        catalog_pair
-            .as_ref()
-            .and_then(|catalog_pair| catalog_pair.get(replica_index))
-            .map(|(_, host)| cluster.host_index(host))
-    };
-    let (coordinator, standby) = (host_of(0).unwrap_or(0), host_of(1).unwrap_or(1));
+    let coordinator = host_of(cluster, state, CATALOG, Role::Primary).ok_or("no coordinator")?;
+    let standby = host_of(cluster, state, CATALOG, Role::Mirror).ok_or("no standby")?;
+    let namespaces = cluster.spec.namespaces;
+    let net = || namespaces.ok_or("hosts on loopback cannot be cut off");
     let mut activated = false;
     match fault {
         Fault::Kill(victim) => {
             signal(&pids(cluster, state, *victim), Signal::KILL);
             sleep(rng.millis(100, 1_000)).await;
-            if takes_coordinator(*victim, coordinator) {
-                activate_standby(cluster, standby).await?;
-                activated = true;
+            activated = takes_coordinator(*victim, coordinator);
+            if activated {
+                cluster.activate_standby(standby, ACTIVATION_TIME).await?;
             }
         }
         Fault::Stop(victim, duration) => {
             let stopped = pids(cluster, state, *victim);
             signal(&stopped, Signal::STOP);
             let deadline = Instant::now() + *duration;
-            if takes_coordinator(*victim, coordinator) && rng.below(2) == 0 {
+            activated = takes_coordinator(*victim, coordinator) && rng.below(2) == 0;
+            if activated {
                 sleep(rng.millis(100, 500)).await;
-                let done = activate_standby(cluster, standby).await;
-                if done.is_err() {
-                    signal(&stopped, Signal::CONT);
-                }
-                done?;
-                activated = true;
+                cluster.activate_standby(standby, ACTIVATION_TIME).await?;
             }
-            sleep(deadline.saturating_duration_since(Instant::now())).await;
+            tokio::time::sleep_until(deadline).await;
             signal(&stopped, Signal::CONT);
         }
         Fault::HostIsolated(host, duration) => {
-            hosts.net.isolate_host(*host)?;
+            net()?.isolate_host(*host)?;
             sleep(*duration).await;
         }
         Fault::OneWay(from, to, duration) => {
-            hosts.net.drop_packets(Endpoint::Host(*from), Endpoint::Host(*to), None)?;
+            net()?.drop_packets(Endpoint::Host(*from), Endpoint::Host(*to), None)?;
             sleep(*duration).await;
         }
         Fault::HostMuted(host, duration) => {
-            hosts.net.drop_packets(Endpoint::Host(*host), Endpoint::Others, None)?;
+            net()?.drop_packets(Endpoint::Host(*host), Endpoint::Others, None)?;
             sleep(*duration).await;
         }
         Fault::HostFlapping(host, duration) => {
             let deadline = Instant::now() + *duration;
             while Instant::now() < deadline {
-                hosts.net.isolate_host(*host)?;
+                net()?.isolate_host(*host)?;
                 sleep(FLAP_INTERVAL).await;
-                hosts.net.restore()?;
+                net()?.restore()?;
                 sleep(FLAP_INTERVAL).await;
             }
         }
         Fault::CoordinatorPartition(others, duration) => {
             for other in others.iter().filter(|other| **other != coordinator) {
-                hosts.net.drop_packets(
-                    Endpoint::Host(coordinator),
-                    Endpoint::Host(*other),
-                    None,
-                )?;
-                hosts.net.drop_packets(
-                    Endpoint::Host(*other),
-                    Endpoint::Host(coordinator),
-                    None,
-                )?;
+                net()?.separate(Endpoint::Host(coordinator), Endpoint::Host(*other), None)?;
             }
             sleep(*duration).await;
         }
         Fault::HostNetworkLoss(host, network, duration) => {
-            hosts.net.drop_packets(Endpoint::Host(*host), Endpoint::Others, Some(*network))?;
-            hosts.net.drop_packets(Endpoint::Others, Endpoint::Host(*host), Some(*network))?;
+            net()?.separate(Endpoint::Host(*host), Endpoint::Others, Some(*network))?;
             sleep(*duration).await;
         }
-        Fault::NetworkLoss(..) => {}
+        Fault::NetworkLoss(network, shard) => {
+            net()?.drop_network(*network)?;
+            let all_coordinators = avoid_network(cluster, *network);
+            signal(&pids(cluster, state, Victim::Primary(*shard)), Signal::KILL);
+            let state = cluster.recover(ACTIVATION_TIME).await?;
+            signal(&pids(cluster, &state, Victim::Coordinator), Signal::KILL);
+            cluster.activate_standby(standby, ACTIVATION_TIME).await?;
+            cluster.start_coordinators().await?;
+            cluster.recover(ACTIVATION_TIME).await?;
+            (cluster.coordinators, activated) = (all_coordinators, true);
+        }
     }
-    hosts.net.restore()?;
+    namespaces.map_or(Ok(()), Namespaces::restore)?;
     Ok(activated)
-}
-
-/// Loses a primary and the coordinator while only one network works.
-async fn lose_network(
-    cluster: &mut Cluster,
-    state: &ClusterState,
-    network: u8,
-    shard: ShardId,
-) -> Result<bool, Error> {
-    cluster.hosts.net.drop_network(network)?;
-    // Administrative requests go through the network that works.
-    let all_coordinators = cluster.coordinators.clone();
-    cluster.coordinators.retain(|address| !HostNetwork::is_on(network, address));
-    signal(&pids(cluster, state, Victim::Primary(shard)), Signal::KILL);
-    let state = cluster.recover(ACTIVATION_TIME).await?;
-    let catalog_pair =
-        replica_pair(&state, CATALOG).ok_or_else(|| Error::Partial("no standby".to_owned()))?;
-    signal(&pids(cluster, &state, Victim::Coordinator), Signal::KILL);
-    activate_standby(cluster, cluster.host_index(&catalog_pair[1].1)).await?;
-    cluster.run_coordinators().await;
-    cluster.recover(ACTIVATION_TIME).await?;
-    cluster.coordinators = all_coordinators;
-    cluster.hosts.net.restore()?;
-    Ok(true)
 }
 
 /// Whether the coordinator is lost with the victim.
@@ -283,41 +239,13 @@ fn takes_coordinator(victim: Victim, coordinator: usize) -> bool {
 }
 
 fn pids(cluster: &Cluster, state: &ClusterState, victim: Victim) -> Vec<Pid> {
-    let hosts = &cluster.hosts;
-    let replica = |shard, replica_index: usize| {
-        let found = replica_pair(state, shard).and_then(|pair| pair.into_iter().nth(replica_index));
-        found.map(|(dbid, host)| hosts.instance_processes(&host, dbid)).unwrap_or_default()
-    };
-    let name = |at: usize| hosts.all.get(at).map(|host| host.name.clone()).unwrap_or_default();
     match victim {
-        Victim::Primary(shard) => replica(shard, 0),
-        Victim::Mirror(shard) => replica(shard, 1),
-        Victim::Coordinator => replica(CATALOG, 0),
-        Victim::Standby => replica(CATALOG, 1),
-        Victim::Agent(at) => hosts.agent_processes(&name(at)),
-        Victim::Host(at) => hosts.all_processes(&name(at)),
-    }
-}
-
-/// Activates the standby on this host, as an administrator would.
-async fn activate_standby(cluster: &Cluster, standby: usize) -> Result<(), Error> {
-    let address = cluster.coordinator_on(standby);
-    let deadline = Instant::now() + ACTIVATION_TIME;
-    loop {
-        let request = Request::Activate { force: false };
-        let cause =
-            match admin_rpc::ask(&RpcClient::default(), &address, &request, Duration::from_secs(5))
-                .await
-            {
-                Ok(Answer::Done { .. }) => return Ok(()),
-                Ok(Answer::Denied(Denial { text, .. })) => text,
-                Ok(_) => "unexpected answer".to_owned(),
-                Err(error) => error.to_string(),
-            };
-        if Instant::now() >= deadline {
-            return Err(Error::Partial(format!("the standby cannot be activated: {cause}")));
-        }
-        sleep(Duration::from_millis(50)).await;
+        Victim::Primary(shard) => processes(cluster, state, shard, Role::Primary),
+        Victim::Mirror(shard) => processes(cluster, state, shard, Role::Mirror),
+        Victim::Coordinator => processes(cluster, state, CATALOG, Role::Primary),
+        Victim::Standby => processes(cluster, state, CATALOG, Role::Mirror),
+        Victim::Agent(host) => cluster.agent_processes(host),
+        Victim::Host(host) => cluster.host_processes(host),
     }
 }
 
@@ -327,18 +255,9 @@ mod tests {
 
     #[test]
     fn the_same_seed_draws_the_same_faults() {
-        let options = ChaosOptions {
-            dir: None,
-            cycles: 1,
-            seed: 7,
-            longest_stop: Duration::from_secs(3),
-            networks: Some(2),
-            json: false,
-        };
-        let net = HostNetwork::Namespaces { bridges: 2 };
         let list = |seed| {
             let mut rng = SeededRng::new(seed);
-            (0..200).map(|_| Fault::draw(&mut rng, &options, &net, 4)).collect::<Vec<_>>()
+            (0..200).map(|_| Fault::draw(&mut rng, 2, 3_000)).collect::<Vec<_>>()
         };
         assert_eq!(list(7), list(7));
         assert_ne!(list(7), list(8));

@@ -3,59 +3,59 @@
 //!
 //! The same seed draws the same faults. At the end, every acknowledged row is looked up, whichever
 //! process acknowledged it and however late. No process is left behind.
-//!
-//! # Layout
-//! - `archive`: the archive that is written meanwhile, and its restore
-//! - `faults`: what is injected
-//! - `probe`: clients that stay connected to a single replica
-//! - `verify`: the checks at the end
 
 mod archive;
 mod faults;
-mod probe;
-pub(super) mod verify;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::{Args, value_parser};
+use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::placement::CATALOG;
 use outrigger_node::process;
+use outrigger_server::Verdict;
 use outrigger_server::output::{print_error, print_json, print_line};
-use outrigger_server::{Error, Verdict};
-use outrigger_wal::ShardId;
+use outrigger_testkit::{
+    Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, Writer, retry,
+};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use self::faults::{Fault, SeededRng};
-use self::probe::Probes;
-use super::InterruptFlag;
-use super::cluster::{Cluster, ClusterSpec, HostNetwork, run_dir};
-use super::load::{BackgroundLoad, WriterOptions, direct, routed};
+use super::{InterruptFlag, cluster};
+use crate::arguments::Common;
 
+const HOSTS: u8 = 4;
 /// Time limit for a cluster to be healthy again.
 const MAX_WAIT: Duration = Duration::from_secs(90);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Cycles between two rebalances.
 const REBALANCE_EVERY: u32 = 5;
 const WRITE_PAUSE: Duration = Duration::from_millis(2);
+const PROBE_PAUSE: Duration = Duration::from_millis(10);
 const VALUE_BYTES: usize = 400;
 
-#[derive(Clone, Debug)]
-pub(crate) struct ChaosOptions {
-    /// Folder for files; `None` for the system's temporary folder.
-    pub(crate) dir: Option<PathBuf>,
-    /// Number of faults.
-    pub(crate) cycles: u32,
-    pub(crate) seed: u64,
-    /// Longest time for which a process is stopped.
-    pub(crate) longest_stop: Duration,
-    /// Number of networks. If set, each host has a network namespace, and network faults are drawn,
-    /// too.
-    pub(crate) networks: Option<u8>,
-    pub(crate) json: bool,
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Number of faults to inject
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    cycles: u32,
+    /// Seed of the faults [default: random]
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Longest suspension of a process in milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 3_000, value_parser = value_parser!(u64).range(200..=60_000))]
+    longest_stop_ms: u64,
+    /// Put each host into a network namespace with this many networks, and cut these too (needs
+    /// root, `ip` and `nft`)
+    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..=2))]
+    networks: Option<u8>,
+    #[command(flatten)]
+    common: Common,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Report {
     bench: &'static str,
     seed: u64,
@@ -64,52 +64,40 @@ struct Report {
     faults: BTreeMap<String, u32>,
     activations: u32,
     /// Replicas that left the in-sync set because a host lost one of its two networks.
-    dropped_by_one_network: u64,
-    longest_recovery_ms: u64,
+    dropped_by_one_network: usize,
+    longest_recovery_ms: u128,
     requests_failed: u64,
     #[serde(flatten)]
-    found: verify::VerifyReport,
+    found: Verification,
     /// Shards whose restore from the archive has the rows of their primary.
     restored: usize,
     seconds: u64,
     ok: bool,
 }
 
-pub(crate) fn chaos(options: &ChaosOptions) -> Result<Verdict, Error> {
+pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
-    let net = match options.networks {
-        None => HostNetwork::Loopback,
-        Some(bridges) => {
-            HostNetwork::check_available().map_err(|with_context| {
-                Error::Partial(format!("no network namespaces: {with_context}"))
-            })?;
-            HostNetwork::Namespaces { bridges }
-        }
+    let random_seed = u64::try_from(outrigger_node::data_dir::random()? >> 64)?;
+    let mut report = Report {
+        bench: "chaos",
+        seed: options.seed.unwrap_or(random_seed),
+        networks: options.networks.unwrap_or(0),
+        ..Report::default()
     };
-    let spec = ClusterSpec {
-        dir: run_dir(options.dir.as_deref())?,
-        hosts: 4,
-        segments_per_host: 1,
-        segment_bytes: 4 << 20,
-        keep_files: false,
-    };
-    let runtime = process::runtime()?;
+    let namespaces = options.networks.map(Namespaces::new).transpose()?;
+    let spec = ClusterSpec { namespaces, ..cluster::spec(&options.common.dir, HOSTS, 4 << 20)? };
     let began = Instant::now();
-    let mut report = runtime.block_on(async {
-        let mut cluster = Cluster::start(&spec, net).await?;
-        let result = run(options, &mut cluster, &interrupts).await;
-        if !result.as_ref().is_ok_and(|report| report.ok) {
-            cluster.hosts.keep_files();
-            print_error(format_args!(
-                "seed {}: files are left in {}",
-                options.seed,
-                spec.dir.display()
-            ));
+    process::runtime()?.block_on(async {
+        let mut cluster = cluster::start(spec).await?;
+        let result = run_cycles(options, &mut cluster, &interrupts, &mut report).await;
+        if !report.ok {
+            print_error(format_args!("seed {}, after {} cycles:", report.seed, report.cycles));
+            cluster::keep_files(&cluster);
         }
         result
     })?;
     report.seconds = began.elapsed().as_secs();
-    if options.json {
+    if options.common.json {
         print_json(&report)?;
     } else {
         print_line(format_args!(
@@ -130,77 +118,39 @@ pub(crate) fn chaos(options: &ChaosOptions) -> Result<Verdict, Error> {
     Ok(Verdict::good_if(report.ok))
 }
 
-async fn run(
-    options: &ChaosOptions,
+async fn run_cycles(
+    options: &Options,
     cluster: &mut Cluster,
     interrupts: &InterruptFlag,
-) -> Result<Report, Error> {
-    let shards: Vec<ShardId> = (0..4).map(ShardId).collect();
+    report: &mut Report,
+) -> Result<(), Error> {
     let location = archive::start(cluster).await?;
-    let mut writers = Vec::new();
-    let mut replicas = BTreeMap::new();
-    for shard in &shards {
-        let placed = cluster.layout.instances.iter().filter(|placed| placed.shard == *shard);
-        let addresses: Vec<String> = placed
-            .clone()
-            .map(|placed| format!("{}:{}", placed.location.address, placed.location.port))
-            .collect();
-        let all_addresses = placed.flat_map(|placed| {
-            let host = cluster.layout.host(&placed.location.host);
-            let addresses = host.into_iter().flat_map(|host| &host.addresses);
-            addresses.map(|address| format!("{address}:{}", placed.location.port))
-        });
-        writers.push(routed(*shard, &cluster.coordinators, REQUEST_TIMEOUT));
-        writers.push(routed(*shard, &cluster.coordinators, REQUEST_TIMEOUT));
-        writers.push(direct(*shard, all_addresses.collect(), REQUEST_TIMEOUT));
-        replicas.insert(*shard, addresses);
-    }
-    let writer_options = WriterOptions { pause: WRITE_PAUSE, value_bytes: VALUE_BYTES };
-    let mut load = BackgroundLoad::start(writers, &shards, writer_options)?;
-    let probes = Probes::start(&replicas, load.started_at(), VALUE_BYTES)?;
-    let mut rng = SeededRng::new(options.seed);
-    let mut report = Report {
-        bench: "chaos",
-        seed: options.seed,
-        cycles: 0,
-        networks: options.networks.unwrap_or(0),
-        faults: BTreeMap::new(),
-        activations: 0,
-        dropped_by_one_network: 0,
-        longest_recovery_ms: 0,
-        requests_failed: 0,
-        found: verify::VerifyReport::default(),
-        restored: 0,
-        seconds: 0,
-        ok: false,
-    };
+    let load = start_load(cluster)?;
+    let mut rng = SeededRng::new(report.seed);
     for cycle in 1..=options.cycles {
         interrupts.check()?;
         let state = recover_cluster(cluster).await?;
-        let fault = Fault::draw(&mut rng, options, &cluster.hosts.net, shards.len());
-        let fault_name = fault.name();
-        let with_context = |error: Error| {
-            Error::Partial(format!("seed {}, cycle {cycle}, {fault:?}: {error}", options.seed))
-        };
+        let fault = Fault::draw(&mut rng, report.networks, options.longest_stop_ms);
+        let with_context = |error| format!("{fault:?}: {error}");
         sleep(Duration::from_millis(rng.below(150))).await;
         let activated =
             faults::inject(&fault, cluster, &state, &mut rng).await.map_err(with_context)?;
         if matches!(fault, Fault::HostNetworkLoss(..)) {
-            report.dropped_by_one_network +=
-                cluster.state().await.map_or(0, |state| out_of_sync_replicas(&state));
+            let state = cluster.state().await;
+            let replicas = state.iter().flat_map(|state| &state.shards).flat_map(|it| &it.replicas);
+            report.dropped_by_one_network += replicas.filter(|replica| !replica.in_sync).count();
         }
         let recovery_start = Instant::now();
         recover_cluster(cluster).await.map_err(with_context)?;
-        let recovery_millis =
-            u64::try_from(recovery_start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let recovery_millis = recovery_start.elapsed().as_millis();
         report.longest_recovery_ms = report.longest_recovery_ms.max(recovery_millis);
         report.activations += u32::from(activated);
-        *report.faults.entry(fault_name).or_default() += 1;
+        *report.faults.entry(fault.name()).or_default() += 1;
         report.cycles = cycle;
         if cycle % REBALANCE_EVERY == 0 {
             cluster.rebalance(MAX_WAIT).await.map_err(with_context)?;
         }
-        if !options.json {
+        if !options.common.json {
             print_line(format_args!(
                 "{cycle} of {}: {fault:?}, healthy after {recovery_millis} ms, {} rows",
                 options.cycles,
@@ -209,45 +159,33 @@ async fn run(
         }
     }
     recover_cluster(cluster).await?;
-    load.stop();
-    let mut acked = load.take_acked();
-    acked.extend(probes.end().await);
-    let (refused, in_doubt) = load.failed_requests();
-    report.requests_failed = refused + in_doubt;
-    if report.requests_failed > 0 {
-        print_error(format_args!(
-            "{} requests failed: {}",
-            report.requests_failed,
-            load.last_error()
-        ));
-    }
-    archive::wait_complete(cluster, MAX_WAIT).await?;
-    report.found = verify::verify(cluster, &shards, &acked, VALUE_BYTES).await?;
+    report.requests_failed = cluster::stop_load(&load).await;
+    cluster.wait_archived(MAX_WAIT).await?;
+    report.found = cluster::verify(cluster, &load).await?;
     report.restored = archive::restore_all(cluster, location).await?;
-    report.ok = report.found.is_good() && report.restored == shards.len();
-    Ok(report)
+    report.ok = report.found.is_good() && report.restored == cluster.shards().len();
+    Ok(())
 }
 
-/// Counts the replicas that are not in sync.
-fn out_of_sync_replicas(state: &outrigger_cluster::admin::ClusterState) -> u64 {
-    state.shards.iter().flat_map(|shard| &shard.replicas).filter(|replica| !replica.in_sync).count()
-        as u64
+/// Starts three writers for each shard, and one for each of its replicas.
+fn start_load(cluster: &Cluster) -> Result<Load, Error> {
+    let mut load = Load::start(REQUEST_TIMEOUT)?;
+    let paths = [WritePath::Routed, WritePath::Routed, WritePath::Direct];
+    load.add_to_each_shard(cluster, &paths, WRITE_PAUSE, VALUE_BYTES)?;
+    for placed in cluster.layout.instances.iter().filter(|placed| placed.shard != CATALOG) {
+        let (shard, path) = (placed.shard, WritePath::Replica(placed.dbid));
+        let batches = Box::new(load.new_rows(cluster, shard, VALUE_BYTES).map(|row| vec![row]));
+        load.add(cluster, Writer { shard, path, pause: PROBE_PAUSE, batches })?;
+    }
+    Ok(load)
 }
 
 /// Starts everything that is not running, and waits until all replicas are in sync.
-async fn recover_cluster(
-    cluster: &mut Cluster,
-) -> Result<outrigger_cluster::admin::ClusterState, Error> {
-    let deadline = Instant::now() + MAX_WAIT;
-    loop {
-        for at in 0..cluster.hosts.all.len() {
-            cluster.hosts.start_agent(at)?;
-        }
-        cluster.run_coordinators().await;
-        match cluster.recover(Duration::from_secs(5)).await {
-            Ok(state) => return Ok(state),
-            Err(error) if Instant::now() >= deadline => return Err(error),
-            Err(_) => {}
-        }
-    }
+async fn recover_cluster(cluster: &mut Cluster) -> Result<ClusterState, Error> {
+    retry(MAX_WAIT, async || {
+        cluster.start_agents()?;
+        cluster.start_coordinators().await?;
+        cluster.recover(Duration::from_secs(5)).await
+    })
+    .await
 }

@@ -12,13 +12,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 use rustix::fs::{Advice, OFlags, fadvise};
 use rustix::io::{ReadWriteFlags, pwritev2};
 use serde::{Deserialize, Serialize};
 
+use super::PAGE_BYTES;
 use super::ring::Ring;
-use super::{PAGE_BYTES, failed};
 use crate::suites::latency::Measurement;
 
 pub(crate) const MAX_WRITE_BYTES: usize = 1 << 20;
@@ -102,7 +102,7 @@ impl Device {
         let make = |name: &str, flags: OFlags| {
             let path = dir.join(name);
             let filled = fill(&path, file_bytes, data);
-            filled.map_err(|cause| Error::file("cannot be made", &path, cause))?;
+            filled.map_err(|cause| error_at(&path, cause))?;
             let mut options = OpenOptions::new();
             let options = options.read(true).write(true).custom_flags(flags.bits().cast_signed());
             Ok::<_, Error>(options.open(&path))
@@ -273,4 +273,8 @@ fn test_data() -> &'static [u8] {
         *byte = state.to_le_bytes()[0];
     }
     memory.get(aligned..).and_then(|rest| rest.get(..MAX_WRITE_BYTES)).unwrap_or_default()
+}
+
+fn failed(cause: io::Error) -> Error {
+    format!("cannot write the raw file: {cause}").into()
 }

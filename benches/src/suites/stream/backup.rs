@@ -11,16 +11,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_cluster::config::InstanceConfig;
-use outrigger_cluster::daemon::instance::EmbeddedInstance;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_node::process;
-use outrigger_node::rebuild::{self, OpenStore, Options, RebuildProgress};
+use outrigger_node::rebuild::{OpenStore, Options, RebuildProgress, claim_directory, rebuild};
 use outrigger_replica::control::Identity;
 use outrigger_replica::rebuild::{Mode, Step};
 use outrigger_replica::runtime::{PendingCommit, Replica};
 use outrigger_replica::store::{KeyRange, StateStore, StoreError};
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 use outrigger_wal::{InstanceId, Lsn};
 use parking_lot::Mutex;
 
@@ -28,9 +26,8 @@ use super::catch_up::{compare_with_transfer, drop_page_cache};
 use super::file_store::FileStore;
 use super::replay::{ROW_BYTES, row, value, with_dir};
 use super::replica_pair::ReplicaPair;
-use crate::suites::commit::{instance_config, start_process, write_config};
+use super::test_replica;
 use crate::suites::comparison::median;
-use crate::suites::concurrency::run_beside_runtime;
 use crate::suites::latency::as_f64;
 use crate::suites::row::{Aim, Row};
 
@@ -39,6 +36,7 @@ const ROWS: u64 = (512 << 20) / ROW_BYTES as u64;
 /// Rows of one append, and appends in flight.
 const ROWS_PER_APPEND: u64 = 1000;
 const IN_FLIGHT: usize = 8;
+const COPY: InstanceId = InstanceId(0xB0);
 const MAX_WAIT: Duration = Duration::from_secs(120);
 /// A store whose files stay the same for this long has finished compaction.
 const IDLE_TIME: Duration = Duration::from_secs(1);
@@ -46,43 +44,28 @@ const IDLE_TIME: Duration = Duration::from_secs(1);
 pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     let home = pair.home().join("backup");
     with_dir(&home, || {
-        write_config(&home, "coordinator", "listen = \"127.0.0.1:0\"\nlog = \"warn\"\n")?;
-        let runtime = process::runtime()?;
-        let (mut coordinator, address) =
-            runtime.block_on(start_process(&home, "coordinator", "coordinator"))?;
-        let primary = EmbeddedInstance::start(
-            &runtime,
-            &instance_config(&home, "primary", &address)?,
-            &outrigger_kv::open_application,
-        )?;
-        let replica_config = instance_config(&home, "copy", &address)?;
-        let mut rows = run_beside_runtime(&runtime, || {
-            fill(pair, primary.replica())?;
-            wait_for_compaction(pair, &home.join("primary"))?;
-            run_rounds(pair, primary.replica(), &replica_config)
-        })?;
-        let heap = create_file_store(&home, primary.replica().status().applied)?;
-        let primary = primary.with_backup_store(heap)?;
-        rows.push(run_beside_runtime(&runtime, || {
-            transport_alone(pair, primary.replica(), &replica_config, &home)
-        })?);
+        let (primary_dir, copy_dir) = (home.join("primary"), home.join("copy"));
+        std::fs::create_dir(&primary_dir)?;
+        let store = outrigger_kv::open_store(&primary_dir.join("store"))?;
+        let primary = test_replica::host_alone(&primary_dir, store)?;
+        fill(pair, primary.replica())?;
+        wait_for_compaction(pair, &primary_dir)?;
+        let mut rows = run_rounds(pair, primary.replica(), &copy_dir)?;
         primary.close()?;
-        runtime.block_on(coordinator.stop())?;
+        let primary = test_replica::host_alone(&home.join("files"), create_file_store(&home)?)?;
+        rows.push(transport_alone(pair, primary.replica(), &copy_dir, &home)?);
+        primary.close()?;
         Ok(rows)
     })
 }
 
-fn run_rounds(
-    pair: &ReplicaPair,
-    primary: &Replica,
-    replica_config: &InstanceConfig,
-) -> Result<Vec<Row>, Error> {
+fn run_rounds(pair: &ReplicaPair, primary: &Replica, copy_dir: &Path) -> Result<Vec<Row>, Error> {
     let (mut ours, mut baseline) = (Vec::new(), Vec::new());
     for _ in 0..pair.rounds {
         pair.interrupts.check()?;
-        with_dir(&replica_config.data_dir, || {
-            ours.push(rate(|| rebuild_replica(primary, replica_config, None).map(drop))?);
-            baseline.push(rate(|| replica_rows(&replica_config.data_dir))?);
+        with_dir(copy_dir, || {
+            ours.push(rate(|| rebuild_replica(primary, copy_dir, None).map(drop))?);
+            baseline.push(rate(|| replica_rows(copy_dir))?);
             Ok(())
         })?;
     }
@@ -102,11 +85,11 @@ fn run_rounds(
 }
 
 /// Creates a file store with as many rows.
-fn create_file_store(home: &Path, at: Lsn) -> Result<Arc<FileStore>, Error> {
+fn create_file_store(home: &Path) -> Result<Arc<FileStore>, Error> {
     let (heap, value) = (FileStore::new(home), value());
     let key = |n: u64| Bytes::copy_from_slice(&u128::from(n).to_be_bytes());
-    let filled = heap.restore(at, &mut (0..ROWS).map(|n| Ok((key(n), value.clone()))));
-    filled.map_err(|error| Error::at(home, error))?;
+    let filled = heap.restore(Lsn::ZERO, &mut (0..ROWS).map(|n| Ok((key(n), value.clone()))));
+    filled.map_err(|error| error_at(home, error))?;
     Ok(Arc::new(heap))
 }
 
@@ -115,14 +98,12 @@ fn create_file_store(home: &Path, at: Lsn) -> Result<Arc<FileStore>, Error> {
 fn transport_alone(
     pair: &ReplicaPair,
     primary: &Replica,
-    replica_config: &InstanceConfig,
+    copy_dir: &Path,
     home: &Path,
 ) -> Result<Row, Error> {
     let mut row = compare_with_transfer(pair, || {
         drop_page_cache(home)?;
-        with_dir(&replica_config.data_dir, || {
-            rebuild_replica(primary, replica_config, Some(Arc::new(FileStore::open)))
-        })
+        with_dir(copy_dir, || rebuild_replica(primary, copy_dir, Some(Arc::new(FileStore::open))))
     })?;
     row.note = Some("between files of rows, until all of them have arrived".to_owned());
     Ok(row.with_aim("MB/s", Aim::RatioAtLeast(0.7)))
@@ -137,7 +118,7 @@ fn rate(work: impl FnOnce() -> Result<(), Error>) -> Result<f64, Error> {
 
 /// Commits all rows, and waits until they are applied.
 fn fill(pair: &ReplicaPair, primary: &Replica) -> Result<(), Error> {
-    let failed = |what: &dyn std::fmt::Display| Error::Partial(format!("the primary: {what}"));
+    let failed = |what: &dyn std::fmt::Display| Error::from(format!("the primary: {what}"));
     if !primary.wait_serving(MAX_WAIT) {
         return Err(failed(&"it does not serve"));
     }
@@ -167,7 +148,7 @@ fn fill(pair: &ReplicaPair, primary: &Replica) -> Result<(), Error> {
 /// compared with is complete, too.
 fn wait_for_compaction(pair: &ReplicaPair, dir: &Path) -> Result<(), Error> {
     let tables = dir.join("store").join("tables");
-    let failed = |cause| Error::file("cannot be listed", &tables, cause);
+    let failed = |cause| error_at(&tables, cause);
     let listed = || {
         let files = std::fs::read_dir(&tables).map_err(failed)?;
         // A file that is deleted meanwhile is missing here, or has no size.
@@ -184,13 +165,13 @@ fn wait_for_compaction(pair: &ReplicaPair, dir: &Path) -> Result<(), Error> {
         before = now;
         std::thread::sleep(IDLE_TIME);
     }
-    Err(Error::Partial("the primary's store did not finish compaction".to_owned()))
+    Err(Error::from("the primary's store did not finish compaction"))
 }
 
 /// Rebuilds the replica. Returns how fast its state and log arrived, in megabytes per second.
 fn rebuild_replica(
     primary: &Replica,
-    replica_config: &InstanceConfig,
+    copy_dir: &Path,
     store: Option<OpenStore>,
 ) -> Result<f64, Error> {
     let steps = Arc::new(Mutex::new(Vec::<(Step, Instant)>::new()));
@@ -200,7 +181,7 @@ fn rebuild_replica(
         mode: Some(Mode::Full),
         bytes_per_second: None,
         repair: false,
-        identity: Some(Identity { instance: InstanceId(0xB0), ..primary.identity() }),
+        identity: Some(Identity { instance: COPY, ..primary.identity() }),
         keep_old: false,
         keep_until_in_sync: false,
         source_timeout: MAX_WAIT,
@@ -209,11 +190,11 @@ fn rebuild_replica(
             if steps.last().is_none_or(|(last, _)| *last != progress.step) {
                 steps.push((progress.step, Instant::now()));
             }
-            Ok(())
         }),
-        open_store: store.unwrap_or_else(|| outrigger_kv::store_opener(replica_config)),
+        open_store: store.unwrap_or_else(|| Arc::new(outrigger_kv::open_store)),
     };
-    rebuild::run(replica_config, &options)?;
+    let _lock = claim_directory(copy_dir, COPY)?;
+    process::runtime()?.block_on(rebuild(copy_dir, None, &options))?;
     let steps = steps.lock();
     let began =
         |step_wanted| steps.iter().find(|(step, _)| *step == step_wanted).map(|(_, at)| *at);
@@ -225,7 +206,7 @@ fn rebuild_replica(
 /// Copies the rows of the rebuilt replica to another store.
 fn replica_rows(replica_dir: &Path) -> Result<(), Error> {
     let (from, to) = (replica_dir.join("store"), replica_dir.join("other-store"));
-    let failed = |dir: &Path, error: StoreError| Error::at(dir, error);
+    let failed = |dir: &Path, error: StoreError| error_at(dir, error);
     let open = |dir: &Path| {
         let store = LsmStore::open(dir, LsmOptions::default()).map(Arc::new);
         store.map_err(|error| failed(dir, error))

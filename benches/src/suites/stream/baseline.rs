@@ -7,7 +7,7 @@
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 
 use super::peer_connection::PeerConnection;
 use super::protocol::Task;

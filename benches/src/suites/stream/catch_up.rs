@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use outrigger_replica::runtime::StreamState;
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 use rustix::fs::{Advice, fadvise};
 
 use super::baseline::{DiskToDisk, LARGE_WRITES, megabytes_per_second};
@@ -52,7 +52,7 @@ pub(super) fn from_cold_segments(pair: &ReplicaPair) -> Result<Vec<Row>, Error> 
     let streams = pair.primary.streams();
     let is_in_sync = streams.iter().all(|stream| stream.state == StreamState::InSync);
     if !is_in_sync {
-        return Err(Error::Partial(format!("the mirror fell out of sync again: {streams:?}")));
+        return Err(Error::from(format!("the mirror fell out of sync again: {streams:?}")));
     }
     row.note = Some(format!("{} MiB per round", MISSED_BYTES >> 20));
     Ok(vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.8))])
@@ -60,7 +60,7 @@ pub(super) fn from_cold_segments(pair: &ReplicaPair) -> Result<Vec<Row>, Error> 
 
 /// Removes the files of a folder from the page cache.
 pub(super) fn drop_page_cache(dir: &Path) -> Result<(), Error> {
-    let failed = |cause| Error::file("cannot be removed from the page cache", dir, cause);
+    let failed = |cause| error_at(dir, cause);
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
         if path.is_file() {

@@ -9,16 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_replica::runtime::Replica;
-use outrigger_server::Error;
-use outrigger_wal::Epoch;
-use outrigger_wal::recover::DurableMark;
+use outrigger_testkit::{Error, error_at};
 
 use super::loads::{CommitLoad, LoadLimit, Records, run_closed_loop};
 use super::replay::{ROW_BYTES, row, value, with_dir};
 use super::replica_pair::ReplicaPair;
-use super::test_replica::{self, ConfigRegister, PRIMARY};
+use super::test_replica;
 use crate::suites::comparison::compare;
 use crate::suites::row::{Aim, Row};
 
@@ -28,7 +25,6 @@ const CHECKPOINT_BYTES: u64 = 4 << 20;
 const NO_CHECKPOINT_BYTES: u64 = 64 << 30;
 const IN_FLIGHT: usize = 16;
 const ROUND_TIME: Duration = Duration::from_secs(1);
-const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// Measures the 99th percentile with checkpoints, divided by that without.
 pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
@@ -53,7 +49,7 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
         let mut row = compare(pair.rounds, || p99(&with), || p99(&without))?;
         for replica in [with, without] {
             let closed = replica.close();
-            closed.map_err(|error| Error::at(&home, error))?;
+            closed.map_err(|error| error_at(&home, error))?;
         }
         row.raw_method = Some("without checkpoints".to_owned());
         row.note = Some(format!("a checkpoint every {} MiB", CHECKPOINT_BYTES >> 20));
@@ -66,39 +62,9 @@ fn open(home: &Path, checkpoint_bytes: u64) -> Result<Replica, Error> {
     let folder = home.join("store");
     let options =
         LsmOptions { memtable_bytes: checkpoint_bytes.min(256 << 20), ..LsmOptions::default() };
-    std::fs::create_dir_all(home).map_err(|cause| Error::file("cannot be made", home, cause))?;
-    let store = LsmStore::open(&folder, options).map_err(|error| Error::at(&folder, error))?;
-    let register = Arc::new(ConfigRegister::default());
-    let listen = "127.0.0.1:0".to_owned();
-    let store_register = Arc::clone(&register);
-    let replica = test_replica::open_with(
-        home,
-        PRIMARY,
-        listen,
-        store_register,
-        Arc::new(store),
-        |options| {
-            options.checkpoint_bytes = checkpoint_bytes;
-        },
-    )?;
-    register.record(ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: PRIMARY,
-        replicas: vec![ReplicaInfo {
-            instance: PRIMARY,
-            addresses: Vec::new(),
-            in_sync: true,
-            excluded: false,
-            durable: DurableMark::NONE,
-        }],
-        commit_rule: CommitRule::AllInSync,
-        accepted_loss: None,
-    });
-    if replica.wait_serving(MAX_WAIT) {
-        return Ok(replica);
-    }
-    Err(Error::Partial("a primary without a mirror does not serve".to_owned()))
+    std::fs::create_dir_all(home).map_err(|cause| error_at(home, cause))?;
+    let store = LsmStore::open(&folder, options).map_err(|error| error_at(&folder, error))?;
+    test_replica::open_alone(home, Arc::new(store), checkpoint_bytes)
 }
 
 #[cfg(test)]
@@ -116,7 +82,7 @@ mod tests {
             run_closed_loop(&replica, load, hour, Records::Same(&record), may_continue)
         };
         assert!(under(&|| Ok(false)).is_ok_and(|measured| measured.count() > 0));
-        let stopped = under(&|| Err(Error::Partial("enough".to_owned())));
+        let stopped = under(&|| Err(Error::from("enough")));
         assert!(stopped.is_err_and(|error| error.to_string() == "enough"));
         replica.close().unwrap();
     }

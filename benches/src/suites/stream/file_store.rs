@@ -58,8 +58,8 @@ impl FileStore {
 }
 
 impl StateStore for FileStore {
-    fn apply(&self, _: &[Record]) -> Result<(), StoreError> {
-        Err(StoreError::Unsupported { what: "apply a log" })
+    fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
+        if run.is_empty() { Ok(()) } else { Err(StoreError::Unsupported { what: "apply a log" }) }
     }
 
     fn applied(&self) -> Lsn {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use outrigger_replica::runtime::{PendingCommit, Replica, ReplicaError};
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 
-use super::StreamOptions;
+use super::Options;
 use super::baseline::{BothDisks, LARGE_WRITES, megabytes_per_second};
 use super::replica_pair::{PairUsage, ReplicaPair, is_mirrored};
 use crate::suites::POLL_INTERVAL;
@@ -48,7 +48,7 @@ impl CommitLoad {
         Self { record_bytes, in_flight, spin: Duration::ZERO }
     }
 
-    const fn from_options(options: &StreamOptions) -> Self {
+    const fn from_options(options: &Options) -> Self {
         Self::new(options.in_flight, options.record_bytes)
     }
 }
@@ -83,7 +83,7 @@ fn closed_loop(
             is_mirrored,
         )?;
     }
-    Err(Error::Partial("the mirror falls out of sync under this load".to_owned()))
+    Err(Error::from("the mirror falls out of sync under this load"))
 }
 
 pub(super) enum Records<'a> {
@@ -134,13 +134,13 @@ pub(super) fn run_closed_loop(
                 {
                     break;
                 }
-                Err(error) => return Err(Error::Partial(format!("the primary: {error}"))),
+                Err(error) => return Err(Error::from(format!("the primary: {error}"))),
             }
             appended += 1;
         }
         let Some((first, _)) = waiting.front() else { break };
         if !first.wait_spinning(spin).is_committed() {
-            return Err(Error::Partial("a commit ended in doubt".to_owned()));
+            return Err(Error::from("a commit ended in doubt"));
         }
         now = Instant::now();
         while waiting.front().is_some_and(|(pending, _)| pending.is_committed()) {
@@ -276,22 +276,19 @@ fn bulk_rate(pair: &ReplicaPair, record_bytes: usize) -> Result<Vec<Row>, Error>
 }
 
 /// Measures the rate of the load that the options describe.
-pub(super) fn custom_rate(pair: &ReplicaPair, options: &StreamOptions) -> Result<Vec<Row>, Error> {
-    let rate = rate(pair, CommitLoad::from_options(options), options.round_time)?;
+pub(super) fn custom_rate(pair: &ReplicaPair, options: &Options) -> Result<Vec<Row>, Error> {
+    let rate = rate(pair, CommitLoad::from_options(options), options.round_time())?;
     Ok(vec![rate.with_aim("commits/s", Aim::Informational)])
 }
 
 /// Measures the latency of that load.
-pub(super) fn custom_latency(
-    pair: &ReplicaPair,
-    options: &StreamOptions,
-) -> Result<Vec<Row>, Error> {
-    latency(pair, CommitLoad::from_options(options), options.round_time)
+pub(super) fn custom_latency(pair: &ReplicaPair, options: &Options) -> Result<Vec<Row>, Error> {
+    latency(pair, CommitLoad::from_options(options), options.round_time())
 }
 
 /// Measures the resources that this load uses on both sides.
-pub(super) fn custom_costs(pair: &ReplicaPair, options: &StreamOptions) -> Result<Vec<Row>, Error> {
-    let (load, limit) = (CommitLoad::from_options(options), LoadLimit::Time(options.round_time));
+pub(super) fn custom_costs(pair: &ReplicaPair, options: &Options) -> Result<Vec<Row>, Error> {
+    let (load, limit) = (CommitLoad::from_options(options), LoadLimit::Time(options.round_time()));
     let mut costs = Costs::new();
     for _ in 0..pair.rounds {
         let before = pair.usage()?;

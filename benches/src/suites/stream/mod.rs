@@ -4,17 +4,6 @@
 //! Both replicas are real ones, each in a process of its own, on one host or two. Our rounds
 //! alternate with those of the baselines. Segments were written before, and each side keeps less
 //! than 2 GiB of them. Results are printed even if a later case fails.
-//!
-//! # Layout
-//! - [`replica_pair`]: the primary in this process, and the other side; [`peer`]: that side
-//! - [`protocol`]: messages between them; [`peer_connection`]: their connection
-//! - [`baseline`]: the same work without our code
-//! - [`test_replica`]: how the replicas are opened
-//! - [`loads`]: commits and bulk loads; [`under_tls`]: the same with TLS; [`test_credentials`]: its
-//!   certificates
-//! - [`catch_up`]: a mirror that was away
-//! - [`replay`], [`checkpoints`], [`backup`], [`switchover`]: other work of replicas, on this host
-//!   only
 
 mod backup;
 mod baseline;
@@ -32,50 +21,89 @@ mod test_credentials;
 mod test_replica;
 mod under_tls;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::{Args, ValueEnum, value_parser};
+use outrigger_server::Verdict;
 use outrigger_server::output::{log_to_stderr, print_error};
-use outrigger_server::{Error, Verdict};
+use outrigger_server::parse_seconds;
+use outrigger_testkit::Error;
 use outrigger_wal::Compress;
-use replica_pair::ReplicaPair;
 
+use self::replica_pair::ReplicaPair;
+use self::test_replica::LinkOptions;
 use super::row::{ResultTable, Row};
+use crate::arguments::Common;
 
-pub(crate) use peer::listen;
-
-/// Location of the other side.
-#[derive(Clone, Debug)]
-pub(crate) enum PeerLocation {
-    /// A process on this host, which the benchmark starts.
-    Loopback,
-    /// Address at which `outrigger-bench stream --listen` runs.
-    Remote(String),
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    side: Side,
+    /// Run all cases next to the raw disks and network; the load options below are ignored
+    #[arg(long)]
+    suite: bool,
+    /// Run only the cases whose names contain this text
+    #[arg(long, value_name = "TEXT", requires = "suite")]
+    only: Option<String>,
+    /// Use TLS, with temporary certificates
+    #[arg(long)]
+    under_tls: bool,
+    /// Whether the primary compresses its log, for itself and its mirror
+    #[arg(long, value_enum, default_value_t)]
+    compress: CompressArg,
+    /// Use all networks between the two hosts for one connection (MPTCP), if both kernels support
+    /// it
+    #[arg(long)]
+    multipath: bool,
+    /// Rounds per case, each with Outrigger and the bare machine
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+    /// Records in flight at the same time
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = SizeParser::new().range(1..=4096))]
+    in_flight: usize,
+    /// Size of a record in bytes
+    #[arg(long, value_name = "BYTES", default_value_t = 128, value_parser = SizeParser::new().range(1..=1 << 20))]
+    record_bytes: usize,
+    /// Duration of a round in seconds
+    #[arg(long, value_name = "S", default_value_t = 0.5, value_parser = parse_seconds)]
+    seconds: f64,
+    /// Kill this process when its parent, which has this process id, exits
+    #[arg(long, value_name = "PID", hide = true)]
+    die_with: Option<u32>,
+    #[command(flatten)]
+    common: Common,
 }
 
-#[derive(Clone, Debug)]
-pub(crate) struct StreamOptions {
-    /// Folder for files. The benchmark measures its device.
-    pub(crate) dir: Option<PathBuf>,
-    pub(crate) peer: PeerLocation,
-    /// Run all cases, instead of the load below.
-    pub(crate) suite: bool,
-    /// Run only cases whose names contain this text.
-    pub(crate) only: Option<String>,
-    /// Connect the replicas with TLS.
-    pub(crate) tls: bool,
-    /// Compression of the primary's log.
-    pub(crate) compress: Compress,
-    /// Use several networks at once (MPTCP).
-    pub(crate) multipath: bool,
-    /// Rounds of ours, and of each baseline.
-    pub(crate) rounds: u32,
-    /// Commits in flight.
-    pub(crate) in_flight: usize,
-    pub(crate) record_bytes: usize,
-    /// Duration of a round of that load.
-    pub(crate) round_time: Duration,
-    pub(crate) json: bool,
+type SizeParser = clap::builder::RangedU64ValueParser<usize>;
+
+/// The side that this process plays, and the place of the other one.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct Side {
+    /// Run both sides on this host, each in its own process
+    #[arg(long)]
+    loopback: bool,
+    /// Be the mirror for anybody who connects, until Ctrl-C; use a private network, and only while
+    /// you measure
+    #[arg(long, value_name = "ADDR")]
+    listen: Option<String>,
+    /// Measure with the mirror that listens at this address
+    #[arg(long, value_name = "ADDR")]
+    connect: Option<String>,
+}
+
+#[derive(Clone, Copy, Default, Debug, ValueEnum)]
+enum CompressArg {
+    #[default]
+    Off,
+    On,
+    Auto,
+}
+
+impl Options {
+    fn round_time(&self) -> Duration {
+        Duration::from_secs_f64(self.seconds)
+    }
 }
 
 /// Rows of the table that are measured together.
@@ -129,7 +157,7 @@ const CASES: [Case; 13] = [
 /// Like [`Case`], for the load that the options describe.
 struct CustomCase {
     names: &'static [&'static str],
-    measure: fn(&ReplicaPair, &StreamOptions) -> Result<Vec<Row>, Error>,
+    measure: fn(&ReplicaPair, &Options) -> Result<Vec<Row>, Error>,
 }
 
 const CUSTOM_CASES: [CustomCase; 3] = [
@@ -149,7 +177,12 @@ const CUSTOM_CASES: [CustomCase; 3] = [
 ///
 /// # Errors
 /// If no case has such a name, or a disk or the network fails.
-pub(crate) fn stream(options: &StreamOptions) -> Result<Verdict, Error> {
+pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
+    let Common { dir, json } = &options.common;
+    options.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+    if let Some(address) = &options.side.listen {
+        return peer::listen(address, dir);
+    }
     let wanted = |case: &&Case| {
         let only = options.only.as_ref();
         only.is_none_or(|only| case.names.iter().any(|name| name.contains(only.as_str())))
@@ -157,34 +190,32 @@ pub(crate) fn stream(options: &StreamOptions) -> Result<Verdict, Error> {
     let cases: Vec<_> = CASES.iter().filter(wanted).collect();
     if cases.is_empty() {
         let names: Vec<_> = CASES.iter().flat_map(|case| case.names).copied().collect();
-        let cause = format!("no case contains this text; the cases are: {}", names.join("; "));
-        return Err(Error::Option { option: "--only", cause });
+        return Err(format!("--only: no case contains this text; the cases are: {names:?}").into());
     }
     log_to_stderr("error")?;
-    let dir = options.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let link = (options.compress, options.multipath);
-    let pair = ReplicaPair::new(&dir, &options.peer, options.rounds, options.tls, link)?;
-    let mut table = ResultTable::new("stream", pair.method(), options.rounds);
+    let compress = match options.compress {
+        CompressArg::Off => Compress::Off,
+        CompressArg::On => Compress::On,
+        CompressArg::Auto => Compress::Auto,
+    };
+    let link = LinkOptions { tls: None, compress, multipath: options.multipath };
+    let remote = options.side.connect.as_deref();
+    let pair = ReplicaPair::new(dir, remote, options.rounds, options.under_tls, link)?;
+    let mut table = ResultTable::new("stream", pair.method(), options.rounds, *json);
     let measured = measure(&pair, options, &cases, &mut table);
     let result = measured.and_then(|()| pair.close());
-    table.finish(options.json, result)
+    table.finish(result)
 }
 
 /// Measures all cases, and adds each row to the table as soon as it is there.
 fn measure(
     pair: &ReplicaPair,
-    options: &StreamOptions,
+    options: &Options,
     cases: &[&Case],
     table: &mut ResultTable,
 ) -> Result<(), Error> {
     let mut add = |names: &[&'static str], rows: Vec<Row>| {
-        names.iter().zip(rows).try_for_each(|(name, row)| {
-            if !options.json {
-                row.print(name)?;
-            }
-            table.add(name, row);
-            Ok::<_, Error>(())
-        })
+        names.iter().zip(rows).try_for_each(|(name, row)| table.add(name, row))
     };
     if !options.suite {
         return CUSTOM_CASES
@@ -192,7 +223,7 @@ fn measure(
             .try_for_each(|case| add(case.names, (case.measure)(pair, options)?));
     }
     for case in cases {
-        if options.json {
+        if options.common.json {
             print_error(format_args!("{}", case.names.join("; ")));
         }
         add(case.names, (case.measure)(pair)?)?;

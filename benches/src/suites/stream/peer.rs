@@ -14,10 +14,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use outrigger_cluster::daemon::signals::Signals;
+use outrigger_cluster::daemon::signals::{Signals, Stop};
 use outrigger_node::process;
-use outrigger_server::launcher::MemorySampler;
-use outrigger_server::{Error, Verdict, output};
+use outrigger_server::Verdict;
+use outrigger_server::output;
+use outrigger_testkit::{Error, MemorySampler, error_at};
 use parking_lot::{Mutex, RwLock};
 use rustix::net::sockopt;
 
@@ -50,14 +51,14 @@ struct Peer {
 }
 
 /// Serves all connections until a signal arrives.
-pub(crate) fn listen(address: &str, dir: Option<&Path>) -> Result<Verdict, Error> {
+pub(crate) fn listen(address: &str, dir: &Path) -> Result<Verdict, Error> {
     output::log_to_stderr("error")?;
     let runtime = process::runtime()?;
     let mut signals = {
         let _within = runtime.enter();
         Signals::new()?
     };
-    let scratch = ScratchDir::new(&dir.map_or_else(std::env::temp_dir, Path::to_owned))?;
+    let scratch = ScratchDir::new(dir)?;
     let peer = Arc::new(Peer {
         dir: scratch.path().to_owned(),
         device: Device::new(scratch.path(), RAW_BYTES)?,
@@ -90,11 +91,14 @@ pub(crate) fn listen(address: &str, dir: Option<&Path>) -> Result<Verdict, Error
     }
     // ORDER: the mirrors are closed before their files are removed.
     drop(peer.mirrors_lock.try_write_for(CLOSE_TIMEOUT));
-    process::exit_result(stop)
+    match stop {
+        Stop::Terminated => Ok(Verdict::Good),
+        Stop::Interrupted => Err(crate::suites::interrupted()),
+    }
 }
 
 fn failed(cause: io::Error) -> Error {
-    Error::system("cannot run the other side of the benchmark", cause, "check the address")
+    format!("cannot run the other side of the benchmark: {cause}").into()
 }
 
 impl Peer {
@@ -139,16 +143,15 @@ impl Peer {
         let mirror =
             test_replica::open(&home, MIRROR, listen, Arc::new(ConfigRegister::default()), link)?;
         let sampler = MemorySampler::start();
-        sampler.watch("mirror", std::process::id());
+        sampler.watch("mirror", rustix::process::getpid());
         let port = mirror.local_addr().port();
         send(stream, &MirrorInfo { port, method: mirror.write_method().to_string() })
             .map_err(failed)?;
         while receive::<()>(stream).is_ok() {
             send(stream, &usage(&sampler)).map_err(failed)?;
         }
-        mirror.close().map_err(|error| Error::at(&home, error))?;
-        std::fs::remove_dir_all(&home)
-            .map_err(|cause| Error::file("cannot be removed", &home, cause))
+        mirror.close().map_err(|error| error_at(&home, error))?;
+        std::fs::remove_dir_all(&home).map_err(|cause| error_at(&home, cause))
     }
 
     /// Writes and acknowledges each message. Closes the connection if the system does not support

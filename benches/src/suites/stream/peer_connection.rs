@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 
 use super::protocol::{Task, send};
 use crate::suites::{InterruptFlag, POLL_INTERVAL};
@@ -35,7 +35,7 @@ pub(super) fn resolve(name: &str) -> Result<Vec<SocketAddr>, Error> {
         Ok(_) => "it has no address".to_owned(),
         Err(cause) => cause.to_string(),
     };
-    Err(Error::Option { option: "--connect", cause: format!("{name}: {cause}; give host:port") })
+    Err(format!("--connect: {name}: {cause}; give host:port").into())
 }
 
 impl PeerConnection {
@@ -72,12 +72,11 @@ impl PeerConnection {
     /// cause.
     pub(super) fn error(&self, cause: &io::Error) -> Error {
         let peer_error = || {
-            Error::peer(
-                self.address.to_string(),
-                "the other side does not answer",
-                cause,
-                "run `outrigger-bench stream --listen` of the same release there",
-            )
+            Error::from(format!(
+                "{}: the other side does not answer: {cause}; run `outrigger-bench stream --listen` \
+                 of the same release there",
+                self.address
+            ))
         };
         self.interrupts.check().err().unwrap_or_else(peer_error)
     }
@@ -143,13 +142,11 @@ fn connect(
         }
     }
     let tried: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-    Err(Error::peer(
-        tried.join(", "),
-        "the other side cannot be reached",
-        causes.join(", "),
-        "run `outrigger-bench stream --listen` there, and check the firewalls between \
-                 the hosts",
-    ))
+    let (tried, causes) = (tried.join(", "), causes.join(", "));
+    Err(Error::from(format!(
+        "{tried}: the other side cannot be reached: {causes}; run `outrigger-bench stream --listen` \
+         there, and check the firewalls between the hosts"
+    )))
 }
 
 #[cfg(test)]
@@ -186,6 +183,6 @@ mod tests {
         connection.max_silence = Duration::MAX;
         interrupts.0.store(true, Ordering::SeqCst);
         let interrupted = connection.read_exact(&mut [0]).unwrap_err();
-        assert!(matches!(connection.error(&interrupted), Error::Interrupted { .. }));
+        assert!(connection.error(&interrupted).to_string().starts_with("interrupted"));
     }
 }

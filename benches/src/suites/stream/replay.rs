@@ -13,7 +13,7 @@ use lsm_tree::{AbstractTree, AnyTree, Config, SequenceNumberCounter};
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_kv::store::{ClientId, Op, Write};
 use outrigger_replica::store::{Replay, StateStore};
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};
 use outrigger_wal::{LogId, Lsn, RunningHash};
 
@@ -44,7 +44,7 @@ fn key(n: u64) -> [u8; KEY_BYTES] {
 pub(super) fn row(n: u64, value: &Bytes) -> Result<Bytes, Error> {
     let op = Op::Put { key: Bytes::copy_from_slice(&key(n)), value: value.clone() };
     let write = Write { client: ClientId::NONE, sequence: 0, op };
-    write.encode().map_err(|error| Error::Partial(error.to_string()))
+    write.encode().map_err(|error| Error::from(error.to_string()))
 }
 
 /// Returns the value that all rows have.
@@ -98,7 +98,7 @@ impl ReplayLog {
         let began = Instant::now();
         for blocks in &self.batches {
             let applied = replay.apply(store, blocks);
-            applied.map_err(|error| Error::Partial(error.to_string()))?;
+            applied?;
         }
         Ok(as_f64(self.records) / began.elapsed().as_secs_f64())
     }
@@ -126,7 +126,7 @@ pub(super) fn into_lsm_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
         pair.interrupts.check()?;
         with_dir(&dir, || {
             let store = LsmStore::open(&dir, LsmOptions::default());
-            let store = store.map_err(|error| Error::at(&dir, error))?;
+            let store = store.map_err(|error| error_at(&dir, error))?;
             log.replay(&store, workers)
         })
     };
@@ -143,17 +143,17 @@ pub(super) fn into_lsm_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
 
 /// Runs `work` with a folder that exists only meanwhile.
 pub(super) fn with_dir<T>(dir: &Path, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
-    std::fs::create_dir_all(dir).map_err(|cause| Error::file("cannot be made", dir, cause))?;
+    std::fs::create_dir_all(dir).map_err(|cause| error_at(dir, cause))?;
     let done = work()?;
-    std::fs::remove_dir_all(dir).map_err(|cause| Error::file("cannot be removed", dir, cause))?;
+    std::fs::remove_dir_all(dir).map_err(|cause| error_at(dir, cause))?;
     Ok(done)
 }
 
 /// Inserts the rows into the bare tree, with memtables as large as the store's that are flushed in
 /// the background. Returns rows per second.
 fn fill_bare_tree(dir: &Path, value: &Bytes) -> Result<f64, Error> {
-    let failed = |error: lsm_tree::Error| Error::Partial(format!("the bare tree: {error}"));
-    let gone = |_| Error::Partial("the bare tree's flushing thread is gone".to_owned());
+    let failed = |error: lsm_tree::Error| Error::from(format!("the bare tree: {error}"));
+    let gone = |_| Error::from("the bare tree's flushing thread is gone");
     let counter = SequenceNumberCounter::default;
     let tree: AnyTree = Config::new(dir, counter(), counter()).open().map_err(failed)?;
     let memtable_bytes = LsmOptions::default().memtable_bytes;

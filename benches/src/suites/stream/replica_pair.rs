@@ -10,20 +10,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
-use outrigger_node::process;
 use outrigger_replica::runtime::{Replica, Status};
-use outrigger_server::Error;
-use outrigger_server::launcher::{ChildProcess, MemorySampler};
+use outrigger_testkit::{Error, MemorySampler, Process, error_at};
+use outrigger_wal::Epoch;
 use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Compress, Epoch};
 use parking_lot::Mutex;
-use tokio::runtime::Runtime;
 
 use super::peer::{RAW_BYTES, usage};
 use super::peer_connection::{PeerConnection, resolve};
 use super::protocol::{MirrorInfo, Task, Usage, receive, send};
 use super::test_replica::{self, ConfigRegister, LinkOptions, MIRROR, PRIMARY};
-use super::{PeerLocation, loads, test_credentials};
+use super::{loads, test_credentials};
 use crate::suites::raw::Device;
 use crate::suites::{InterruptFlag, POLL_INTERVAL, ScratchDir};
 
@@ -46,7 +43,7 @@ pub(super) struct ReplicaPair {
     mirror_method: String,
     address: SocketAddr,
     /// The other side, if it was started here.
-    child: Option<(Runtime, ChildProcess)>,
+    child: Option<Process>,
     /// Last, because its files must be closed before it is removed.
     scratch: ScratchDir,
 }
@@ -58,32 +55,30 @@ pub(super) struct PairUsage {
 }
 
 impl ReplicaPair {
-    /// Starts or finds the other side, and waits until the replicas are in sync.
+    /// Finds the other side at `remote`, or starts it here, and waits until the replicas are in sync.
     pub(super) fn new(
         dir: &Path,
-        location: &PeerLocation,
+        remote: Option<&str>,
         rounds: u32,
         tls: bool,
-        (compress, multipath): (Compress, bool),
+        link: LinkOptions,
     ) -> Result<Self, Error> {
         // ORDER: before Ctrl-C is handled here. Until then it ends the process at once, even while
         // a name server is silent.
-        let remote_addresses = match location {
-            PeerLocation::Remote(name) => Some(resolve(name)?),
-            PeerLocation::Loopback => None,
-        };
+        let remote_addresses = remote.map(resolve).transpose()?;
         let interrupts = InterruptFlag::new()?;
         let scratch = ScratchDir::new(dir)?;
         let (child, addresses) = match remote_addresses {
             Some(addresses) => (None, addresses),
             None => {
-                let (runtime, process, address) = start_peer(scratch.path(), &interrupts)?;
-                (Some((runtime, process)), resolve(&address)?)
+                let process = start_peer(scratch.path())?;
+                let addresses = resolve(process.address())?;
+                (Some(process), addresses)
             }
         };
         let credentials = tls.then(|| test_credentials::create(scratch.path())).transpose()?;
         let (tls, mirror_credentials) = credentials.unzip();
-        let task = Task::Mirror { credentials: mirror_credentials, multipath };
+        let task = Task::Mirror { credentials: mirror_credentials, multipath: link.multipath };
         let mut mirror = PeerConnection::start(&addresses, &task, &interrupts)?;
         let answer = receive(&mut mirror);
         let MirrorInfo { port, method } = answer.map_err(|cause| mirror.error(&cause))?;
@@ -93,10 +88,10 @@ impl ReplicaPair {
         let register = Arc::new(ConfigRegister::default());
         let home = scratch.path().join("primary");
         let listen = "127.0.0.1:0".to_owned();
-        let link = LinkOptions { tls, compress, multipath };
+        let link = LinkOptions { tls, ..link };
         let primary = test_replica::open(&home, PRIMARY, listen, Arc::clone(&register), link)?;
         let sampler = MemorySampler::start();
-        sampler.watch("primary", std::process::id());
+        sampler.watch("primary", rustix::process::getpid());
         let pair = Self {
             interrupts,
             rounds,
@@ -119,10 +114,10 @@ impl ReplicaPair {
     pub(super) fn under_tls(&self) -> Result<Self, Error> {
         Self::new(
             self.home(),
-            &PeerLocation::Remote(self.address.to_string()),
+            Some(&self.address.to_string()),
             self.rounds,
             true,
-            (Compress::Off, false),
+            LinkOptions::default(),
         )
     }
 
@@ -162,7 +157,7 @@ impl ReplicaPair {
             }
             let status = self.primary.status();
             if status.failed.is_some() || began.elapsed() >= MAX_WAIT {
-                return Err(Error::Partial(format!("{failure} within 60 s: {status:?}")));
+                return Err(Error::from(format!("{failure} within 60 s: {status:?}")));
             }
         }
     }
@@ -207,11 +202,8 @@ impl ReplicaPair {
         let Self { primary, mirror, child, scratch, .. } = self;
         let closed = primary.close();
         let dir = scratch.path().join("primary");
-        closed.map_err(|error| Error::at(dir, error))?;
-        drop(mirror);
-        if let Some((runtime, mut process)) = child {
-            runtime.block_on(process.stop())?;
-        }
+        closed.map_err(|error| error_at(&dir, error))?;
+        drop((mirror, child));
         Ok(())
     }
 }
@@ -222,20 +214,10 @@ pub(super) fn is_mirrored(status: &Status) -> bool {
     status.serving_epoch.is_some() && config.is_some_and(|config| config.in_sync_set().count() == 2)
 }
 
-/// Starts the other side on this host, and returns its address.
-///
-/// Its folder is in `home`. So nothing is left when that is removed, however the process ended.
-fn start_peer(
-    home: &Path,
-    interrupts: &InterruptFlag,
-) -> Result<(Runtime, ChildProcess, String), Error> {
-    let (runtime, dir) = (process::runtime()?, home.display().to_string());
-    let arguments = ["stream", "--listen", "127.0.0.1:0", "--dir", &dir];
-    let log = home.join("mirror.log");
-    let (process, address) = runtime.block_on(interrupts.run_until_interrupted(async {
-        let mut process = ChildProcess::start("mirror", &arguments, &log)?;
-        let address = process.wait_ready().await?;
-        Ok::<_, Error>((process, address))
-    }))?;
-    Ok((runtime, process, address))
+/// Starts the other side on this host. Its directory is in `home`, so nothing is left when that is
+/// removed, however the process has exited.
+fn start_peer(home: &Path) -> Result<Process, Error> {
+    let mut command = std::process::Command::new(std::env::current_exe()?);
+    command.args(["stream", "--listen", "127.0.0.1:0", "--dir"]).arg(home);
+    Process::start(command, &home.join("mirror.log"))
 }

@@ -1,7 +1,7 @@
 //! Switchover: how long writers wait while a primary and its mirror switch roles, in a cluster on
 //! this host.
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 
 use super::replica_pair::ReplicaPair;
 use crate::suites::comparison::median;

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use outrigger_net::transport::tls::{Credentials, Tls};
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
 use outrigger_node::identity::{ProcessKind, credentials};
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 use outrigger_wal::InstanceId;
 use rustls::pki_types::PrivateKeyDer;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub(super) fn create(dir: &Path) -> Result<(Tls, MirrorCredentials), Error> {
     let party = Subject { kind: "host", name: "bench".to_owned() };
     let host = CertificateAuthority::open(&dir.join("tls"))?.sign(&party, VALID_DAYS)?;
     let of = |instance: InstanceId| credentials(&host, ProcessKind::Instance(instance));
-    let ours = Tls::new(of(PRIMARY)?).map_err(|error| Error::Partial(error.to_string()))?;
+    let ours = Tls::new(of(PRIMARY)?)?;
     Ok((ours, MirrorCredentials::new(&of(MIRROR)?)))
 }
 

@@ -4,14 +4,19 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::rpc::Services;
+use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_net::transport::tls::Tls;
+use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use outrigger_node::settings::ReplicaSettings;
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica, ReplicaOptions};
 use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError};
-use outrigger_server::Error;
+use outrigger_testkit::{Error, ensure, error_at};
 use outrigger_wal::format::Record;
+use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Compress, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
 
@@ -19,6 +24,7 @@ use parking_lot::Mutex;
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Log that a replica retains although nobody needs it.
 const RETAINED_BYTES: u64 = 256 << 20;
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// Replica on this side.
 pub(super) const PRIMARY: InstanceId = InstanceId(1);
@@ -42,23 +48,61 @@ pub(super) fn open(
     register: Arc<ConfigRegister>,
     link: LinkOptions,
 ) -> Result<Replica, Error> {
-    open_with(home, instance, listen, register, Arc::new(NullStore::default()), |options| {
-        options.net.tls = link.tls;
-        options.net.tcp.multipath = link.multipath;
-        options.core.log.compress = link.compress;
-    })
+    let mut options = create(home, instance, listen)?;
+    options.net.tls = link.tls;
+    options.net.tcp.multipath = link.multipath;
+    options.core.log.compress = link.compress;
+    let opened = Replica::open(options, Arc::new(NullStore::default()), register, None);
+    opened.map_err(|error| error_at(home, error))
 }
 
-/// Like [`open`], with a store and further options.
-pub(super) fn open_with(
+/// Creates a primary without a mirror, and waits until it serves.
+pub(super) fn open_alone(
     home: &Path,
-    instance: InstanceId,
-    listen: String,
-    register: Arc<ConfigRegister>,
     store: Arc<dyn StateStore>,
-    change: impl FnOnce(&mut ReplicaOptions),
+    checkpoint_bytes: u64,
 ) -> Result<Replica, Error> {
-    let failed = |error| Error::at(home, error);
+    let mut options = create(home, PRIMARY, "127.0.0.1:0".to_owned())?;
+    options.checkpoint_bytes = checkpoint_bytes;
+    let register = Arc::new(ConfigRegister::default());
+    let replica = Replica::open(options, store, Arc::clone(&register) as _, None);
+    let replica = replica.map_err(|error| error_at(home, error))?;
+    make_primary(&replica, &register).map(|()| replica)
+}
+
+/// Like [`open_alone`], with the services that a replica has in production.
+pub(super) fn host_alone(home: &Path, store: Arc<dyn StateStore>) -> Result<ReplicaHost, Error> {
+    let options = create(home, PRIMARY, "127.0.0.1:0".to_owned())?;
+    let mut settings = ReplicaSettings::default();
+    // A scrub would compete for the disk that is being measured.
+    settings.scrub_bytes_per_second = 0;
+    let register = Arc::new(ConfigRegister::default());
+    let (config_store, services) = (Arc::clone(&register) as _, Services::default());
+    let parts = ReplicaParts { options, store, config_store, services, connections: None };
+    let host = LockedReplica::lock(home, settings)?.open(parts)?;
+    make_primary(host.replica(), &register).map(|()| host)
+}
+
+fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Error> {
+    register.record(ShardConfig {
+        version: ConfigVersion(1),
+        epoch: Epoch { number: 1, nonce: 1 },
+        primary: PRIMARY,
+        replicas: vec![ReplicaInfo {
+            instance: PRIMARY,
+            addresses: Vec::new(),
+            in_sync: true,
+            excluded: false,
+            durable: DurableMark::NONE,
+        }],
+        commit_rule: CommitRule::AllInSync,
+        accepted_loss: None,
+    });
+    ensure(replica.wait_serving(MAX_WAIT), "a primary without a mirror does not serve")
+}
+
+fn create(home: &Path, instance: InstanceId, listen: String) -> Result<ReplicaOptions, Error> {
+    let failed = |error| error_at(home, error);
     let identity = Identity {
         cluster: ClusterId(0x0bec),
         shard: ShardId(0),
@@ -69,8 +113,7 @@ pub(super) fn open_with(
     Replica::init(home, identity).map_err(failed)?;
     let mut options = ReplicaOptions::new(home, listen);
     options.core.retain_bytes = RETAINED_BYTES;
-    change(&mut options);
-    Replica::open(options, store, register, None).map_err(failed)
+    Ok(options)
 }
 
 /// Configuration store in memory. The mirror's is empty, and the mirror follows the primary that

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 
 use super::loads::{BULK_BYTES, commit_bytes};
 use super::replica_pair::ReplicaPair;

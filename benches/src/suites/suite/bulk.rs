@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 
 use super::fixture::{BULK_BYTES, Fixture, RAW_BYTES};
 use crate::suites::comparison::{Baseline, Better, compare_with_baseline, median};

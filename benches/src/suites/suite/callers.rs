@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 use outrigger_wal::Wal;
 
 use super::fixture::Fixture;

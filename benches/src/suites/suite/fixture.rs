@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 use outrigger_wal::{Lsn, Wal, WalOptions};
 use tokio::runtime::{Builder, Runtime};
 
@@ -39,15 +39,13 @@ pub(super) struct Fixture {
 
 impl Fixture {
     /// Creates the log and the device, and writes through both once.
-    pub(super) fn new(dir: Option<&Path>, rounds: u32) -> Result<Self, Error> {
+    pub(super) fn new(dir: &Path, rounds: u32) -> Result<Self, Error> {
         let interrupts = InterruptFlag::new()?;
-        let scratch = ScratchDir::new(&dir.map_or_else(std::env::temp_dir, Path::to_owned))?;
+        let scratch = ScratchDir::new(dir)?;
         let device = Device::new(scratch.path(), RAW_BYTES)?;
         let folder = scratch.path().join("wal");
-        let wal = Wal::open(&folder, &wal_options()).map_err(|error| Error::log(&folder, error))?;
-        let runtime = Builder::new_current_thread().build().map_err(|cause| {
-            Error::system("cannot create a runtime", cause, "check the limit of memory")
-        })?;
+        let wal = Wal::open(&folder, &wal_options()).map_err(|error| error_at(&folder, error))?;
+        let runtime = Builder::new_current_thread().build()?;
         let fixture = Self { interrupts, device, wal, runtime, rounds, scratch };
         fixture.fill(WARM_BYTES)?;
         fixture.recycle()?;
@@ -60,7 +58,7 @@ impl Fixture {
 
     /// Adds the log's folder to its error.
     pub(super) fn failed(&self, error: outrigger_wal::Error) -> Error {
-        Error::log(&self.log_dir(), error)
+        error_at(&self.log_dir(), error)
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
@@ -88,7 +86,7 @@ impl Fixture {
 
     pub(super) fn remove_dir(&self, dir: &Path) -> Result<(), Error> {
         let cleared = std::fs::remove_dir_all(dir);
-        cleared.map_err(|cause| Error::file("cannot be removed", dir, cause))
+        cleared.map_err(|cause| error_at(dir, cause))
     }
 
     /// Recycles old segments, which the log overwrites next.
@@ -165,8 +163,7 @@ pub(super) fn wait_for_segment(folder: &Path, number: u64) -> Result<(), Error> 
     let began = Instant::now();
     while !path.exists() {
         if began.elapsed() > MAX_WAIT {
-            let cause = std::io::ErrorKind::TimedOut.into();
-            return Err(Error::file("was not created in time", &path, cause));
+            return Err(error_at(&path, "was not created in time"));
         }
         std::thread::sleep(Duration::from_millis(10));
     }

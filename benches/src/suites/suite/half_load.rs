@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 
 use super::fixture::Fixture;
 use super::in_flight::closed_loop;
@@ -113,8 +113,7 @@ fn baseline_p99(
         let ended: std::io::Result<bool> = writer
             .join()
             .unwrap_or_else(|_| Err(std::io::Error::other("a writing thread panicked")));
-        let is_known = ended
-            .map_err(|cause| Error::system("cannot write the raw file", cause, "check the disk"))?;
+        let is_known = ended.map_err(|cause| format!("cannot write the raw file: {cause}"))?;
         Ok(is_known.then_some(measured?.stats().p99_us))
     })
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 use outrigger_wal::{Lsn, Wal};
 
 use super::fixture::Fixture;

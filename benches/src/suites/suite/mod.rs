@@ -4,11 +4,6 @@
 //! Our rounds alternate with those of the baseline in one process. The baseline is the best raw
 //! method, with as many bytes in flight as our log has. Segments were written before, and at most 2
 //! GiB of them are kept.
-//!
-//! # Layout
-//! - [`fixture`]: the log, the device, and what all cases need
-//! - [`callers`], [`in_flight`], [`half_load`], [`bulk`], [`scan`], [`size`], [`reopen`],
-//!   [`segments`]: the cases
 
 mod bulk;
 mod callers;
@@ -20,23 +15,28 @@ mod scan;
 mod segments;
 mod size;
 
-use std::path::PathBuf;
-
+use clap::{Args, value_parser};
 use fixture::Fixture;
+use outrigger_server::Verdict;
 use outrigger_server::output::print_error;
-use outrigger_server::{Error, Verdict};
+use outrigger_testkit::Error;
 
+use crate::arguments::Common;
 use crate::suites::row::{ResultTable, Row};
 
-#[derive(Clone, Debug)]
-pub(crate) struct SuiteOptions {
-    /// Folder for files. The suite measures its device.
-    pub(crate) dir: Option<PathBuf>,
-    /// Run only cases whose names contain this text.
-    pub(crate) only: Option<String>,
-    /// Rounds of ours, and of the baseline.
-    pub(crate) rounds: u32,
-    pub(crate) json: bool,
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Run all cases, which is the default
+    #[arg(long)]
+    suite: bool,
+    /// Run only the cases whose names contain this text
+    #[arg(long, value_name = "TEXT")]
+    only: Option<String>,
+    /// Rounds per case, each with the log and the raw device
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+    #[command(flatten)]
+    common: Common,
 }
 
 /// Row of the table.
@@ -67,28 +67,23 @@ const CASES: [Case; 15] = [
 ///
 /// # Errors
 /// If no case has such a name, or the disk fails.
-pub(crate) fn suite(options: &SuiteOptions) -> Result<Verdict, Error> {
+pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let wanted = |case: &&Case| options.only.as_ref().is_none_or(|only| case.name.contains(only));
     let cases: Vec<_> = CASES.iter().filter(wanted).collect();
     if cases.is_empty() {
         let names: Vec<_> = CASES.iter().map(|case| case.name).collect();
-        let cause = format!("no case contains this text; the cases are: {}", names.join("; "));
-        return Err(Error::Option { option: "--only", cause });
+        return Err(format!("--only: no case contains this text; the cases are: {names:?}").into());
     }
-    let fixture = Fixture::new(options.dir.as_deref(), options.rounds)?;
-    let mut table = ResultTable::new("append_suite", fixture.method(), options.rounds);
+    let fixture = Fixture::new(&options.common.dir, options.rounds)?;
+    let mut table =
+        ResultTable::new("append_suite", fixture.method(), options.rounds, options.common.json);
     let measured = cases.iter().try_for_each(|case| {
-        if options.json {
+        if options.common.json {
             print_error(format_args!("{}", case.name));
         }
         fixture.wait_for_next_segment()?;
-        let row = (case.measure)(&fixture)?;
-        if !options.json {
-            row.print(case.name)?;
-        }
-        table.add(case.name, row);
-        Ok::<_, Error>(())
+        table.add(case.name, (case.measure)(&fixture)?)
     });
     let result = measured.and_then(|()| fixture.close());
-    table.finish(options.json, result)
+    table.finish(result)
 }

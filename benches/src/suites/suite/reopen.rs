@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Instant;
 
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 use outrigger_wal::{Lsn, Wal};
 
 use super::fixture::{BULK_BYTES, Fixture, fill, wal_options};
@@ -17,7 +17,7 @@ const READ_BYTES: usize = 256 << 10;
 /// The baseline reads the same files with `read()`, and calculates a CRC-32 of all bytes.
 pub(super) fn after_a_crash(fixture: &Fixture) -> Result<Row, Error> {
     let dir = fixture.case_dir("crashed");
-    let failed = |error| Error::log(&dir, error);
+    let failed = |error| error_at(&dir, error);
     let wal = Wal::open(&dir, &wal_options()).map_err(failed)?;
     fill(&wal, BULK_BYTES).map_err(failed)?;
     let end = wal.durable();
@@ -52,7 +52,7 @@ fn read_and_check(dir: &Path, end: Lsn) -> Result<(), Error> {
     let mut checksum = crc32fast::Hasher::new();
     for number in 0..end.0.div_ceil(wal_options().segment_bytes) {
         let path = dir.join(format!("{number:016x}.seg"));
-        let failed = |cause| Error::file("cannot be read", &path, cause);
+        let failed = |cause| error_at(&path, cause);
         let mut file = File::open(&path).map_err(failed)?;
         loop {
             let read = file.read(&mut buffer).map_err(failed)?;

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 use rustix::fs::{Advice, fadvise};
 
 use super::fixture::{Fixture, fill};
@@ -96,7 +96,7 @@ impl<'a> Scan<'a> {
         let mut buffer = vec![0; READ_BYTES];
         let mut bytes = 0;
         for path in &self.files {
-            let failed = |cause| Error::file("cannot be read", path, cause);
+            let failed = |cause| error_at(path, cause);
             let mut file = File::open(path).map_err(failed)?;
             loop {
                 match file.read(&mut buffer).map_err(failed)? {
@@ -111,7 +111,7 @@ impl<'a> Scan<'a> {
     /// Removes these files from the page cache, and no others: the machine may have other work.
     fn drop_page_cache(&self) -> Result<(), Error> {
         for path in &self.files {
-            let failed = |cause| Error::file("cannot be removed from the page cache", path, cause);
+            let failed = |cause| error_at(path, cause);
             let file = File::open(path).map_err(failed)?;
             fadvise(&file, 0, None, Advice::DontNeed).map_err(|error| failed(error.into()))?;
         }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use outrigger_server::Error;
+use outrigger_testkit::{Error, error_at};
 use outrigger_wal::{Lsn, Wal, WalOptions};
 
 use super::fixture::{Fixture, wait_for_segment, wal_options};
@@ -24,7 +24,7 @@ pub(super) fn crossings(fixture: &Fixture) -> Result<Row, Error> {
     let (many_dir, one_dir) = (fixture.case_dir("many-segments"), fixture.case_dir("one-segment"));
     let open = |folder: &Path, segment_bytes| {
         let opened = Wal::open(folder, &WalOptions { segment_bytes, ..wal_options() });
-        opened.map_err(|error| Error::log(folder, error))
+        opened.map_err(|error| error_at(folder, error))
     };
     let (crossing, staying) = (open(&many_dir, SEGMENT_BYTES)?, open(&one_dir, ONE_SEGMENT_BYTES)?);
     // ORDER: a log prepares its next segment after it was opened. Wait for that before anything is
@@ -42,7 +42,7 @@ pub(super) fn crossings(fixture: &Fixture) -> Result<Row, Error> {
         append(&staying, &one_dir, SEGMENT_BYTES, &mut raw)?;
     }
     for (wal, folder) in [(crossing, &many_dir), (staying, &one_dir)] {
-        wal.close().map_err(|error| Error::log(folder, error))?;
+        wal.close().map_err(|error| error_at(folder, error))?;
         fixture.remove_dir(folder)?;
     }
     let (ours, raw) = (ours.stats().p999_us, raw.stats().p999_us);
@@ -68,7 +68,7 @@ fn append(
     let record = vec![b'a'; RECORD_BYTES];
     for _ in 0..bytes / RECORD_BYTES as u64 {
         let began = Instant::now();
-        let _at = wal.append_durable(&record).map_err(|error| Error::log(folder, error))?;
+        let _at = wal.append_durable(&record).map_err(|error| error_at(folder, error))?;
         measurement.record(began.elapsed());
     }
     Ok(())
@@ -77,5 +77,5 @@ fn append(
 /// Recycles what is more than two segments old.
 fn recycle(wal: &Wal, folder: &Path) -> Result<(), Error> {
     let keep_from = Lsn(wal.durable().0.saturating_sub(2 * SEGMENT_BYTES));
-    wal.recycle_below(keep_from).map(drop).map_err(|error| Error::log(folder, error))
+    wal.recycle_below(keep_from).map(drop).map_err(|error| error_at(folder, error))
 }

@@ -1,6 +1,6 @@
 //! Space that a record takes besides its own bytes.
 
-use outrigger_server::Error;
+use outrigger_testkit::Error;
 use outrigger_wal::format::{BlockBuilder, RecordFlag, Seal, record_frame_bytes};
 use outrigger_wal::{LogId, Lsn, RunningHash};
 

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::admin_client::{Caller, Timeouts};
 use super::hosts::hosts_from_file;
-use crate::launcher::{ClusterRestore, EarlierRestore, create_cluster_within, plan_cluster};
+use crate::launcher::{ClusterRestore, EarlierRestore, create_cluster, plan_cluster};
 use crate::output::{Lines, confirm, print_error, print_json, print_line};
 use crate::{Error, Verdict};
 
@@ -183,7 +183,7 @@ impl Init {
         let (show_progress, timeout) = (!self.json, self.timeouts.stall());
         let address = match &restore {
             Some(restore) => runtime.block_on(restore.run(&self.caller, show_progress, timeout))?,
-            None => runtime.block_on(create_cluster_within(
+            None => runtime.block_on(create_cluster(
                 &self.caller,
                 &config,
                 &layout,

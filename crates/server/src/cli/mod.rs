@@ -9,7 +9,6 @@ mod catalog;
 mod cert;
 mod compare;
 mod data_owner;
-mod demo;
 mod expand;
 mod group;
 mod hosts;
@@ -142,7 +141,7 @@ enum Verb {
     /// Create certificates for hosts, administrators and clients
     Cert(cert::Cert),
     /// Run a small cluster, kill a part of it under load, and show that no row is lost
-    Demo(demo::Demo),
+    Demo(crate::demo::Demo),
     /// Inspect a log
     #[command(subcommand)]
     Wal(wal::Wal),

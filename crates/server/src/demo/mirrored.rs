@@ -1,171 +1,108 @@
-//! Demo with mirrors: kill under load, failover, recovery, rebalance, verification.
+//! The demo with mirrors: a kill under load, the failover, the recovery and the rebalance.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::ops::Range;
+use std::time::Duration;
 
-use outrigger_cluster::admin::{ClusterState, RecoverMode, Request};
+use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{DesiredState, PreferredRole, Rebuild};
+use outrigger_cluster::catalog::tables::{DesiredState, Rebuild};
 use outrigger_cluster::placement::{CATALOG, Role};
 use outrigger_kv::protocol::ReplicaJoin;
+use outrigger_testkit::{
+    Ack, Error, Load, acting_replica, ensure, find_shard, longest_pause, retry, switched_shards,
+};
 use outrigger_wal::ShardId;
+use tokio::time::sleep;
 
-use super::cluster::{Cluster, address, cluster_error, find_shard};
-use super::report::{MIN_MISSED_BYTES, Observations, Summary};
-use super::stalls::{TimeSpan, longest_gap, p99};
+use super::report::{MIN_MISSED_BYTES, Summary, millis, percentile};
+use super::story::{Story, list, wait_committed};
 use super::victim::Kill;
-use super::writers::{WriteReport, WriterOptions, Writers};
-use super::{ACK_LOG, DemoRun, LOAD_TIME, MAX_WAIT};
-use crate::Error;
+use super::{LOAD_TIME, MAX_WAIT, timeline};
 use crate::load::ack_log::AckLog;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the recovered cluster stays under load.
 const BALANCED_LOAD_TIME: Duration = Duration::from_millis(600);
-/// Setting that is written to show that the catalog commits. The value is its default.
-const TEST_SETTING: (&str, u64) = ("fts_probe_retries", 1);
-
-const RECOVER: Request =
-    Request::RecoverReplicas { shards: Vec::new(), mode: RecoverMode::Auto, max_rate_bytes: 0 };
+/// The size of the rows that make the killed replicas miss enough.
+const LARGE_VALUE_BYTES: usize = 16 << 10;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How replicas joined the in-sync set, by shard.
 type Joins = BTreeMap<ShardId, ReplicaJoin>;
 
-/// Events of a run, as times since the load began.
-struct Timeline {
-    killed_at: Duration,
-    /// When all shards committed again.
-    resumed_at: Duration,
-    rebalance: TimeSpan,
-}
+impl Story<'_> {
+    pub(super) async fn fail_over(
+        &mut self,
+        log: AckLog,
+        summary: &mut Summary,
+    ) -> Result<(), Error> {
+        let mut load = Load::start(REQUEST_TIMEOUT)?;
+        let input = self.start_load(&mut load).await?;
+        // On a busy machine a replica may have failed already. The kill would be a second fault.
+        self.cluster.rebalance(MAX_WAIT).await?;
+        let joined_before = self.joins().await?;
 
-#[derive(Default)]
-struct Recovery {
-    mode: Option<&'static str>,
-    joins: Joins,
-    wire_bytes: u64,
-    truncated_bytes: u64,
-}
-
-impl DemoRun<'_> {
-    pub(super) async fn run_mirrored(&self, cluster: &mut Cluster) -> Result<Summary, Error> {
-        let writers = Writers::start(WriterOptions {
-            coordinators: cluster.coordinators(),
-            shards: cluster.shards(),
-            input: self.input,
-            rate: self.rate(),
-            key_prefix: "",
-            request_timeout: REQUEST_TIMEOUT,
-            log: AckLog::create(&self.work_dir.path().join(ACK_LOG))?,
-        })?;
-        writers.wait_acked(self.rows_before(), LOAD_TIME, MAX_WAIT).await?;
-        // On a busy machine a replica may have left already. The kill would be a second fault then.
-        cluster.command(&RECOVER).await?;
-        cluster.wait_healthy(MAX_WAIT).await?;
-        self.rebalance(cluster).await?;
-        let mut observed =
-            Observations { acked_before_kill: writers.acked(), ..Observations::default() };
-        self.print(format!("{} rows are acknowledged", observed.acked_before_kill))?;
-
-        let joined_before = self.joins(cluster).await?;
-        let killed_at = utc_micros();
-        let killed = writers.elapsed();
-        self.kill(cluster).await?;
-        self.print(format!("{} is killed (SIGKILL) under load", self.victim.title()))?;
-        observed.detect_ms = self.wait_failover(cluster, &writers, killed_at).await?;
-        let resumed_at = writers.elapsed();
-
-        tokio::time::sleep(LOAD_TIME).await;
+        let killed_at = self.kill(&load, summary).await?;
+        self.wait_failover(killed_at, summary).await?;
+        let affected = self.victim.affected(&self.cluster.layout);
+        wait_committed(&load, &affected, load.elapsed()).await?;
+        let failover = summary.killed_at..load.elapsed();
+        sleep(LOAD_TIME).await;
+        self.show_failover(&load.acks_since(0), &affected, failover, summary)?;
         if self.victim.kill.affects_data() {
-            // A quarter more than required: this counts the acknowledged bytes of all shards, the
-            // report counts stored bytes.
-            writers
-                .wait_unmirrored_bytes(MIN_MISSED_BYTES + MIN_MISSED_BYTES / 4, MAX_WAIT)
-                .await?;
+            self.write_missed_rows(&mut load, &affected).await?;
         }
-        if self.options.input.is_some() {
-            writers.wait_rows_done(MAX_WAIT * 2).await?;
-        }
-        self.show_state(cluster, "-e").await?;
+        load.wait_finished(&input).await?;
+        self.show_state("-e").await?;
 
-        let recovered = self.recover(cluster, &joined_before).await?;
-        writers.set_missing_replicas(&std::collections::BTreeSet::new());
-        if let Some(mode) = recovered.mode {
-            self.print(format!("all replicas are in sync again: {mode}"))?;
-        }
-        let from = writers.elapsed();
-        observed.out_of_role = self.rebalance(cluster).await?;
-        let rebalance = TimeSpan { from, to: writers.elapsed() };
-        tokio::time::sleep(BALANCED_LOAD_TIME).await;
-
-        let times = Timeline { killed_at: killed, resumed_at, rebalance };
-        let written = writers.finish(MAX_WAIT).await?;
-        self.record_pauses(cluster, &times, &written, &mut observed);
-        observed.recover_mode = recovered.mode;
-        observed.recover_bytes = recovered.wire_bytes;
-        observed.truncated_bytes = recovered.truncated_bytes;
-        self.show_state(cluster, "-c").await?;
-        cluster.wait_applied(MAX_WAIT).await?;
-        cluster.shut_down(MAX_WAIT).await?;
-        let missed =
-            |shard| recovered.joins.get(&shard).map(|join: &ReplicaJoin| (join.from, join.to));
-        let proof = self.verify(cluster, missed).await?;
-        let scenario = (self.victim.kill, self.size);
-        Ok(Summary::new(scenario, proof, observed, &written, cluster.peak_memory()))
+        let joins = self.recover(&joined_before, summary).await?;
+        self.rebalance(&load, summary).await?;
+        let found = self.prove(&load, log, summary).await?;
+        let missed = joins.iter().map(|(shard, it)| found.compared_bytes(*shard, it.from..it.to));
+        let missed: Option<u64> = missed.sum();
+        (summary.divergences_compared, summary.missed_bytes) =
+            (missed.is_some(), missed.unwrap_or(0));
+        Ok(())
     }
 
-    async fn kill(&self, cluster: &mut Cluster) -> Result<(), Error> {
-        if self.victim.kill == Kill::Host {
-            return cluster.kill_host(&self.victim.host).await;
+    /// Waits until the cluster works without the victim.
+    async fn wait_failover(&self, killed_at: u64, summary: &mut Summary) -> Result<(), Error> {
+        if self.victim.kill == Kill::Coordinator {
+            self.cluster.activate_standby(1, MAX_WAIT).await?;
+            return self.say("The standby is activated, and instances and clients find it.");
         }
-        for placed in &self.victim.killed {
-            cluster.kill_instance(placed.dbid).await?;
+        let began = std::time::Instant::now();
+        retry(MAX_WAIT, async || {
+            ensure(self.is_excluded(&self.cluster.state().await?), "the loss is not detected")
+        })
+        .await?;
+        if self.victim.kill == Kill::Standby {
+            summary.detect_ms = Some(millis(began.elapsed()));
+            // The value is the default.
+            self.cluster.run(&["config", "--set", "fts_probe_retries=1"]).await?;
+            return self.say("The catalog commits without its standby.");
+        }
+        let dbids = self.victim.killed.iter().map(|placed| placed.dbid);
+        summary.detect_ms = self.detection_millis(dbids, killed_at).await?;
+        for (role, outcome) in [
+            (Role::Primary, "the mirror takes over as primary"),
+            (Role::Mirror, "the primary continues without its mirror"),
+        ] {
+            let shards = self.victim.shards(role);
+            let noun = if shards.len() == 1 { "shard" } else { "shards" };
+            if !shards.is_empty() {
+                self.say(format!("  {noun} {}: {outcome}", list(shards)))?;
+            }
         }
         Ok(())
     }
 
-    /// Waits until the cluster works without the victim. Returns how long it took to detect the
-    /// loss, in milliseconds.
-    async fn wait_failover(
-        &self,
-        cluster: &Cluster,
-        writers: &Writers,
-        killed_at: u64,
-    ) -> Result<Option<u64>, Error> {
-        let mut detected = None;
-        if self.victim.kill == Kill::Coordinator {
-            cluster.activate_standby(MAX_WAIT).await?;
-            self.print("the standby is the coordinator now".to_owned())?;
-        }
-        cluster
-            .wait("the loss was not detected", MAX_WAIT, async || {
-                // Its agent starts a coordinator again, which may be back in sync as the standby.
-                Ok(self.is_excluded(&cluster.state().await?)
-                    || self.victim.kill == Kill::Coordinator)
-            })
-            .await?;
-        let affected = self.victim.affected(cluster.layout());
-        if self.victim.kill.affects_data() {
-            writers.set_missing_replicas(&affected);
-            detected = self.detection_millis(cluster, killed_at).await?;
-        }
-        if self.victim.kill == Kill::Standby {
-            detected = Some(utc_micros().saturating_sub(killed_at) / 1000);
-            let (key, value) = (TEST_SETTING.0.to_owned(), TEST_SETTING.1);
-            cluster.command(&Request::Set { key, value }).await?;
-            self.print("the catalog commits without its standby".to_owned())?;
-        }
-        writers.wait_committed(&affected, writers.elapsed(), MAX_WAIT).await?;
-        self.print("every shard commits again".to_owned())?;
-        Ok(detected)
-    }
-
-    /// Whether the cluster no longer depends on the victim.
+    /// Returns whether the cluster no longer depends on the victim.
     fn is_excluded(&self, state: &ClusterState) -> bool {
         self.victim.killed.iter().all(|placed| {
             let row = state.instances.iter().find(|row| row.dbid == placed.dbid);
-            let shard = find_shard(state, placed.shard);
-            row.zip(shard).is_some_and(|(row, shard)| {
+            row.zip(find_shard(state, placed.shard)).is_some_and(|(row, shard)| {
                 let dead = row.row.instance;
                 let replica = shard.replicas.iter().find(|replica| replica.instance == dead);
                 // The in-sync set may still contain a standby, but it is disconnected.
@@ -177,187 +114,143 @@ impl DemoRun<'_> {
         })
     }
 
-    /// Returns when the coordinator's history records the last role change of the killed instances,
-    /// in milliseconds after the kill.
-    async fn detection_millis(
+    fn show_failover(
         &self,
-        cluster: &Cluster,
-        killed_at: u64,
-    ) -> Result<Option<u64>, Error> {
-        let rows = cluster.history().await?;
-        let first = |dbid| {
-            let mut found = rows.iter().filter(|row| row.dbid == dbid && row.at >= killed_at);
-            found.next().map(|row| row.at.saturating_sub(killed_at) / 1000)
-        };
-        let all: Option<Vec<u64>> = self.victim.killed.iter().map(|at| first(at.dbid)).collect();
-        Ok(all.and_then(|all| all.into_iter().max()))
+        acks: &[Ack],
+        affected: &[ShardId],
+        span: Range<Duration>,
+        summary: &mut Summary,
+    ) -> Result<(), Error> {
+        let pause = longest_shard_pause(acks, affected, &span);
+        summary.failover_ms = pause.map(millis);
+        let mut commits: Vec<_> = acks.iter().filter(|ack| affected.contains(&ack.shard)).collect();
+        commits.dedup_by_key(|ack| (ack.writer, ack.acked_at));
+        let after_kill = commits.iter().copied().filter(|ack| ack.acked_at > span.start);
+        summary.stall_p99_ms = percentile(after_kill, 99).map(millis);
+        let times: Vec<_> = commits.iter().map(|ack| ack.acked_at).collect();
+        self.say("\n  commits per second on the affected shards (the load is paced)")?;
+        self.say(timeline::render(&times, span.start, pause.unwrap_or_default()))?;
+        self.say(format!("No shard paused for more than {} ms.", summary.failover_ms.unwrap_or(0)))
+    }
+
+    /// Writes so much to these shards that their recovery shows whether it sends only what the
+    /// replicas have missed.
+    async fn write_missed_rows(&self, load: &mut Load, shards: &[ShardId]) -> Result<(), Error> {
+        let mut rows = Vec::new();
+        for shard in shards {
+            let mut bytes = 0;
+            let large = load.new_rows(&self.cluster, *shard, LARGE_VALUE_BYTES);
+            rows.extend(large.take_while(|(_, value)| {
+                bytes += value.len() as u64;
+                bytes <= 2 * MIN_MISSED_BYTES
+            }));
+        }
+        let writers = self.write_rows(load, &rows, Duration::ZERO)?;
+        load.wait_finished(&writers).await
     }
 
     /// Returns how replicas joined last, as the acting primaries of the affected shards report it.
-    async fn joins(&self, cluster: &Cluster) -> Result<Joins, Error> {
-        let state = cluster.state().await?;
-        let mut joins = Joins::new();
-        if !self.victim.kill.affects_data() {
-            return Ok(joins);
-        }
-        for shard in self.victim.affected(cluster.layout()) {
-            let primary = find_shard(&state, shard).and_then(|at| {
-                let mut replicas = at.replicas.iter();
-                replicas.find(|replica| replica.instance == at.primary)?.addresses.first().cloned()
-            });
-            let primary = primary.ok_or_else(|| cluster_error("a shard has no primary"))?;
-            if let Some(joined) = cluster.status(&primary, shard).await?.last_join {
-                joins.insert(shard, joined);
-            }
+    async fn joins(&self) -> Result<Joins, Error> {
+        let (state, mut joins) = (self.cluster.state().await?, Joins::new());
+        for shard in self.victim.killed.iter().map(|it| it.shard).filter(|it| *it != CATALOG) {
+            let primary = acting_replica(&state, shard, Role::Primary);
+            let primary = primary.and_then(|primary| self.cluster.layout.instance(primary.dbid));
+            let status = self.cluster.status(primary.ok_or("a shard has no primary")?).await?;
+            joins.extend(status.last_join.map(|join| (shard, join)));
         }
         Ok(joins)
     }
 
     /// Brings the victim back, and waits until all replicas are in sync.
-    async fn recover(&self, cluster: &mut Cluster, before: &Joins) -> Result<Recovery, Error> {
-        match self.victim.kill {
-            Kill::Host => {
-                let host = &self.victim.host;
-                cluster.start_agent(host).await?;
-                self.print(format!("the agent of host {host} was started again"))?;
-                cluster
-                    .wait("the agent is not connected", MAX_WAIT, async || {
-                        Ok(cluster.state().await?.hosts.iter().all(|host| host.agent_connected))
-                    })
-                    .await?;
-            }
-            Kill::Coordinator | Kill::Standby => {
-                for placed in &self.victim.killed {
-                    cluster.start_catalog(placed).await?;
-                }
-                self.print(format!("{} was started again, as a standby", self.victim.title()))?;
-            }
-            Kill::Primary | Kill::Mirror => {}
-        }
-        if !self.victim.kill.affects_data() {
-            cluster.enable_auto_rejoin(MAX_WAIT).await?;
-            cluster.wait_healthy(MAX_WAIT).await?;
-            return Ok(Recovery::default());
-        }
-        let answer = cluster.command(&RECOVER).await?;
-        self.print(format!("recover: {answer}"))?;
-        cluster.enable_auto_rejoin(MAX_WAIT).await?;
-        let max_copied = std::sync::atomic::AtomicU64::new(0);
-        cluster
-            .wait("not all replicas are in sync", MAX_WAIT * 2, async || {
-                let state = cluster.state().await?;
-                let rebuilding = state.instances.iter().map(|row| match row.process {
-                    Some(ProcessState::Rebuilding { done_bytes, .. }) => done_bytes,
-                    _ => 0,
+    async fn recover(&mut self, before: &Joins, summary: &mut Summary) -> Result<Joins, Error> {
+        self.cluster.start_agents()?;
+        self.cluster.start_coordinators().await?;
+        let mut copied_bytes = 0;
+        let watch_rebuilds = async {
+            loop {
+                let state = self.cluster.state().await;
+                let rows = state.iter().flat_map(|state| &state.instances);
+                let done = rows.filter_map(|row| match row.process {
+                    Some(ProcessState::Rebuilding { done_bytes, .. }) => Some(done_bytes),
+                    _ => None,
                 });
-                let bytes: u64 = rebuilding.sum();
-                max_copied.fetch_max(bytes, std::sync::atomic::Ordering::Relaxed);
-                Ok(state
-                    .shards
-                    .iter()
-                    .all(|shard| shard.replicas.iter().all(|replica| replica.in_sync)))
-            })
-            .await?;
-        let state = cluster.wait_healthy(MAX_WAIT).await?;
-        let affected = self.victim.affected(cluster.layout()).len();
-        cluster
-            .wait("a primary does not report how its mirror joined", MAX_WAIT, async || {
-                let joins = self.joins(cluster).await?;
-                let fresh = joins.iter().filter(|(shard, join)| before.get(shard) != Some(join));
-                Ok(fresh.count() == affected)
-            })
-            .await?;
-        let mut recovered = Recovery { joins: self.joins(cluster).await?, ..Recovery::default() };
-        let wire: u64 = recovered.joins.values().map(|join| join.wire_bytes).sum();
-        recovered.wire_bytes = wire.saturating_add(max_copied.into_inner());
-        recovered.mode = Some(self.recovery_mode(&state));
-        for placed in self.victim.killed.iter().filter(|at| at.role == Role::Primary) {
-            let truncation = cluster.status(&address(placed), placed.shard).await?.last_truncation;
-            let truncation = truncation.map_or(0, |truncation| truncation.saved_bytes);
-            recovered.truncated_bytes = recovered.truncated_bytes.saturating_add(truncation);
+                copied_bytes = done.sum::<u64>().max(copied_bytes);
+                sleep(PROGRESS_INTERVAL).await;
+            }
+        };
+        let state = tokio::select! {
+            state = self.cluster.recover(MAX_WAIT) => state?,
+            never = watch_rebuilds => never,
+        };
+        self.watch_memory();
+        if !self.victim.kill.affects_data() {
+            self.say("\nThe killed process runs again, and is the standby now.")?;
+            return Ok(Joins::new());
         }
-        Ok(recovered)
+        let joins = retry(MAX_WAIT, async || {
+            let joins = self.joins().await?;
+            let new = joins.iter().filter(|(shard, join)| before.get(shard) != Some(join));
+            let are_known = new.count() == self.victim.killed.len();
+            ensure(are_known, "a primary does not report how its mirror joined").map(|()| joins)
+        })
+        .await?;
+        for placed in self.victim.killed.iter().filter(|it| it.role == Role::Primary) {
+            let truncation = self.cluster.status(placed).await?.last_truncation;
+            summary.truncated_bytes += truncation.map_or(0, |truncation| truncation.saved_bytes);
+        }
+        let streamed_bytes: u64 = joins.values().map(|join| join.wire_bytes).sum();
+        let (mode, bytes) = (self.recovery_mode(&state), streamed_bytes + copied_bytes);
+        (summary.recover_mode, summary.recover_bytes) = (Some(mode), bytes);
+        self.say(format!(
+            "\nStill under load, {} returns and catches up: {mode} recovery, {:.1} MB.",
+            self.victim.title(),
+            bytes as f64 / 1e6
+        ))?;
+        Ok(joins)
     }
 
     /// Returns the most expensive mode in which any of the killed replicas recovered.
     fn recovery_mode(&self, state: &ClusterState) -> &'static str {
-        let wanted = self.victim.killed.iter().filter_map(|placed| {
-            Some(state.instances.iter().find(|row| row.dbid == placed.dbid)?.row.desired_state)
-        });
-        let rank = wanted.map(|wanted| match wanted {
-            DesiredState::Rebuild(Rebuild::Full) => 2,
-            DesiredState::Rebuild(Rebuild::Differential) => 1,
-            _ => 0,
-        });
-        match rank.max() {
-            Some(2) => "full",
-            Some(1) => "differential",
+        let was_rebuilt = |mode| {
+            let mut rows = state.instances.iter();
+            rows.any(|row| {
+                row.row.desired_state == DesiredState::Rebuild(mode)
+                    && self.victim.killed.iter().any(|placed| placed.dbid == row.dbid)
+            })
+        };
+        match (was_rebuilt(Rebuild::Full), was_rebuilt(Rebuild::Differential)) {
+            (true, _) => "full",
+            (_, true) => "differential",
             _ => "incremental",
         }
     }
 
-    /// Returns all instances to their preferred roles. The result counts those that are not in
-    /// theirs.
-    async fn rebalance(&self, cluster: &Cluster) -> Result<u64, Error> {
-        if out_of_role(&cluster.state().await?) == 0 {
-            return Ok(0);
+    async fn rebalance(&self, load: &Load, summary: &mut Summary) -> Result<(), Error> {
+        let (switched, began) = (switched_shards(&self.cluster.state().await?), load.elapsed());
+        self.cluster.rebalance(MAX_WAIT).await?;
+        let span = began..load.elapsed();
+        sleep(BALANCED_LOAD_TIME).await;
+        summary.out_of_role = switched_shards(&self.cluster.state().await?).len();
+        if let Some(pause) = longest_shard_pause(&load.acks_since(0), &switched, &span).map(millis)
+        {
+            summary.rebalance_pause_ms = Some(pause);
+            self.say(format!(
+                "The original primaries take over again, with a pause of {pause} ms."
+            ))?;
         }
-        let answer = cluster.command(&Request::Rebalance).await?;
-        self.print(format!("recover -r: {answer}"))?;
-        cluster
-            .wait("not every instance has its preferred role", MAX_WAIT, async || {
-                let state = cluster.state().await?;
-                let whole = |shard: &&outrigger_cluster::admin::ShardState| {
-                    shard.replicas.iter().all(|replica| replica.in_sync)
-                };
-                if out_of_role(&state) > 0 {
-                    // On a busy machine a switchover may be abandoned.
-                    cluster.command(&Request::Rebalance).await?;
-                }
-                Ok(out_of_role(&state) == 0 && state.shards.iter().all(|at| whole(&at)))
-            })
-            .await?;
-        self.print("every instance has its preferred role again".to_owned())?;
-        Ok(out_of_role(&cluster.state().await?))
-    }
-
-    fn record_pauses(
-        &self,
-        cluster: &Cluster,
-        times: &Timeline,
-        written: &WriteReport,
-        observed: &mut Observations,
-    ) {
-        let affected = self.victim.affected(cluster.layout());
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let Timeline { killed_at: killed, resumed_at, rebalance } = *times;
-        let failover = TimeSpan { from: killed, to: resumed_at };
-        observed.failover_ms = longest_gap(&written.samples, &affected, failover).map(millis);
-        let around = TimeSpan { from: killed, to: resumed_at + LOAD_TIME };
-        observed.stall_p99_ms = p99(&written.samples, &affected, around).map(millis);
-        let switched = self.victim.shards(Role::Primary);
-        if !switched.is_empty() {
-            let pause = longest_gap(&written.samples, &switched, rebalance);
-            observed.rebalance_pause_ms = pause.map(millis);
-        }
+        Ok(())
     }
 }
 
-/// Counts the data shards whose primary is not the preferred one.
-fn out_of_role(state: &ClusterState) -> u64 {
-    let preferred = state
-        .instances
-        .iter()
-        .filter(|row| row.row.shard != CATALOG && row.row.preferred_role == PreferredRole::Primary);
-    let other = preferred.filter(|row| {
-        find_shard(state, row.row.shard).is_none_or(|at| at.primary != row.row.instance)
+/// Returns the longest pause of any of these shards. `None` if one of them never continued.
+fn longest_shard_pause(
+    acks: &[Ack],
+    shards: &[ShardId],
+    span: &Range<Duration>,
+) -> Option<Duration> {
+    let pauses = shards.iter().map(|shard| {
+        let own = acks.iter().filter(|ack| ack.shard == *shard);
+        longest_pause(own.map(|ack| ack.acked_at), span.clone())
     });
-    other.count() as u64
-}
-
-/// Current UTC time in microseconds. The coordinator has the same clock, because it runs on this
-/// machine.
-pub(super) fn utc_micros() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+    pauses.collect::<Option<Vec<_>>>()?.into_iter().max()
 }

@@ -2,65 +2,81 @@
 //! acknowledged row is lost.
 //!
 //! Agents, coordinator, standby, primaries and mirrors are processes of this program on loopback.
-//! Nothing outlives the demo, however it is interrupted; its folder stays only with `--keep`.
-//!
-//! Every line of the ack log must be in the logs and stores of all replicas. The run must also be
-//! one in which a loss would have shown.
-//!
-//! # Layout
-//! - `mirrored`: the demo with mirrors; `unmirrored`: without
-//! - `disaster`: the loss of all hosts, and the restore from an archive
-//! - `cluster`: the processes; `victim`: what is killed
-//! - `writers`: the load; `stalls`: how long it was interrupted
-//! - `verification`: ack log, logs and stores compared; `report`: the result
-//! - `work_dir`: the folder; [`child_process`], [`memory`]: processes, and the memory that they use
+//! Nothing outlives the demo, however it is interrupted, and its directory stays only with
+//! `--keep`. A run counts only if it is one in which a loss would have shown.
 
-mod cluster;
 mod disaster;
 mod mirrored;
 mod report;
-mod stalls;
+mod story;
+mod timeline;
 mod unmirrored;
-mod verification;
 mod victim;
 mod work_dir;
-mod writers;
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::ValueEnum;
-use outrigger_cluster::daemon::signals::Signals;
-use outrigger_cluster::placement::CATALOG;
-use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
-use outrigger_node::identity::{self, ProcessKind};
-use outrigger_node::process;
-
-use self::cluster::{Cluster, ClusterSize};
-use self::report::Summary;
-use self::verification::{ShardReplicas, Verification, verify};
-use self::victim::Victim;
-use self::work_dir::WorkDir;
-use crate::load::ack_log;
-use crate::load::rows::{Input, airports};
-use crate::output::{print_bytes, print_line};
 use crate::{Error, Verdict};
+use clap::{Args, ValueEnum, value_parser};
+use outrigger_cluster::daemon::signals::Signals;
+use outrigger_node::process;
+use outrigger_testkit::{Cluster, ClusterSpec, MemorySampler};
 
-pub(crate) use self::victim::Kill;
+use self::story::Story;
+use self::victim::{Kill, Victim};
+use self::work_dir::WorkDir;
+use crate::load::rows::{Input, airports};
 
 const ACK_LOG: &str = "acks.jsonl";
-/// Minimum time under load before the kill, and after it.
+/// Time under load before the kill, and after the failover.
 const LOAD_TIME: Duration = Duration::from_millis(2_200);
-/// Share of the rows of `--input` that are written before the kill.
-const ROWS_BEFORE_KILL_PERCENT: u64 = 60;
-const CERTIFICATE_DAYS: u32 = 30;
 /// Time limit for a single step.
-const MAX_WAIT: Duration = Duration::from_secs(30);
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
-/// Placement of mirrors.
+#[derive(Debug, Args)]
+pub(crate) struct Demo {
+    /// Number of hosts; each is a loopback address with its own agent
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u8).range(2..=16))]
+    hosts: u8,
+    /// Primaries per host
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u8).range(1..=8))]
+    segments_per_host: u8,
+    /// How to place the mirrors
+    #[arg(long, value_enum, default_value_t = Mirrors::Group)]
+    mirroring: Mirrors,
+    /// Target to kill under load [default: a host; without mirrors a primary]
+    #[arg(long, value_enum)]
+    kill: Option<Kill>,
+    /// Delete rows by mistake, lose all hosts with their disks, and restore from an archive
+    #[arg(long, conflicts_with = "kill")]
+    disaster: bool,
+    /// CSV file with rows to load [default: a built-in list of airports]
+    #[arg(long, value_name = "FILE", requires = "key")]
+    input: Option<PathBuf>,
+    /// Column that holds the key
+    #[arg(long, value_name = "COLUMN", requires = "input")]
+    key: Option<String>,
+    /// Working directory, which must be empty or missing
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Keep the cluster running until Ctrl-C, then keep the directory with its logs, stores and
+    /// acknowledgements
+    #[arg(long)]
+    keep: bool,
+    /// Do not encrypt connections; otherwise temporary certificates are created
+    #[arg(long)]
+    no_tls: bool,
+    /// Also show the cluster's state along the way, and every measurement
+    #[arg(short, long, conflicts_with = "json")]
+    verbose: bool,
+    /// Print one JSON object as the last line
+    #[arg(long)]
+    json: bool,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Mirrors {
+enum Mirrors {
     /// All mirrors of a host are on the next host
     Group,
     /// The mirrors of a host are each on another host
@@ -79,251 +95,97 @@ impl Mirrors {
     }
 }
 
-#[derive(Clone, Debug)]
-pub(crate) struct DemoOptions {
-    pub(crate) hosts: u8,
-    pub(crate) segments_per_host: u8,
-    pub(crate) mirroring: Mirrors,
-    /// `None`: a host, or a primary if there are no mirrors.
-    pub(crate) kill: Option<Kill>,
-    /// Lose all hosts instead, and restore from an archive.
-    pub(crate) disaster: bool,
-    pub(crate) input: Option<(PathBuf, String)>,
-    pub(crate) dir: Option<PathBuf>,
-    pub(crate) keep: bool,
-    pub(crate) tls: bool,
-    pub(crate) json: bool,
-}
-
-/// Runs the demo.
-///
-/// # Errors
-/// If a step fails. Everything is stopped then, and removed unless it is to be kept.
-pub(crate) fn run(options: DemoOptions) -> Result<Verdict, Error> {
-    // Rows are checked before anything is started.
-    let input = match &options.input {
-        Some((path, key)) => Input::open(path, key, false)?,
-        None => airports()?,
-    };
-    let kill = choose_kill(&options)?;
-    let runtime = process::runtime()?;
-    let mut signals = {
-        let _within = runtime.enter();
-        Signals::new()?
-    };
-    let work_dir = WorkDir::create(options.dir.as_deref(), options.keep)?;
-    let DemoOptions { hosts, segments_per_host, mirroring, .. } = options;
-    let hosts = ClusterSize { hosts, segments_per_host, mirroring };
-    let certificates = options.tls.then(|| work_dir.path().join("tls"));
-    let mut cluster = Cluster::plan(work_dir.path(), &hosts, certificates.as_deref())?;
-    let certificate_dir = match &certificates {
-        Some(dir) => Some(issue_certificates(dir, &cluster)?),
-        None => None,
-    };
-    let victim = Victim::choose(kill, cluster.layout())?;
-    let demo = DemoRun {
-        options: &options,
-        size: hosts,
-        input: &input,
-        work_dir: &work_dir,
-        victim,
-        certificate_dir,
-    };
-    let verdict = runtime.block_on(async {
-        let story = async {
-            match options.disaster {
-                true => demo.disaster(&mut cluster, certificates.as_deref()).await,
-                false => demo.run(&mut cluster).await.map(|summary| summary.is_good()),
-            }
+impl Demo {
+    pub(crate) fn run(self) -> Result<Verdict, Error> {
+        // The rows are checked before anything is started.
+        let input = match self.input.as_ref().zip(self.key.as_ref()) {
+            Some((path, key)) => Input::open(path, key, false)?,
+            None => airports()?,
         };
-        let finished = tokio::select! {
-            biased;
-            _ = signals.next() => None,
-            is_good = story => Some(is_good),
+        let rows = input.rows()?.map(|row| row.map(|row| (row.key, row.value)));
+        let rows = rows.collect::<Result<_, _>>()?;
+        let kill = self.choose_kill()?;
+        let runtime = process::runtime()?;
+        let mut signals = {
+            let _within = runtime.enter();
+            Signals::new()?
         };
-        let verdict = match finished {
-            None => Err(Error::Interrupted { left: work_dir.interruption_note() }),
-            Some(is_good) => is_good.map(Verdict::good_if),
-        };
-        if verdict.is_ok() && options.keep {
-            signals.next().await;
-        }
-        // Another Ctrl-C kills what still runs.
-        tokio::select! {
-            biased;
-            _ = signals.next() => verdict,
-            ended = cluster.stop_agents() => verdict.and_then(|verdict| ended.map(|()| verdict)),
-        }
-    });
-    // The verification may still be reading; do not wait for it.
-    runtime.shutdown_background();
-    verdict
-}
-
-/// Creates certificates for the hosts, and one for the demo itself as their administrator.
-fn issue_certificates(dir: &Path, cluster: &Cluster) -> Result<PathBuf, Error> {
-    let authority = CertificateAuthority::open(dir)?;
-    for name in cluster.hosts() {
-        authority.sign(&Subject { kind: "host", name }, CERTIFICATE_DAYS)?;
-    }
-    let certificate_dir =
-        authority.sign(&Subject { kind: "operator", name: "demo".to_owned() }, CERTIFICATE_DAYS)?;
-    let certificates = identity::Certificates::load(Some(&certificate_dir), ProcessKind::Command)?;
-    CERTIFICATES.get_or_init(|| certificates);
-    Ok(certificate_dir)
-}
-
-/// Decides what is killed. Without mirrors there is less to choose from.
-fn choose_kill(options: &DemoOptions) -> Result<Kill, Error> {
-    let refused = |cause: &str| Error::Option { option: "--kill", cause: cause.to_owned() };
-    let mirrored = options.mirroring != Mirrors::None;
-    match options.kill {
-        None if mirrored => Ok(Kill::Host),
-        None => Ok(Kill::Primary),
-        Some(Kill::Host | Kill::Mirror) if !mirrored => Err(refused(
-            "with --mirroring none only a primary, the coordinator or the standby \
-                         can be killed",
-        )),
-        Some(Kill::Coordinator) if options.hosts < 3 => Err(refused(
-            "with fewer than 3 hosts no majority of voters is certain to survive, so no standby \
-             is activated; use --hosts 3",
-        )),
-        Some(kill) => Ok(kill),
-    }
-}
-
-struct DemoRun<'a> {
-    options: &'a DemoOptions,
-    size: ClusterSize,
-    input: &'a Input,
-    work_dir: &'a WorkDir,
-    victim: Victim,
-    /// Folder with the demo's own certificate.
-    certificate_dir: Option<PathBuf>,
-}
-
-impl DemoRun<'_> {
-    async fn run(&self, cluster: &mut Cluster) -> Result<Summary, Error> {
-        let duplicates = self.input.duplicates;
-        if duplicates > 0 {
-            self.print(format!(
-                "{duplicates} rows have the key of an earlier one; the last one \
-                               wins"
-            ))?;
-        }
-        self.print(match &self.certificate_dir {
-            Some(_) => "connections use TLS 1.3, with new certificates".to_owned(),
-            None => "connections are PLAINTEXT (--no-tls)".to_owned(),
-        })?;
-        cluster.create().await?;
-        self.print(format!(
-            "{} hosts, {} shards, mirroring {}: {} instances run below {}",
-            self.size.hosts,
-            cluster.shards().len(),
-            self.size.mirroring.as_str(),
-            cluster.layout().instances.len(),
-            self.work_dir.path().display()
-        ))?;
-        let mut summary =
-            if self.size.mirroring == Mirrors::None && self.victim.kill == Kill::Primary {
-                self.run_unmirrored(cluster).await?
-            } else {
-                self.run_mirrored(cluster).await?
+        let work_dir = WorkDir::create(self.dir.as_deref(), self.keep)?;
+        let cluster = self.plan(work_dir.path())?;
+        let victim = Victim::choose(kill, &cluster.layout)?;
+        let mut story =
+            Story { options: &self, cluster, rows, victim, memory: MemorySampler::start() };
+        let verdict = runtime.block_on(async {
+            let verdict = tokio::select! {
+                biased;
+                _ = signals.next() => Err(Error::Interrupted { left: work_dir.interruption_note() }),
+                is_good = story.tell() => is_good.map(Verdict::good_if).map_err(failed),
             };
-        if let Some(dir) = self.work_dir.kept_path() {
-            cluster.restart(MAX_WAIT).await?;
-            summary.set_kept_cluster(
-                cluster.coordinators().join(","),
-                dir,
-                self.certificate_dir.as_deref(),
-            );
-        }
-        summary.print(self.options.json)?;
-        if let Some(dir) = self.work_dir.kept_path() {
-            let coordinators = cluster.coordinators().join(",");
-            let dir = dir.display();
-            let tls = self.certificate_dir.as_ref().map_or_else(String::new, |certificate_dir| {
-                format!("\n  export OUTRIGGER_TLS={}", certificate_dir.display())
-            });
-            self.print(format!(
-                "\nThe cluster is up until Ctrl-C; what was acknowledged is in {dir}/{ACK_LOG}.{tls}\n  \
-                 outrigger state --coordinator {coordinators}\n  \
-                 outrigger kv get KEY --coordinator {coordinators}"
-            ))?;
-        }
-        Ok(summary)
+            if verdict.is_ok() && self.keep {
+                signals.next().await;
+            }
+            // Another Ctrl-C kills what still runs.
+            tokio::select! {
+                biased;
+                _ = signals.next() => verdict,
+                stopped = story.cluster.stop_agents() => {
+                    verdict.and_then(|verdict| stopped.map(|()| verdict).map_err(failed))
+                }
+            }
+        });
+        // An interrupted verification may still be reading.
+        runtime.shutdown_background();
+        verdict
     }
 
-    fn print(&self, text: String) -> Result<(), Error> {
-        if self.options.json { Ok(()) } else { print_line(format_args!("{text}")) }
-    }
-
-    /// Rows per second, such that the rows of `--input` last until after the kill. `None` for the
-    /// built-in rows, which are repeated.
-    fn rate(&self) -> Option<f64> {
-        #[expect(clippy::cast_precision_loss, reason = "a rate need not be exact")]
-        let before = (self.input.rows * ROWS_BEFORE_KILL_PERCENT) as f64 / 100.0;
-        self.options.input.is_some().then(|| before / LOAD_TIME.as_secs_f64())
-    }
-
-    /// Minimum number of rows that are written before the kill.
-    fn rows_before(&self) -> u64 {
-        let rows = (self.input.rows * ROWS_BEFORE_KILL_PERCENT).div_ceil(100);
-        if self.options.input.is_some() { rows } else { 1 }
-    }
-
-    /// Prints a table of `outrigger state`.
-    async fn show_state(&self, cluster: &Cluster, table: &'static str) -> Result<(), Error> {
-        if self.options.json {
-            return Ok(());
-        }
-        let coordinators = cluster.coordinators().join(",");
-        let certificate_dir = self.certificate_dir.clone();
-        let running =
-            tokio::task::spawn_blocking(move || {
-                std::process::Command::new(std::env::current_exe()?)
-                    .args(["state", table, "--coordinator", &coordinators])
-                    .args(certificate_dir.iter().flat_map(|certificate_dir| {
-                        [OsStr::new("--tls"), certificate_dir.as_os_str()]
-                    }))
-                    .env_remove("OUTRIGGER_TLS")
-                    .stdin(std::process::Stdio::null())
-                    .output()
-            });
-        self.print(format!("\noutrigger state {table}"))?;
-        let failed = |cause| Error::file("cannot be run", Path::new("outrigger state"), cause);
-        let output = running.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
-        print_bytes(&output.stdout)?;
-        print_bytes(&output.stderr)
-    }
-
-    /// Looks up every acknowledged row in the logs and stores of the stopped replicas.
-    async fn verify(
-        &self,
-        cluster: &Cluster,
-        missed: impl Fn(outrigger_wal::ShardId) -> Option<(u64, u64)>,
-    ) -> Result<Verification, Error> {
-        self.print("all instances are stopped; verifying...".to_owned())?;
-        let replicas = |shard| ShardReplicas {
-            shard,
-            dirs: cluster
-                .replicas(shard)
-                .iter()
-                .map(|at| at.location.data_dir.clone().into())
-                .collect(),
-            missed_range: missed(shard),
+    fn plan(&self, dir: &Path) -> Result<Cluster, Error> {
+        let program = std::env::current_exe();
+        // Without mirrors, a primary that a busy machine delays would shut the whole cluster down.
+        let patience =
+            if self.mirroring == Mirrors::None { "fts_probe_timeout = '10s'" } else { "" };
+        let spec = ClusterSpec {
+            program: program.map_err(|cause| failed(cause.into()))?,
+            dir: dir.to_owned(),
+            hosts: self.hosts,
+            segments_per_host: self.segments_per_host,
+            // All log is retained, so that the verification finds every record.
+            keys: format!(
+                "mirroring = {:?}\nsegment_bytes = {}\nretain_bytes = {}\n{patience}",
+                self.mirroring.as_str(),
+                8 << 20,
+                1_u64 << 50
+            ),
+            namespaces: None,
+            tls: (!self.no_tls).then(|| dir.join("tls")),
+            is_guarded: false,
         };
-        let shards: Vec<_> = cluster.shards().into_iter().map(replicas).collect();
-        let (catalog, acks) = (replicas(CATALOG), self.work_dir.path().join(ACK_LOG));
-        // In the background, because this takes a while and Ctrl-C must be handled.
-        let verifying =
-            tokio::task::spawn_blocking(move || verify(ack_log::read(&acks)?, &shards, &catalog));
-        verifying.await.map_err(|_| Error::Partial("the verification panicked".to_owned()))?
+        Cluster::plan(spec).map_err(Error::refused)
+    }
+
+    fn choose_kill(&self) -> Result<Kill, Error> {
+        let refused = |cause: &str| Error::Option { option: "--kill", cause: cause.to_owned() };
+        let is_mirrored = self.mirroring != Mirrors::None;
+        match self.kill {
+            None if is_mirrored => Ok(Kill::Host),
+            None => Ok(Kill::Primary),
+            Some(Kill::Host | Kill::Mirror) if !is_mirrored => Err(refused(
+                "with --mirroring none only a primary, the coordinator or the standby can be killed",
+            )),
+            Some(Kill::Coordinator) if self.hosts < 3 => Err(refused(
+                "with fewer than 3 hosts no majority of voters is certain to survive, so no standby \
+                 is activated; use --hosts 3",
+            )),
+            Some(kill) => Ok(kill),
+        }
     }
 }
 
-static CERTIFICATES: std::sync::OnceLock<identity::Certificates> = std::sync::OnceLock::new();
-
-fn client() -> outrigger_net::rpc::RpcClient {
-    CERTIFICATES.get().cloned().unwrap_or_default().client()
+fn failed(error: outrigger_testkit::Error) -> Error {
+    match error.downcast() {
+        // A reader that has closed the pipe is no failure.
+        Ok(error) => *error,
+        Err(error) => {
+            Error::system("the demo failed", error, "run it again with --keep, and see the logs")
+        }
+    }
 }

@@ -1,121 +1,66 @@
 //! Result of the demo, as text and as JSON.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
 
+use outrigger_testkit::{Ack, Failures, Verification};
 use serde::Serialize;
 
-use super::verification::Verification;
 use super::victim::Kill;
-use super::writers::WriteReport;
-use crate::Error;
-use crate::output::{print_json, print_line};
 
 /// Replicas that missed less than this would not show that recovery sends only what they missed.
 pub(super) const MIN_MISSED_BYTES: u64 = 1 << 20;
 
-/// Measurements of a run. Times are in milliseconds.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Observations {
-    pub(super) acked_before_kill: u64,
+/// What a run has found. `docs/operations.md` describes the fields.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Summary {
+    pub(super) kill: Kill,
+    pub(super) mirroring: &'static str,
+    pub(super) hosts: u8,
+    pub(super) segments_per_host: u8,
+    pub(super) rows_acked: usize,
+    pub(super) acked_before_kill: usize,
+    pub(super) rows_lost: usize,
+    pub(super) requests_failed: u64,
+    pub(super) in_doubt: u64,
     pub(super) detect_ms: Option<u64>,
     pub(super) failover_ms: Option<u64>,
     pub(super) stall_p99_ms: Option<u64>,
     pub(super) rebalance_pause_ms: Option<u64>,
     pub(super) recover_mode: Option<&'static str>,
     pub(super) recover_bytes: u64,
+    pub(super) missed_bytes: u64,
     pub(super) truncated_bytes: u64,
-    /// Shards whose primary is not the preferred one at the end.
-    pub(super) out_of_role: u64,
-    /// Why a start was refused while a shard had no valid replica.
+    pub(super) logs_identical: bool,
+    pub(super) divergences_compared: bool,
+    pub(super) out_of_role: usize,
     pub(super) start_refused: Option<String>,
-}
-
-#[derive(Clone, Debug, Serialize)]
-pub(super) struct Summary {
-    kill: &'static str,
-    mirroring: &'static str,
-    hosts: u8,
-    segments_per_host: u8,
-    rows_acked: u64,
-    acked_before_kill: u64,
-    rows_lost: u64,
-    requests_failed: u64,
-    in_doubt: u64,
-    detect_ms: Option<u64>,
-    failover_ms: Option<u64>,
-    stall_p99_ms: Option<u64>,
-    rebalance_pause_ms: Option<u64>,
-    recover_mode: Option<&'static str>,
-    recover_bytes: u64,
-    /// Stored bytes that replicas missed.
-    missed_bytes: u64,
-    truncated_bytes: u64,
-    logs_identical: bool,
-    divergences_compared: bool,
-    out_of_role: u64,
-    start_refused: Option<String>,
-    commit_p50_us: u64,
-    commit_p99_us: u64,
-    peak_memory_bytes: BTreeMap<&'static str, u64>,
-    losses: Vec<String>,
-    first_failure: Option<String>,
-    /// Addresses of the coordinator and its standby, if the cluster is kept running.
-    coordinator: Option<String>,
-    dir: Option<String>,
-    /// Folder with an administrator's certificate; `None` if the cluster runs in plaintext.
-    tls: Option<String>,
+    pub(super) commit_p50_us: u128,
+    pub(super) commit_p99_us: u128,
+    pub(super) peak_memory_bytes: BTreeMap<&'static str, u64>,
+    pub(super) losses: Vec<String>,
+    pub(super) first_failure: Option<String>,
+    pub(super) coordinator: Option<String>,
+    pub(super) dir: Option<PathBuf>,
+    pub(super) tls: Option<PathBuf>,
+    /// Since the load began.
     #[serde(skip)]
-    killed: Kill,
+    pub(super) killed_at: Duration,
 }
 
 impl Summary {
-    pub(super) fn new(
-        (kill, hosts): (Kill, super::cluster::ClusterSize),
-        verification: Verification,
-        observed: Observations,
-        written: &WriteReport,
-        peak_memory_bytes: BTreeMap<&'static str, u64>,
-    ) -> Self {
-        Self {
-            kill: kill.as_str(),
-            mirroring: hosts.mirroring.as_str(),
-            hosts: hosts.hosts,
-            segments_per_host: hosts.segments_per_host,
-            rows_acked: verification.rows_acked,
-            acked_before_kill: observed.acked_before_kill,
-            rows_lost: verification.rows_lost,
-            requests_failed: written.failed,
-            in_doubt: written.in_doubt,
-            detect_ms: observed.detect_ms,
-            failover_ms: observed.failover_ms,
-            stall_p99_ms: observed.stall_p99_ms,
-            rebalance_pause_ms: observed.rebalance_pause_ms,
-            recover_mode: observed.recover_mode,
-            recover_bytes: observed.recover_bytes,
-            missed_bytes: verification.missed_bytes,
-            truncated_bytes: observed.truncated_bytes,
-            logs_identical: verification.logs_identical,
-            divergences_compared: verification.divergences_compared,
-            out_of_role: observed.out_of_role,
-            start_refused: observed.start_refused,
-            commit_p50_us: written.latency.value_at_quantile(0.5),
-            commit_p99_us: written.latency.value_at_quantile(0.99),
-            peak_memory_bytes,
-            losses: verification.losses,
-            first_failure: written.first_failure.clone(),
-            coordinator: None,
-            dir: None,
-            tls: None,
-            killed: kill,
-        }
+    pub(super) fn add_load(&mut self, acks: &[Ack], failures: Failures) {
+        [self.commit_p50_us, self.commit_p99_us] =
+            [50, 99].map(|rank| percentile(acks.iter(), rank).unwrap_or_default().as_micros());
+        (self.requests_failed, self.in_doubt) = (failures.requests, failures.in_doubt);
+        self.first_failure = failures.first;
     }
 
-    /// Adds where a cluster that is kept running can be reached.
-    pub(super) fn set_kept_cluster(&mut self, coordinator: String, dir: &Path, tls: Option<&Path>) {
-        self.tls = tls.map(|tls| tls.display().to_string());
-        self.coordinator = Some(coordinator);
-        self.dir = Some(dir.display().to_string());
+    pub(super) fn add_verification(&mut self, found: &Verification) {
+        (self.rows_acked, self.rows_lost) = (found.acked, found.lost);
+        self.logs_identical = found.logs_identical;
+        self.losses.clone_from(&found.problems);
     }
 
     /// Whether nothing was lost, and a loss would have shown.
@@ -132,6 +77,7 @@ impl Summary {
         let checks = [
             (self.rows_lost == 0, "acknowledged rows are lost"),
             (self.logs_identical, "the logs of replicas differ"),
+            (self.losses.is_empty(), "the verification has found other problems"),
             // Without mirrors requests fail, because a part of the data is not served.
             (self.requests_failed == 0 || !self.has_mirrors(), "requests failed"),
             (self.out_of_role == 0, "not every instance has its preferred role again"),
@@ -141,21 +87,20 @@ impl Summary {
 
     /// Returns why this run could not have shown a loss, if that is so.
     fn inconclusive(&self) -> Option<&'static str> {
-        let recovered = self.has_mirrors() && self.killed.affects_data();
+        let recovered = self.has_mirrors() && self.kill.affects_data();
         let checks = [
             (self.rows_acked > 0 && self.acked_before_kill > 0, "no row was acknowledged"),
             (self.rows_acked > self.acked_before_kill, "nothing was acknowledged after the kill"),
             (
                 self.divergences_compared,
-                "the logs were not compared on both sides of the divergence \
-                                   point",
+                "the logs were not compared on both sides of the divergence point",
             ),
             (
                 self.failover_ms.is_some() || !self.has_mirrors(),
                 "no shard was seen to continue after the kill",
             ),
             (
-                self.detect_ms.is_some() || self.killed == Kill::Coordinator,
+                self.detect_ms.is_some() || self.kill == Kill::Coordinator,
                 "the kill is not in the coordinator's history",
             ),
             (!recovered || self.recover_mode.is_some(), "no replica was recovered"),
@@ -167,61 +112,56 @@ impl Summary {
         checks.into_iter().find_map(|(holds, why)| (!holds).then_some(why))
     }
 
-    pub(super) fn print(&self, json: bool) -> Result<(), Error> {
-        if json {
-            return print_json(self);
-        }
-        let line = |name: &str, value: String| print_line(format_args!("  {name:<22} {value}"));
-        let millis = |value: Option<u64>| value.map_or("-".to_owned(), |at| format!("{at} ms"));
-        print_line(format_args!(""))?;
-        line("rows acknowledged", self.rows_acked.to_string())?;
-        line("before the kill", self.acked_before_kill.to_string())?;
-        line("rows lost", self.rows_lost.to_string())?;
-        line("requests failed", format!("{}, {} in doubt", self.requests_failed, self.in_doubt))?;
-        if let Some(why) = &self.first_failure {
-            line("first failure", why.clone())?;
-        }
-        line("detected after", millis(self.detect_ms))?;
-        if self.has_mirrors() {
-            let failover = millis(self.failover_ms);
-            line(
-                "failover",
-                format!(
-                    "{failover} from the last write before the kill to the \
-                                      first after it"
-                ),
-            )?;
-            line(
-                "writes stalled",
-                format!("{} at most, for 99 of 100 writes", millis(self.stall_p99_ms)),
-            )?;
-            line("missed by replicas", format!("{} bytes", self.missed_bytes))?;
-            let mode = self.recover_mode.unwrap_or("nothing to recover");
-            line("recovered", format!("{mode}, {} bytes on the wire", self.recover_bytes))?;
-            line("truncated old log", format!("{} bytes", self.truncated_bytes))?;
-            line("rebalanced", format!("{} longest pause", millis(self.rebalance_pause_ms)))?;
-        }
-        if let Some(why) = &self.start_refused {
-            line("start was refused", why.clone())?;
-        }
-        line("logs", if self.logs_identical { "identical" } else { "DIFFERENT" }.to_owned())?;
+    /// Returns the figures that the story does not tell.
+    pub(super) fn measurements(&self) -> String {
+        let millis = |value: Option<u64>| value.map_or("-".to_owned(), |it| format!("{it} ms"));
         let (p50, p99) = (self.commit_p50_us, self.commit_p99_us);
-        line("commit", format!("p50 {p50} us, p99 {p99} us"))?;
-        for (name, bytes) in &self.peak_memory_bytes {
-            line("peak memory", format!("{name} {} MiB", bytes >> 20))?;
-        }
-        for loss in &self.losses {
-            print_line(format_args!("  LOST: {loss}"))?;
-        }
-        print_line(format_args!(""))?;
-        match (self.failure(), self.inconclusive()) {
-            (Some(why), _) => print_line(format_args!("FAILED: {why}.")),
-            (_, Some(why)) => {
-                print_line(format_args!("This run is inconclusive: {why}. Run it again."))
-            }
-            _ => print_line(format_args!("No acknowledged row was lost.")),
-        }
+        let memory = self.peak_memory_bytes.iter();
+        let memory: Vec<_> = memory.map(|(name, it)| format!("{name} {} MiB", it >> 20)).collect();
+        let lines = [
+            ("detected after", millis(self.detect_ms)),
+            ("p99 around the kill", millis(self.stall_p99_ms)),
+            ("commit", format!("p50 {p50} us, p99 {p99} us")),
+            ("missed by replicas", format!("{} bytes", self.missed_bytes)),
+            ("sent to recover", format!("{} bytes", self.recover_bytes)),
+            ("truncated old log", format!("{} bytes", self.truncated_bytes)),
+            ("requests in doubt", self.in_doubt.to_string()),
+            ("first failure", self.first_failure.as_deref().unwrap_or("-").to_owned()),
+            ("peak memory", memory.join(", ")),
+        ];
+        lines.map(|(name, value)| format!("  {name:<20} {value}")).join("\n")
     }
+
+    /// Returns the end of the story.
+    pub(super) fn proof(&self) -> String {
+        let mut lines = vec![format!(
+            "  {} rows acknowledged, {} missing in a log or a store, {} requests failed",
+            self.rows_acked, self.rows_lost, self.requests_failed
+        )];
+        if self.logs_identical && self.has_mirrors() {
+            lines.push(
+                "  the logs of primaries and mirrors are identical, byte for byte".to_owned(),
+            );
+        }
+        lines.extend(self.losses.iter().map(|problem| format!("  {problem}")));
+        lines.push(match (self.failure(), self.inconclusive()) {
+            (Some(reason), _) => format!("FAILED: {reason}."),
+            (_, Some(reason)) => format!("This run is inconclusive: {reason}. Run it again."),
+            _ => "No acknowledged row was lost.".to_owned(),
+        });
+        lines.join("\n")
+    }
+}
+
+/// Returns a percentile of the time that these rows waited for their acknowledgement.
+pub(super) fn percentile<'a>(acks: impl Iterator<Item = &'a Ack>, rank: usize) -> Option<Duration> {
+    let mut times: Vec<_> = acks.map(|ack| ack.acked_at - ack.started_at).collect();
+    times.sort_unstable();
+    times.get((times.len() * rank).div_ceil(100).checked_sub(1)?).copied()
+}
+
+pub(super) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -230,36 +170,15 @@ mod tests {
 
     fn good() -> Summary {
         Summary {
-            kill: "host",
-            mirroring: "group",
-            hosts: 4,
-            segments_per_host: 2,
             rows_acked: 1000,
             acked_before_kill: 600,
-            rows_lost: 0,
-            requests_failed: 0,
-            in_doubt: 0,
             detect_ms: Some(20),
             failover_ms: Some(50),
-            stall_p99_ms: Some(50),
-            rebalance_pause_ms: Some(10),
             recover_mode: Some("incremental"),
-            recover_bytes: MIN_MISSED_BYTES,
             missed_bytes: MIN_MISSED_BYTES,
-            truncated_bytes: 0,
             logs_identical: true,
             divergences_compared: true,
-            out_of_role: 0,
-            start_refused: None,
-            commit_p50_us: 1,
-            commit_p99_us: 1,
-            peak_memory_bytes: BTreeMap::new(),
-            losses: Vec::new(),
-            first_failure: None,
-            coordinator: None,
-            dir: None,
-            tls: None,
-            killed: Kill::Host,
+            ..Summary::default()
         }
     }
 
@@ -296,7 +215,7 @@ mod tests {
     #[test]
     fn a_killed_coordinator_needs_no_detection_time_or_recovery() {
         let found = Summary {
-            killed: Kill::Coordinator,
+            kill: Kill::Coordinator,
             detect_ms: None,
             missed_bytes: 0,
             recover_mode: None,
@@ -309,7 +228,7 @@ mod tests {
     #[test]
     fn without_mirrors_a_refused_start_is_required_and_requests_may_fail() {
         let found = Summary {
-            killed: Kill::Primary,
+            kill: Kill::Primary,
             requests_failed: 9,
             failover_ms: None,
             missed_bytes: 0,

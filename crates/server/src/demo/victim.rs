@@ -3,20 +3,20 @@
 //! A killed host runs neither coordinator nor standby. A single process is killed on such a host
 //! too, if there is one.
 
-use std::collections::BTreeSet;
-
+use crate::Error;
 use clap::ValueEnum;
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role};
 use outrigger_wal::ShardId;
-
-use crate::Error;
+use serde::Serialize;
 
 /// Part of the cluster that is killed under load.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Kill {
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Kill {
     /// The process of one primary
     Primary,
     /// A host: its agent, and everything that runs on it
+    #[default]
     Host,
     /// The process of one mirror
     Mirror,
@@ -27,16 +27,6 @@ pub(crate) enum Kill {
 }
 
 impl Kill {
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Primary => "primary",
-            Self::Host => "host",
-            Self::Mirror => "mirror",
-            Self::Coordinator => "coordinator",
-            Self::Standby => "standby",
-        }
-    }
-
     /// Whether replicas of data are lost.
     pub(super) const fn affects_data(self) -> bool {
         matches!(self, Self::Primary | Self::Host | Self::Mirror)
@@ -102,17 +92,15 @@ impl Victim {
     }
 
     /// Returns the data shards that lose their replica in this role.
-    pub(super) fn shards(&self, role: Role) -> BTreeSet<ShardId> {
+    pub(super) fn shards(&self, role: Role) -> Vec<ShardId> {
         let killed = self.killed.iter().filter(|at| at.shard != CATALOG && at.role == role);
         killed.map(|at| at.shard).collect()
     }
 
     /// Returns the shards whose commits may stall: all of them if none loses a replica.
-    pub(super) fn affected(&self, layout: &Layout) -> BTreeSet<ShardId> {
+    pub(super) fn affected(&self, layout: &Layout) -> Vec<ShardId> {
         if self.kill.affects_data() {
-            let (mut lost, mirrors) = (self.shards(Role::Primary), self.shards(Role::Mirror));
-            lost.extend(mirrors);
-            return lost;
+            return self.killed.iter().map(|at| at.shard).collect();
         }
         layout.segments(Role::Primary).iter().map(|placed| placed.shard).collect()
     }
@@ -120,13 +108,24 @@ impl Victim {
 
 #[cfg(test)]
 mod tests {
-    use super::super::cluster::{ClusterSize, layout_of};
+    use clap::Parser;
+
     use super::*;
-    use crate::demo::Mirrors;
+    use crate::demo::{Demo, Mirrors};
+
+    #[derive(Parser)]
+    struct Arguments {
+        #[command(flatten)]
+        demo: Demo,
+    }
+
+    fn layout(hosts: u8, mirroring: Mirrors) -> Layout {
+        let demo = Demo { hosts, mirroring, ..Arguments::parse_from(["demo"]).demo };
+        demo.plan(tempfile::tempdir().unwrap().path()).unwrap().layout.clone()
+    }
 
     fn choose(hosts: u8, mirroring: Mirrors, kill: Kill) -> Result<Victim, Error> {
-        let hosts = ClusterSize { hosts, segments_per_host: 2, mirroring };
-        Victim::choose(kill, &layout_of(&hosts).unwrap())
+        Victim::choose(kill, &layout(hosts, mirroring))
     }
 
     #[test]
@@ -153,8 +152,7 @@ mod tests {
 
     #[test]
     fn a_killed_coordinator_affects_every_shard_but_no_data() {
-        let hosts = ClusterSize { hosts: 4, segments_per_host: 2, mirroring: Mirrors::Group };
-        let layout = layout_of(&hosts).unwrap();
+        let layout = layout(4, Mirrors::Group);
         let victim = Victim::choose(Kill::Coordinator, &layout).unwrap();
         assert_eq!(victim.host, "h1");
         assert!(victim.shards(Role::Primary).is_empty());

@@ -1,19 +1,19 @@
-//! Working folder of the demo, removed at the end unless it is to be kept.
+//! Working directory of the demo, removed at the end unless it is to be kept.
 //!
-//! A folder that is not empty is refused and left alone. Only what the demo created is removed.
+//! A directory that is not empty is refused and left alone. Only what the demo created is removed.
 
 use std::path::{Path, PathBuf};
 
+use crate::Error;
 use outrigger_wal::disk::plain;
 
-use crate::Error;
 use crate::output::print_error;
 
 #[derive(Debug)]
 pub(super) struct WorkDir {
     path: PathBuf,
     keep: bool,
-    /// Folders that the demo created, the deepest first.
+    /// Directories that the demo created, the deepest first.
     created: Vec<PathBuf>,
 }
 
@@ -24,7 +24,7 @@ impl WorkDir {
             None => std::env::temp_dir().join(format!("outrigger-demo-{}", std::process::id())),
         };
         let failed = |cause| Error::file("cannot be made", &path, cause);
-        // A relative path would mean another folder to the instances, which have other working
+        // A relative path would mean another directory to the instances, which have other working
         // directories.
         let path = std::path::absolute(&path).map_err(failed)?;
         let failed = |cause| Error::file("cannot be made", &path, cause);
@@ -51,10 +51,6 @@ impl WorkDir {
         }
     }
 
-    pub(super) fn kept_path(&self) -> Option<&Path> {
-        self.keep.then_some(self.path.as_path())
-    }
-
     fn remove_created(&self) -> std::io::Result<()> {
         for entry in std::fs::read_dir(&self.path)? {
             let entry = entry?;
@@ -68,9 +64,7 @@ impl WorkDir {
 
 /// Returns whether the demo gives this name. Its user may add other files while it runs.
 fn is_demo_entry(name: &str) -> bool {
-    let agent_file = name.strip_prefix("agent-").and_then(|rest| rest.split_once('.'));
-    let host = agent_file.map_or(name, |(host, _)| host);
-    host.strip_prefix('h').is_some_and(|number| number.parse::<u32>().is_ok())
+    name.strip_prefix('h').is_some_and(|number| number.parse::<u32>().is_ok())
         || [super::ACK_LOG, "cluster.toml", "tls", "archive", "new"].contains(&name)
 }
 
@@ -95,7 +89,7 @@ mod tests {
     fn the_demo_removes_no_file_of_its_user() {
         let home = tempfile::tempdir().unwrap();
         let work_dir = WorkDir::create(Some(home.path()), false).unwrap();
-        let (notes, own) = (home.path().join("notes"), home.path().join("agent-h1.log"));
+        let (notes, own) = (home.path().join("notes"), home.path().join("cluster.toml"));
         [&notes, &own].iter().for_each(|file| std::fs::write(file, "text").unwrap());
         drop(work_dir);
         assert!(notes.exists() && !own.exists());

@@ -41,36 +41,24 @@ use crate::wait_progress::WaitProgress;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a starting coordinator is asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time limit for everything to start.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const REPEAT: &str = "remove the cause, then run `outrigger init` again";
 
 /// Reads a cluster file, and places the instances.
 ///
 /// # Errors
 /// The file is wrong, or its hosts do not suffice.
-pub fn plan_cluster(file: &Path) -> Result<(ClusterConfig, Layout), Error> {
+pub(crate) fn plan_cluster(file: &Path) -> Result<(ClusterConfig, Layout), Error> {
     let config: ClusterConfig = config::read(file)?;
     let layout = plan(&config.layout_request())
         .map_err(|refusal| Error::Plan { path: file.to_owned(), refusal: Box::new(refusal) })?;
     Ok((config, layout))
 }
 
-/// Creates a cluster, and returns the address of its coordinator.
+/// Creates a cluster, and returns the address of its coordinator. `timeout` limits each step.
 ///
 /// # Errors
 /// The step that failed. Repeating the call continues there.
-pub async fn create_cluster(
-    client: &RpcClient,
-    config: &ClusterConfig,
-    layout: &Layout,
-    show_progress: bool,
-) -> Result<String, Error> {
-    create_cluster_within(client, config, layout, show_progress, STARTUP_TIMEOUT).await
-}
-
-/// Like [`create_cluster`], with a time limit for each step.
-pub(crate) async fn create_cluster_within(
+pub(crate) async fn create_cluster(
     client: &RpcClient,
     config: &ClusterConfig,
     layout: &Layout,

@@ -37,7 +37,7 @@ const FOLLOWER_SEGMENT_BYTES: u64 = 8 << 20;
 ///
 /// # Errors
 /// The archive lacks the state, or cannot be read.
-pub fn plan_restore(
+pub(crate) fn plan_restore(
     request: &RestoreRequest,
     only_shard: Option<i32>,
 ) -> Result<Plan, ArchiveError> {
@@ -67,7 +67,7 @@ fn inventory(request: &RestoreRequest) -> Result<Inventory, ArchiveError> {
 
 /// A restore that fits its cluster file.
 #[derive(Debug)]
-pub struct ClusterRestore<'a> {
+pub(crate) struct ClusterRestore<'a> {
     config: ClusterConfig,
     layout: &'a Layout,
     request: RestoreRequest,
@@ -82,7 +82,7 @@ pub struct ClusterRestore<'a> {
 
 /// What the agents remember of an earlier attempt with the same request.
 #[derive(Default, Debug)]
-pub struct EarlierRestore {
+pub(crate) struct EarlierRestore {
     plan: Option<Plan>,
     is_staged: bool,
 }
@@ -92,7 +92,7 @@ impl EarlierRestore {
     ///
     /// # Errors
     /// An agent does not answer within `max_wait`, or its host runs another cluster.
-    pub async fn find(
+    pub(crate) async fn find(
         client: &RpcClient,
         config: &ClusterConfig,
         request: &RestoreRequest,
@@ -128,7 +128,7 @@ impl<'a> ClusterRestore<'a> {
     ///
     /// # Errors
     /// The archive lacks the state, or the hosts cannot take it.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         config: &ClusterConfig,
         layout: &'a Layout,
         request: RestoreRequest,
@@ -165,7 +165,7 @@ impl<'a> ClusterRestore<'a> {
     ///
     /// # Errors
     /// The step that failed. Repeating the restore continues there.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         client: &RpcClient,
         show_progress: bool,

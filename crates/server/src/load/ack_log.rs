@@ -56,21 +56,6 @@ impl AckLog {
     }
 }
 
-pub(crate) fn read(path: &Path) -> Result<Vec<Ack>, Error> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|cause| Error::file("cannot be read", path, cause))?;
-    text.lines()
-        .enumerate()
-        .map(|(index, line)| {
-            serde_json::from_str(line).map_err(|error| Error::Rows {
-                input: path.display().to_string(),
-                line: index + 1,
-                cause: format!("is not a line of an ack log: {error}"),
-            })
-        })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -95,14 +80,6 @@ mod tests {
             r#"{"content":0,"epoch":1,"lsn":4096,"end":4106,"key":"k\"4096","value_crc32":7}"#
         );
         log.flush().unwrap();
-        assert_eq!(read(&path).unwrap(), [ack(4096), ack(8192), ack(9000)]);
-    }
-
-    #[test]
-    fn a_malformed_line_is_reported_with_its_number() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("acks");
-        std::fs::write(&path, "{}\n").unwrap();
-        assert!(read(&path).unwrap_err().to_string().contains("line 1: is not a line"));
+        assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 3);
     }
 }

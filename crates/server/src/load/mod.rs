@@ -52,7 +52,7 @@ pub(crate) async fn load_file(
     let acks = options.ack_log.as_deref().map(AckLog::create).transpose()?.map(RefCell::new);
     let progress = Progress::new(input.rows);
     let stopped = AtomicBool::new(false);
-    let on_ack = |ack: ack_log::Ack, _| {
+    let on_ack = |ack: ack_log::Ack| {
         progress.add(1);
         acks.as_ref().map_or(Ok(()), |acks| acks.borrow_mut().append(&ack))
     };

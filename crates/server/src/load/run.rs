@@ -9,7 +9,7 @@
 //! the load, once all writes in flight are decided.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use outrigger_kv::client::{Client, ClientError};
 use outrigger_kv::protocol::{BucketOwners, Change, CommitPosition};
@@ -53,7 +53,6 @@ pub(crate) enum LoadControl {
 struct WriteResult {
     shard: i32,
     rows: Vec<Row>,
-    latency: Duration,
     result: Result<Vec<CommitPosition>, ClientError>,
 }
 
@@ -80,7 +79,7 @@ struct Loader<'a, A> {
 }
 
 /// Stores rows until there are no more, one fails, or `control` returns [`LoadControl::Stop`].
-/// `on_ack` gets each acknowledgement, with the time that the commit took.
+/// `on_ack` gets each acknowledgement.
 ///
 /// # Errors
 /// If a row cannot be read, after the rows before it are decided. If `on_ack` fails, at once; the
@@ -91,7 +90,7 @@ pub(crate) async fn run(
     in_flight: usize,
     mut rate_limiter: RateLimiter,
     control: impl Fn() -> LoadControl,
-    on_ack: impl FnMut(Ack, Duration) -> Result<(), Error>,
+    on_ack: impl FnMut(Ack) -> Result<(), Error>,
 ) -> Result<LoadReport, Error> {
     let (results, finished) = unbounded_channel();
     let mut loader = Loader {
@@ -150,7 +149,7 @@ pub(crate) async fn run(
     unreadable.map_or(Ok(loader.report), Err)
 }
 
-impl<A: FnMut(Ack, Duration) -> Result<(), Error>> Loader<'_, A> {
+impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
     fn is_stopped(&self, control: &impl Fn() -> LoadControl) -> bool {
         self.report.first_error.is_some() || control() == LoadControl::Stop
     }
@@ -181,14 +180,12 @@ impl<A: FnMut(Ack, Duration) -> Result<(), Error>> Loader<'_, A> {
         let rows: Vec<_> = queue.rows.drain(..count).collect();
         let put = |row: &Row| Change::Put { key: row.key.clone(), value: row.value.clone() };
         let changes = rows.iter().map(put).collect();
-        let started = Instant::now();
         let write = self.client.begin(changes).await;
         let results = self.results.clone();
         tokio::spawn(async move {
             let result = write.wait_each().await;
-            let latency = started.elapsed();
             // The load may have ended.
-            drop(results.send(WriteResult { shard, rows, latency, result }));
+            drop(results.send(WriteResult { shard, rows, result }));
         });
     }
 
@@ -201,7 +198,7 @@ impl<A: FnMut(Ack, Duration) -> Result<(), Error>> Loader<'_, A> {
 
     async fn handle_result(
         &mut self,
-        WriteResult { shard, rows, latency, result }: WriteResult,
+        WriteResult { shard, rows, result }: WriteResult,
         control: &impl Fn() -> LoadControl,
     ) -> Result<(), Error> {
         if let Some(queue) = self.queues.get_mut(&shard) {
@@ -216,7 +213,7 @@ impl<A: FnMut(Ack, Duration) -> Result<(), Error>> Loader<'_, A> {
                     let CommitPosition { shard, epoch, lsn, end } = position;
                     let key = String::from_utf8_lossy(&row.key).into_owned();
                     let value_crc32 = crc32fast::hash(&row.value);
-                    (self.on_ack)(Ack { shard, epoch, lsn, end, key, value_crc32 }, latency)?;
+                    (self.on_ack)(Ack { shard, epoch, lsn, end, key, value_crc32 })?;
                 }
             }
             Err(ClientError::Refused(text)) if rows.len() > 1 => {

@@ -8,17 +8,14 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use outrigger_server::launcher::LoopbackNetwork;
+use outrigger_testkit::{LoopbackNetwork, PORTS, Process};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{BINARY, CommandResult, Process, Running, begin_command, run_command, wait_until};
-
-/// Ports of the agents, of coordinator and standby, and the first ones of primaries and mirrors.
-const PORTS: [u16; 4] = [7070, 7000, 6000, 8000];
+use super::{BINARY, CommandResult, Running, agent, begin_command, run_command, wait_until};
 
 /// Settings under which a busy machine causes no failover.
-pub(crate) const PATIENT: &str = "fts_probe_timeout_ms = 10000\nreplica_grace_ms = 1000";
+pub(crate) const PATIENT: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"";
 
 /// The data directory of shard 0's primary, which is dbid 2, in a cluster of two hosts.
 pub(crate) const PRIMARY: &str = "data/sdw1/primary/gpseg0";
@@ -185,14 +182,13 @@ impl Hosts {
 
     /// Starts the agent of a host.
     pub(crate) fn start_agent(&mut self, host: u8) {
-        let config = self.path(&format!("data/sdw{host}/etc/agent.toml"));
-        self.agents.insert(host, Process::start("agent", &config, false));
+        self.start_agent_from(host, BINARY.as_ref());
     }
 
     /// Starts the agent of a host from another executable.
     pub(crate) fn start_agent_from(&mut self, host: u8, program: &Path) {
         let config = self.path(&format!("data/sdw{host}/etc/agent.toml"));
-        self.agents.insert(host, Process::start_program(program, "agent", &config, false));
+        self.agents.insert(host, agent(program, &config));
     }
 
     /// Kills the agent of a host, and with it its instances.
@@ -213,7 +209,7 @@ impl Hosts {
     }
 
     pub(crate) fn signal_agent(&self, host: u8, signal: Signal) {
-        super::signal(self.agents[&host].id(), signal);
+        kill_process(self.agents[&host].pid(), signal).expect("was alive");
     }
 
     /// Kills an instance and waits until it has exited.

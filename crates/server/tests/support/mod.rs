@@ -18,16 +18,11 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use outrigger_node::process::INIT_VARIABLE;
-use outrigger_server::launcher::{AGENT_PORT, write_cluster_file};
+use outrigger_testkit::{AGENT_PORT, Process, signal, write_cluster_file};
+use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-pub(crate) const BINARY: &str =
-    match (option_env!("CARGO_BIN_EXE_outrigger"), option_env!("CARGO_BIN_EXE_outrigger-bench")) {
-        (Some(server), _) => server,
-        (None, Some(bench)) => bench,
-        (None, None) => panic!("these tests start an executable of their crate"),
-    };
+pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_outrigger");
 /// Time limit of everything that a test waits for.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two checks of a condition.
@@ -108,16 +103,9 @@ impl Running {
         assert!(found.is_some(), "it ended without saying {what:?}");
     }
 
-    /// Returns the child processes that exist now.
-    pub(crate) fn children(&self) -> Vec<u32> {
-        let id = self.child.id();
-        let list = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
-        list.unwrap_or_default().split_whitespace().filter_map(|id| id.parse().ok()).collect()
-    }
-
     /// Sends SIGINT, like Ctrl-C.
     pub(crate) fn interrupt(&self) {
-        signal(self.child.id(), rustix::process::Signal::INT);
+        signal(&[Pid::from_child(&self.child)], Signal::INT);
     }
 
     /// Waits for its end.
@@ -136,64 +124,11 @@ impl Drop for Running {
     }
 }
 
-fn signal(process: u32, signal: rustix::process::Signal) {
-    let pid = i32::try_from(process).ok().and_then(rustix::process::Pid::from_raw).expect("a pid");
-    rustix::process::kill_process(pid, signal).expect("was alive");
-}
-
-/// A coordinator, an instance, or an agent with its instances; killed when dropped.
-pub(crate) struct Process {
-    child: Child,
-    pub(crate) address: String,
-}
-
-impl Process {
-    pub(crate) fn start(verb: &str, config: &Path, init: bool) -> Self {
-        Self::start_program(Path::new(BINARY), verb, config, init)
-    }
-
-    pub(crate) fn start_program(program: &Path, verb: &str, config: &Path, init: bool) -> Self {
-        let mut command = Command::new(program);
-        command.arg(verb).arg("--config").arg(config);
-        if init {
-            command.env(INIT_VARIABLE, "true");
-        }
-        if verb == "agent" {
-            // Its instances then die with it.
-            command.args(["--die-with", &std::process::id().to_string()]);
-        }
-        let log = config.with_extension("log");
-        let kept = File::options().create(true).append(true).open(&log).expect("writable");
-        let mut child = command.stdout(Stdio::piped()).stderr(kept).spawn().expect("starts");
-        let mut line = String::new();
-        let stdout = child.stdout.take().expect("piped");
-        BufReader::new(stdout).read_line(&mut line).expect("readable");
-        let Some(address) = line.trim().strip_prefix("listening ") else {
-            let (ended, said) = (child.wait(), std::fs::read_to_string(&log));
-            panic!(
-                "{verb} did not tell where it listens ({ended:?}): {}",
-                said.unwrap_or_default()
-            );
-        };
-        Self { address: address.to_owned(), child }
-    }
-
-    pub(crate) fn id(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// Kills the process (SIGKILL).
-    pub(crate) fn kill(mut self) {
-        self.child.kill().expect("was alive");
-        self.child.wait().expect("ends");
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.child.kill().ok();
-        self.child.wait().ok();
-    }
+/// Starts an agent from this executable. Its log lies beside its file.
+pub(crate) fn agent(program: impl AsRef<Path>, config: &Path) -> Process {
+    let mut command = Command::new(program.as_ref());
+    command.args(["agent", "--config"]).arg(config);
+    Process::start(command, &config.with_extension("log")).unwrap()
 }
 
 /// Starts the agent of host `h1`, `h2` and so on at this address.
@@ -202,7 +137,7 @@ pub(crate) fn start_agent(home: &Path, host: u8, address: &str) -> Process {
     let data_dir = home.join(format!("h{host}/agent"));
     let text = format!("data_dir = {data_dir:?}\nlisten = \"{address}:{AGENT_PORT}\"\n");
     std::fs::write(&file, text).expect("writable");
-    Process::start("agent", &file, false)
+    agent(BINARY, &file)
 }
 
 /// Writes the file of a cluster with one primary on each of these hosts, and returns its path.

@@ -1,6 +1,5 @@
 //! Faults are injected into a cluster of real processes under load, from a fixed seed: on loopback,
 //! and in network namespaces.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test may panic")]
 
 use std::process::{Command, Output, Stdio};
 

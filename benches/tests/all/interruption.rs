@@ -1,0 +1,59 @@
+//! Ctrl-C during a benchmark removes its files and processes, and the exit code says so.
+
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use outrigger_testkit::{ensure, retry, signal};
+use rustix::process::{Pid, Signal};
+
+const BINARY: &str = env!("CARGO_BIN_EXE_outrigger-bench");
+
+fn wait_until(mut holds: impl FnMut() -> bool) {
+    let waiting = retry(Duration::from_secs(60), async || ensure(holds(), "it does not hold"));
+    outrigger_node::process::runtime().unwrap().block_on(waiting).unwrap();
+}
+
+/// Interrupts a benchmark once it is running, judged by its temporary directory.
+fn assert_interruptible(arguments: &str, mut is_running: impl FnMut(&Path) -> bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let scratch = || Some(std::fs::read_dir(&dir).ok()?.next()?.ok()?.path());
+    let mut command = Command::new(BINARY);
+    command.args(arguments.split(' ')).arg("--dir").arg(dir.path());
+    let bench = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_until(|| scratch().is_some_and(|scratch| is_running(&scratch)));
+    let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", bench.id()));
+    signal(&[Pid::from_child(&bench)], Signal::INT);
+    let output = bench.wait_with_output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(130), "{arguments}: {said}");
+    assert!(said.contains("interrupted; "), "{arguments}: {said}");
+    assert_eq!(scratch(), None, "{arguments}");
+    let children = children.unwrap_or_default();
+    wait_until(|| children.split_whitespace().all(|id| !Path::new("/proc").join(id).exists()));
+}
+
+#[test]
+fn an_interrupted_bench_leaves_neither_files_nor_processes() {
+    assert_interruptible("append --suite --rounds 1000", |scratch| scratch.join("wal").exists());
+    assert_interruptible("stream --loopback --seconds 600", |it| it.join("primary").exists());
+    assert_interruptible("calm", |scratch| scratch.join("h1/coordinator").exists());
+}
+
+#[test]
+fn a_benchmark_can_be_interrupted_while_its_peer_is_silent() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let mut silent = None;
+    assert_interruptible(&format!("stream --connect {}", listener.local_addr().unwrap()), |_| {
+        silent = listener.accept().ok();
+        silent.is_some()
+    });
+}
+
+#[test]
+fn no_command_of_the_server_hides_a_benchmark() {
+    let help = Command::new(BINARY).args(["group", "--help"]).output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&help).contains("--rounds"));
+}

@@ -1,0 +1,48 @@
+//! A small bar chart of commits per second around the kill.
+
+use std::time::Duration;
+
+const STEP: Duration = Duration::from_millis(100);
+const BARS: u32 = 8;
+const BARS_BEFORE_KILL: u32 = 2;
+/// The most bars that the pause may take, so that its end is always shown.
+const BARS_OF_PAUSE: u32 = 4;
+const WIDTH: usize = 40;
+
+/// Takes the times of all commits, the time of the kill, and how long the commits paused.
+pub(super) fn render(commits: &[Duration], killed_at: Duration, pause: Duration) -> String {
+    let steps = pause.as_millis().div_ceil((STEP * BARS_OF_PAUSE).as_millis());
+    let step = STEP * u32::try_from(steps).unwrap_or(1).max(1);
+    // The times are shifted, so that the first bar cannot begin before zero.
+    let count = |bar: u32| {
+        let span = killed_at + step * bar..killed_at + step * (bar + 1);
+        commits.iter().filter(|at| span.contains(&(**at + step * BARS_BEFORE_KILL))).count()
+    };
+    let most = (0..BARS).map(count).max().unwrap_or(0).max(1);
+    let line = |bar: u32| {
+        let seconds = step.as_secs_f64() * (f64::from(bar) - f64::from(BARS_BEFORE_KILL));
+        let rate = count(bar) as f64 / step.as_secs_f64();
+        let blocks = "\u{2587}".repeat((count(bar) * WIDTH).div_ceil(most));
+        let label =
+            if bar == BARS_BEFORE_KILL { "kill".to_owned() } else { format!("{seconds:+.1} s") };
+        format!("  {label:>7} {rate:5.0}  {blocks}").trim_end().to_owned()
+    };
+    (0..BARS).map(line).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_timeline_shows_the_end_of_a_pause_of_any_length() {
+        for pause in [200, 3_000] {
+            let times = (0..10_000).step_by(10).filter(|at| !(2_000..2_000 + pause).contains(at));
+            let commits: Vec<_> = times.map(Duration::from_millis).collect();
+            let text = render(&commits, Duration::from_secs(2), Duration::from_millis(pause));
+            let lines: Vec<_> = text.lines().collect();
+            assert_eq!((lines.len(), lines[2].trim()), (8, "kill     0"), "{text}");
+            assert!(lines[1].contains(" 100 ") && lines[7].contains(" 100 "), "{text}");
+        }
+    }
+}
