@@ -1,16 +1,9 @@
 //! Clients that send as much as they may and never read an answer. With default settings an
 //! instance and the coordinator stay below 256 MiB for all of them and a suspended mirror.
 //!
-//! `cargo test -p outrigger-server --test hostile_clients -- --ignored --nocapture` is the long
+//! `cargo test -p outrigger-server hostile_clients -- --ignored --nocapture` is the long
 //! run, and prints the peaks.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "a test may panic; the long run tells its figures"
-)]
-
-mod support;
+#![allow(clippy::print_stdout, reason = "the long run prints its figures")]
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -20,13 +13,19 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_kv::buckets::Buckets;
+use outrigger_kv::protocol::{Change, Request};
 use outrigger_net::frame::encode;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
+use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::Replica;
 use outrigger_wal::{Epoch, InstanceId, LogId, ShardId};
-use support::{Cluster, Process, wait_until};
+use rustix::process::{Pid, Signal};
+
+use crate::support::hosts::{Hosts, PATIENT, PRIMARY};
+use crate::support::wait_until;
 
 /// Limit of the anonymous and shared memory of a process.
 const LIMIT: u64 = 256 << 20;
@@ -40,14 +39,13 @@ const STUCK: Duration = Duration::from_millis(500);
 
 /// Samples the peak memory of processes until it is dropped.
 struct Peaks {
-    seen: Arc<Vec<(u32, AtomicU64)>>,
+    seen: Arc<[(Pid, AtomicU64); 2]>,
     stop: Arc<AtomicBool>,
 }
 
 impl Peaks {
-    fn of(processes: &[&Process]) -> Self {
-        let seen: Vec<_> =
-            processes.iter().map(|process| (process.id(), AtomicU64::new(0))).collect();
+    fn of(cluster: &Hosts, dbids: [u16; 2]) -> Self {
+        let seen = dbids.map(|dbid| (cluster.pid(dbid), AtomicU64::new(0)));
         let (seen, stop) = (Arc::new(seen), Arc::new(AtomicBool::new(false)));
         let (look, done) = (Arc::clone(&seen), Arc::clone(&stop));
         thread::spawn(move || {
@@ -73,7 +71,8 @@ impl Drop for Peaks {
 }
 
 /// Returns the anonymous and shared memory of a process in bytes.
-fn resident_bytes(process: u32) -> u64 {
+fn resident_bytes(process: Pid) -> u64 {
+    let process = process.as_raw_nonzero();
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let kib = |name: &str| -> u64 {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("0 kB");
@@ -129,14 +128,18 @@ impl Hostile {
 
     fn request(&mut self, body: &Bytes) -> Bytes {
         self.op += 1;
-        encode(&self.envelope, &Message::Request { op: self.op, body: body.clone() }).unwrap()
+        encode(
+            &self.envelope,
+            &Message::Request { op: self.op, service: Service::Rows, body: body.clone() },
+        )
+        .unwrap()
     }
 
     /// Sends until this many bytes are sent, or until the server reads no more.
     fn flood(&mut self, flood: Flood, bytes: usize) {
         let body = match flood {
-            Flood::Gets => get("large"),
-            Flood::Puts => put(self.op, "large"),
+            Flood::Gets => get(&large_row()),
+            Flood::Puts => put(self.op, &large_row()),
             Flood::Nonsense => Bytes::from_static(b"\x01\xff"),
         };
         let mut sent = 0;
@@ -157,33 +160,28 @@ impl Hostile {
     }
 }
 
+/// Returns a key that belongs to shard 0, whose primary is attacked.
+fn large_row() -> String {
+    let buckets = Buckets::even(&[ShardId(0), ShardId(1)]).unwrap();
+    let mut keys = (0..100).map(|number| format!("large{number}"));
+    keys.find(|key| buckets.shard_of(key.as_bytes()) == ShardId(0)).unwrap()
+}
+
 fn get(key: &str) -> Bytes {
-    let mut body = vec![1, 2];
-    body.extend_from_slice(&u16::try_from(key.len()).unwrap().to_le_bytes());
-    body.extend_from_slice(key.as_bytes());
-    body.into()
+    Request::Get { key: key.to_owned().into() }.encode().unwrap()
 }
 
 /// Returns a write of one row of the largest size, by an anonymous client.
 fn put(sequence: u64, key: &str) -> Bytes {
-    let mut body = vec![2, 1];
-    body.extend_from_slice(&0_u128.to_le_bytes());
-    body.extend_from_slice(&sequence.to_le_bytes());
-    // The version of the first bucket map.
-    body.extend_from_slice(&1_u64.to_le_bytes());
-    body.extend_from_slice(&1_u16.to_le_bytes());
-    body.push(1);
-    body.extend_from_slice(&u16::try_from(key.len()).unwrap().to_le_bytes());
-    body.extend_from_slice(key.as_bytes());
-    body.extend_from_slice(&u32::try_from(VALUE_BYTES).unwrap().to_le_bytes());
-    body.resize(body.len() + VALUE_BYTES, b'x');
-    body.into()
+    let changes =
+        vec![Change::Put { key: key.to_owned().into(), value: vec![b'x'; VALUE_BYTES].into() }];
+    Request::Write { client: 0, sequence, map_version: 1, changes }.encode().unwrap()
 }
 
 /// Attacks the primary with all clients at once, with the given kinds of flood in turn.
-fn attack(cluster: &Cluster, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
-    let who = Replica::read_identity(&cluster.home.path().join("one")).unwrap();
-    flood(&cluster.primary.address, &who, (who.shard, CONNECTIONS), kinds, bytes)
+fn attack(cluster: &Hosts, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
+    let who = Replica::read_identity(&cluster.path(PRIMARY)).unwrap();
+    flood(&cluster.localize("sdw1:6000"), &who, (who.shard, CONNECTIONS), kinds, bytes)
 }
 
 fn flood(
@@ -207,13 +205,13 @@ fn flood(
     clients
 }
 
-fn cluster() -> Cluster {
-    let cluster = Cluster::start_with("");
-    let file = cluster.path("rows.csv");
+fn cluster() -> Hosts {
+    let cluster = Hosts::empty_cluster((2, 2), &format!("{PATIENT}\nsegment_bytes = 67108864"));
     // The row to read is as large as a row may be.
     let pad = "x".repeat(VALUE_BYTES - 64);
-    std::fs::write(&file, format!("id,pad\nlarge,{pad}\n")).unwrap();
-    cluster.ask(&["kv", "load", &file, "--key", "id"]).ok();
+    std::fs::write(cluster.path("rows.csv"), format!("id,pad\n{},{pad}\n", large_row())).unwrap();
+    cluster.ask("kv load rows.csv --key id").ok();
+    assert_eq!(cluster.ask("kv count --direct --content 0 --at sdw1:6000").ok(), "1\n");
     cluster
 }
 
@@ -227,11 +225,11 @@ fn assert_below_limit(peaks: &Peaks, what: &str) {
 fn instance_memory_is_bounded_with_clients_that_never_read() {
     // The largest number of clients, a third each with reads, writes and invalid requests.
     let cluster = cluster();
-    let peaks = Peaks::of(&[&cluster.primary, &cluster.mirror]);
+    let peaks = Peaks::of(&cluster, [2, 4]);
     let clients = attack(&cluster, &[Flood::Gets, Flood::Puts, Flood::Nonsense], 4 << 20);
     assert_below_limit(&peaks, "all kinds");
     // Other clients are served meanwhile.
-    assert!(!cluster.ask(&["kv", "get", "large"]).ok().is_empty());
+    assert!(!cluster.ask(&format!("kv get {}", large_row())).ok().is_empty());
     drop(clients);
 }
 
@@ -239,16 +237,16 @@ fn instance_memory_is_bounded_with_clients_that_never_read() {
 fn coordinator_memory_is_bounded_with_clients_that_never_read() {
     // The same through the coordinator's router, which holds the requests and the unread answers.
     let cluster = cluster();
-    let peaks = Peaks::of(&[&cluster.coordinator, &cluster.primary]);
-    let who = Replica::read_identity(&cluster.home.path().join("c")).unwrap();
+    let peaks = Peaks::of(&cluster, [1, 2]);
+    let who = Replica::read_identity(&cluster.path("data/sdw1/coordinator")).unwrap();
     let kinds = [Flood::Gets, Flood::Puts, Flood::Nonsense];
-    let clients = flood(&cluster.coordinator.address, &who, (ShardId(-1), 64), &kinds, 4 << 20);
+    let clients = flood(&cluster.localize("sdw1:7000"), &who, (ShardId(-1), 64), &kinds, 4 << 20);
     let mib: Vec<_> = peaks.bytes().iter().map(|bytes| bytes >> 20).collect();
     println!("coordinator {} MiB, primary {} MiB", mib[0], mib[1]);
     assert!(peaks.bytes().iter().all(|bytes| *bytes < LIMIT), "{mib:?} MiB");
     // Other clients are served meanwhile.
-    assert!(cluster.ask(&["kv", "put", "other", "row"]).ok().starts_with("committed"));
-    assert_eq!(cluster.ask(&["kv", "get", "other"]).ok(), "row\n");
+    assert!(cluster.ask("kv put other row").ok().starts_with("committed"));
+    assert_eq!(cluster.ask("kv get other").ok(), "row\n");
     drop(clients);
 }
 
@@ -263,9 +261,9 @@ fn instance_memory_is_bounded_under_every_load() {
     ] {
         for frozen in [false, true] {
             let cluster = cluster();
-            let peaks = Peaks::of(&[&cluster.primary, &cluster.mirror]);
+            let peaks = Peaks::of(&cluster, [2, 4]);
             if frozen {
-                cluster.mirror.freeze();
+                cluster.signal(4, Signal::STOP);
             }
             for _ in 0..3 {
                 drop(attack(&cluster, kinds, 48 << 20));
