@@ -115,17 +115,17 @@ impl Generator {
 
     fn change(&mut self, input: &mut Vec<u8>, corpus: &[Vec<u8>]) {
         let (at, to) = (self.below(input.len() + 1), self.below(input.len() + 1));
-        let (from, behind) = (at.min(to), at.max(to));
+        let (from, after) = (at.min(to), at.max(to));
         match self.below(8) {
             // Extreme values.
             0 => {
                 let edge = [0, 1, 0x7F, 0x80, 0xFF][self.below(5)];
-                let behind = behind.min(from + 8);
-                input[from..behind].fill(edge);
+                let after = after.min(from + 8);
+                input[from..after].fill(edge);
             }
-            1 => drop(input.drain(from..behind.min(from + 64))),
+            1 => drop(input.drain(from..after.min(from + 64))),
             2 => {
-                let part = input[from..behind.min(from + 64)].to_vec();
+                let part = input[from..after.min(from + 64)].to_vec();
                 input.splice(to..to, part);
             }
             3 => {

@@ -31,7 +31,7 @@ const SLEEPS: [(&str, &str); 3] = [
     ("crates/server/tests/support/mod.rs", "waits for real processes, between two looks"),
 ];
 
-/// Where files may get names, because nothing else syncs the folder behind that, and why.
+/// Where files may get names, because nothing else syncs the folder after that, and why.
 const RENAMES: [(&str, &str); 4] = [
     ("crates/wal/src/disk/", "the helper, and the disks below it"),
     ("crates/wal/src/log/segments/", "steps that cannot wait: the next one is the folder's sync"),

@@ -1,10 +1,6 @@
 //! The binary `outrigger-bench`: benchmarks next to the bare machine, and fault-injection runs.
 //!
 //! It starts the server's processes from itself, so that a run always measures its own build.
-//!
-//! # Layout
-//! - [`arguments`]: the commands and their options
-//! - [`suites`]: the measurements and the fault-injection runs
 // One file needs unsafe code: the raw measurements use the kernel's submission ring.
 #![deny(unsafe_code)]
 

@@ -49,21 +49,21 @@ fn check_block(block: &Block) {
     assert!(block.end() > block.lsn() && block.end().is_aligned());
     assert!((block.stored().len() + block.padding_bytes()).is_multiple_of(4096));
     if let Ok(records) = block.records() {
-        let (mut behind, mut sound) = (Lsn(block.lsn().0 + HEADER_BYTES as u64), true);
+        let (mut after, mut sound) = (Lsn(block.lsn().0 + HEADER_BYTES as u64), true);
         let mut open = BlockBuilder::new();
         for record in records {
             match record {
                 Ok(record) => {
-                    assert_eq!(record.lsn, behind);
-                    behind = record.end;
+                    assert_eq!(record.lsn, after);
+                    after = record.end;
                     open.push(&record.body, record.flag);
                 }
                 Err(_) => sound = false,
             }
         }
         let end = block.lsn().0 + u64::from(header.true_len);
-        assert!(behind.0 <= end);
-        assert!(!sound || behind.0 == end || block.kind() != Kind::Data);
+        assert!(after.0 <= end);
+        assert!(!sound || after.0 == end || block.kind() != Kind::Data);
         if sound && block.kind() == Kind::Data {
             let again = CompressingSealer::new(1).seal(open, &seal_of(block));
             let read = Block::open(again.stored().clone(), block.lsn(), LOG);

@@ -1,12 +1,5 @@
 //! Compares Outrigger's log with other durable logs and stores for Rust in one run.
 //!
-//! # Layout
-//! - [`engine`]: the common interface and the list of engines
-//! - [`ours`], [`raft`], [`okay`], [`commitlog`], [`trees`]: the engines, used as their
-//!   documentation recommends
-//! - [`cases`]: the workloads
-//! - [`turns`]: the turns of all engines, and the medians of their ratios
-//!
 //! The engines take turns, each with its own files, so that other load on the machine affects all
 //! of them. A record counts once it is durable. Files that an engine can overwrite were written
 //! before. `outrigger-bench append --suite` compares with the bare device.

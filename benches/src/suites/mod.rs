@@ -3,19 +3,6 @@
 //!
 //! Our rounds alternate with those of the baselines, so that other activity of the machine affects
 //! both. Ctrl-C ends a benchmark in order, and leaves nothing behind.
-//!
-//! # Layout
-//! - `append`: a log alone; `suite`: the same, case by case
-//! - `commit`: a primary with a mirror; `stream`: the same, case by case, on one host or two
-//! - `failover`, `calm`, `chaos`, `paths`, `commands`: clusters of processes
-//! - `group`: nodes of an embedder
-//! - `cluster`: creates these clusters; `load`: writes to them
-//! - `raw`, `round_trip`: what disks and loopback achieve; `baselines`: both together
-//! - `comparison`: alternating rounds, and the median of their ratios
-//! - `archive`: archiving and restoring, next to plain programs
-//! - `concurrency`: work on many threads at once
-//! - `latency`, `cpu_time`: measurements
-//! - `row`, `report`: results as text and JSON
 
 mod append;
 mod archive;

@@ -3,20 +3,6 @@
 //! An archive consists of immutable objects and of manifests that name them. No lock protects it:
 //! the [`Rule`]s make old primaries, late requests and repeated ones harmless. All functions block,
 //! so an async program calls them in `spawn_blocking`.
-//!
-//! # Layout
-//! - [`Archive`]: sealed objects and manifests; `envelope` checksums and encrypts them
-//! - `document`: the encoding of manifests and indexes, and its limits
-//! - [`Objects`]: the store below it; `backend` implements it with the crate `object_store`
-//! - `manifest`, `timeline`: the contents for one shard; `retention`: what is removed
-//! - `redact`: keeps passwords out of messages
-//! - `clock`: what a manifest knows of clocks that jump
-//! - `cluster_manifest`: the distribution of rows over time, and the restore points
-//! - [`Uploader`], [`Maintenance`]: archive the log and the state of a [`Source`]
-//! - [`Archiver`]: their threads beside a replica
-//! - [`Inventory`]: the restorable moments, and the [`Plan`] for one of them
-//! - [`restore`]: carries a plan out; [`verify()`]: checks every object
-//! - [`Follower`]: repeats the archived log in a shard of a second site
 #![forbid(unsafe_code)]
 
 mod archive;

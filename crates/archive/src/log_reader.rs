@@ -1,4 +1,4 @@
-//! The reader of archived log. An object holds the stored bytes of blocks, one behind the other.
+//! The reader of archived log. An object holds the stored bytes of blocks, one after the other.
 //!
 //! Every block is verified, and so is the running hash across objects.
 
@@ -19,7 +19,7 @@ use crate::timeline::{Extent, Timeline, Tip, Window};
 /// Smaller objects are not worth a thread that reads ahead.
 const READ_AHEAD_BYTES: u64 = 1 << 20;
 
-/// Passes the blocks of an object to `take`, and moves `tip` behind them.
+/// Passes the blocks of an object to `take`, and moves `tip` after them.
 pub(crate) fn for_each_block(
     name: &str,
     mut payload: Bytes,
@@ -44,7 +44,7 @@ pub(crate) fn for_each_block(
     Ok(())
 }
 
-/// Returns the records of a block that end behind `from` and by `to`, without voids.
+/// Returns the records of a block that end after `from` and by `to`, without voids.
 pub(crate) fn records(block: &Block, from: u64, to: u64) -> Result<Vec<Record>> {
     let corrupt =
         |cause: String| ArchiveError::corrupt(&format!("the block at LSN {}", block.lsn()), cause);

@@ -107,8 +107,8 @@ impl Maintenance {
         let Some(last) = timeline.snapshots.last() else { return applied >= timeline.start };
         // An index may begin before the snapshot, so only its share counts.
         let shares = timeline.extents.iter().map(|it| {
-            let behind = it.to.saturating_sub(it.from.max(last.at));
-            u128::from(it.log_bytes) * u128::from(behind)
+            let after = it.to.saturating_sub(it.from.max(last.at));
+            u128::from(it.log_bytes) * u128::from(after)
                 / u128::from(it.to.saturating_sub(it.from).max(1))
         });
         let is_long =

@@ -76,7 +76,7 @@ pub struct ArchiveOptions {
     pub interval: Duration,
     /// How far back any moment can be restored. Default 14 days.
     pub keep: Duration,
-    /// The number of snapshots that stay, with the log behind them, however old. Default 2.
+    /// The number of snapshots that stay, with the log after them, however old. Default 2.
     pub keep_snapshots: usize,
     /// Log that is uploaded without waiting for the interval, in bytes. Default 16 MiB.
     pub object_bytes: u64,

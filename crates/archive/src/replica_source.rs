@@ -21,7 +21,7 @@ use crate::worker::block_on;
 const READ_BYTES: u64 = 1 << 20;
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns a position behind all commits so far, if the mirrors confirm this replica as primary.
+/// Returns a position after all commits so far, if the mirrors confirm this replica as primary.
 pub async fn confirmed_position(replica: &Replica) -> Option<Position> {
     replica.readable(ReadLevel::Linearizable, CONFIRM_TIMEOUT).await.ok()?;
     let commit = replica.status().commit;

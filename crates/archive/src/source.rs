@@ -36,10 +36,10 @@ pub trait Source {
     /// Returns the position at a committed LSN, as far as the epoch table goes back.
     fn position(&self, lsn: Lsn) -> Option<Position>;
 
-    /// Returns a position behind all commits so far. Only a primary that is not deposed has one.
+    /// Returns a position after all commits so far. Only a primary that is not deposed has one.
     fn confirm(&self) -> Option<Position>;
 
-    /// Returns the committed block at `from`, and some of those behind it that end by `to`.
+    /// Returns the committed block at `from`, and some of those after it that end by `to`.
     fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>>;
 
     /// Retains the log from this LSN on, within the budget of a slot.

@@ -27,7 +27,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns the position at `lsn`, behind a byte of this epoch.
+    /// Returns the position at `lsn`, after a byte of this epoch.
     #[must_use]
     pub const fn new(epoch: Epoch, lsn: Lsn) -> Self {
         Self { epoch: epoch.number, lsn: lsn.0, nonce: epoch.nonce }
@@ -74,7 +74,7 @@ pub(crate) struct Tip {
 }
 
 impl Tip {
-    /// Moves behind a block. Returns `false` if the block does not continue the log.
+    /// Moves after a block. Returns `false` if the block does not continue the log.
     pub(crate) fn advance(&mut self, block: &Block) -> bool {
         if block.lsn().0 != self.lsn || self.hash.is_some_and(|it| it != block.hash_before().0) {
             return false;
@@ -117,7 +117,7 @@ pub(crate) struct Timeline {
     pub(crate) snapshots: Vec<Snapshot>,
 }
 
-/// The states that one snapshot and the log behind it can restore.
+/// The states that one snapshot and the log after it can restore.
 #[derive(Clone, Debug)]
 pub(crate) struct Window<'a> {
     pub(crate) timeline: &'a Timeline,

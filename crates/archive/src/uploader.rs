@@ -69,7 +69,7 @@ pub struct Uploader {
     pub(crate) manifest: Option<Manifest>,
     /// The end at which the archive lags, and for how many rounds it has.
     stalled: Option<(u64, u32)>,
-    /// The position behind all commits before a time, from the last round of a primary.
+    /// The position after all commits before a time, from the last round of a primary.
     confirmed: Option<(Time, Position)>,
 }
 
@@ -267,7 +267,7 @@ impl Uploader {
         Ok((tip, extents))
     }
 
-    /// Uploads the blocks behind `tip`, or adopts the object of an earlier attempt.
+    /// Uploads the blocks after `tip`, or adopts the object of an earlier attempt.
     fn upload_object(
         &self,
         source: &dyn Source,
@@ -275,14 +275,14 @@ impl Uploader {
         tip: &mut Tip,
         commit: Lsn,
     ) -> Result<Option<ObjectRef>> {
-        let mut behind = tip.clone();
-        let payload = self.collect(source, &mut behind, commit)?;
+        let mut after = tip.clone();
+        let payload = self.collect(source, &mut after, commit)?;
         if payload.is_empty() {
             return Ok(None);
         }
         let object = ObjectRef::new(seen.log_name(tip.position(tip.lsn)), &payload);
         if self.archive.create(&object.name, payload)? {
-            *tip = behind;
+            *tip = after;
             return Ok(Some(object));
         }
         let adopted = self.archive.read_unlisted(&object.name).and_then(|payload| {
@@ -296,7 +296,7 @@ impl Uploader {
         adopted
     }
 
-    /// Returns the blocks of one object, and moves `tip` behind them.
+    /// Returns the blocks of one object, and moves `tip` after them.
     fn collect(&self, source: &dyn Source, tip: &mut Tip, commit: Lsn) -> Result<Vec<u8>> {
         let limit =
             usize::try_from(self.options.object_bytes.min(commit.since(Lsn(tip.lsn)))).unwrap_or(0);

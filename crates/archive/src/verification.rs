@@ -129,7 +129,7 @@ impl ShardCheck<'_> {
 }
 
 impl Verification {
-    /// Restores every sound snapshot in `scratch`, and replays the log behind it. The result must
+    /// Restores every sound snapshot in `scratch`, and replays the log after it. The result must
     /// equal the next snapshot. Returns the number of restores.
     ///
     /// # Errors

@@ -143,7 +143,7 @@ fn assert_recovers_before_its_removal(fleet: &mut Fleet) {
 }
 
 #[test]
-fn recover_right_behind_the_stop_of_a_host_brings_its_mirror_back() {
+fn recover_right_after_the_stop_of_a_host_brings_its_mirror_back() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
     fleet.shrinks = false;
     fleet.done(&Request::Stop { host: Some(fleet.host_of(dbid_of(0, true))) });
@@ -172,7 +172,7 @@ fn a_mirror_that_fails_soon_after_its_recovery_stays_out() {
 }
 
 #[test]
-fn recover_right_behind_the_crash_of_a_mirror_brings_it_back() {
+fn recover_right_after_the_crash_of_a_mirror_brings_it_back() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
     fleet.shrinks = false;
     fleet.kill(dbid_of(0, true));

@@ -203,7 +203,7 @@ impl Client {
         })
     }
 
-    /// Sends a write behind all earlier ones and returns without waiting for the answer. Waits
+    /// Sends a write after all earlier ones and returns without waiting for the answer. Waits
     /// first while too many writes are open.
     pub async fn begin(&self, changes: Vec<Change>) -> PendingWrite {
         self.begin_with_level(None, changes).await

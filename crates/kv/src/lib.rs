@@ -1,20 +1,5 @@
 //! The key-value server: a store on disk, the protocol of its clients, the service in each
 //! instance, the router in front of all shards, and a client that follows failovers.
-//!
-//! # Layout
-//! - [`store`]: the data model, which both stores share
-//! - [`lsm`]: the store of an instance, an LSM tree on disk
-//! - [`protocol`]: requests, answers and their encoding
-//! - `service`: answers requests in an instance
-//! - `promotion_queue`: requests that arrive while an instance is being promoted
-//! - `admission`: limits of the requests that wait in an instance
-//! - `range_reads`: scans and counts
-//! - [`buckets`]: the assignment of rows to shards
-//! - `migration`: moves buckets from one shard to another
-//! - `router`: forwards requests to the primaries; `routes`: where they are; `connection_pool`:
-//!   the connections to them
-//! - [`client`]: exactly-once writes, and reads
-//! - [`connector`]: finds the server for a client
 #![forbid(unsafe_code)]
 
 mod admission;

@@ -167,7 +167,7 @@ impl Service {
     ) -> Result<PendingAnswer, Answer> {
         self.check_writer(replica, client).map_err(|text| Answer::Refused { text })?;
         // Held until the record is in the log: if the shard acquires the bucket again under a later
-        // map, that record comes behind this one.
+        // map, that record comes after this one.
         let keys = changes.iter().map(Change::key);
         let Some((_guard, ownership)) = self.rows.bucket_ownership().may_write(keys, map_version)
         else {
@@ -300,7 +300,7 @@ impl Service {
                         }
                         _ => ack(true),
                     },
-                    // The write is behind the record that released its bucket, so it had no effect.
+                    // The write is after the record that released its bucket, so it had no effect.
                     WriteStatus::Unknown if ownership.is_some() => Answer::Moved { map_version: 0 },
                     // The session ended only after this record, which may have taken effect.
                     WriteStatus::SessionEnded { at } if at >= end => Answer::TooOld,

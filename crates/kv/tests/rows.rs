@@ -205,7 +205,7 @@ fn scanning(kind: Kind) -> Outcome {
         assert!(found.first() == Some(row), "a scan from a row's key begins elsewhere");
     }
     assert!(store.state.scan(&[], 0)?.is_empty(), "rows for a limit of 0");
-    assert!(store.state.scan(&[0xFF; 100_000], 9)?.is_empty(), "rows behind the last");
+    assert!(store.state.scan(&[0xFF; 100_000], 9)?.is_empty(), "rows after the last");
     Ok(())
 }
 

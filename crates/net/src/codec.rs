@@ -1,4 +1,4 @@
-//! Encoding of fields: little-endian numbers, and lists, texts and bytes behind their length.
+//! Encoding of fields: little-endian numbers, and lists, texts and bytes after their length.
 //!
 //! Messages, records and small files consist of such fields. Each value has one encoding. The
 //! reader accepts any bytes, never reads beyond the end, and allocates nothing for an unverified
@@ -173,7 +173,7 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Reads a flag, and a value behind it if it is set.
+    /// Reads a flag, and a value after it if it is set.
     pub fn option<T>(
         &mut self,
         take: impl FnOnce(&mut Self) -> Result<T, CodecError>,
@@ -231,7 +231,7 @@ impl<'a> FieldReader<'a> {
         check_cap(what, usize::try_from(self.u32()?).unwrap_or(usize::MAX), cap)
     }
 
-    /// Reads bytes behind their length. They are a slice if the reader was created with
+    /// Reads bytes after their length. They are a slice if the reader was created with
     /// [`Self::from_bytes`], and a copy otherwise.
     pub fn bytes(&mut self, what: &'static str, cap: usize) -> Result<Bytes, CodecError> {
         let len = self.length(what, cap)?;
@@ -397,7 +397,7 @@ impl FieldWriter {
         }
     }
 
-    /// Writes bytes behind their length.
+    /// Writes bytes after their length.
     pub fn bytes(&mut self, what: &'static str, cap: usize, bytes: &[u8]) {
         self.length(what, cap, bytes.len());
         if self.error.is_none() {

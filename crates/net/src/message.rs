@@ -312,7 +312,7 @@ pub enum Message {
         /// stays primary.
         timeout_millis: u64,
     },
-    /// The primary has durably ended its epoch, and nothing behind `at` was committed in it.
+    /// The primary has durably ended its epoch, and nothing after `at` was committed in it.
     /// After a `Switchover`, its log ends at `at`, and `to` has that log durable and applied (S9).
     /// The answer returns the way the request came.
     SteppedDown {

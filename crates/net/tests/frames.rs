@@ -46,13 +46,13 @@ fn every_message_survives_its_encoding() {
 fn large_responses_are_encoded_and_decoded_without_copying() {
     for len in [0, 100, 16_000, 16 * 1024, 300_000] {
         let body = Bytes::from((0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>());
-        let (head, behind) =
+        let (head, after) =
             encode_response(&envelope(), 7, vec![body.slice(..len / 2), body.slice(len / 2..)])
                 .unwrap();
         let message = Message::Response { op: 7, body: body.clone() };
-        let wire = BytesMut::from(&[head, behind.concat().into()].concat()[..]);
+        let wire = BytesMut::from(&[head, after.concat().into()].concat()[..]);
         assert_eq!(wire, encode(&envelope(), &message).unwrap(), "{len}");
-        let apart = behind.iter().any(|piece| piece.as_ptr() == body.as_ptr());
+        let apart = after.iter().any(|piece| piece.as_ptr() == body.as_ptr());
         assert_eq!(apart, len >= 16 * 1024, "{len}");
 
         let (mut buffer, read) = (wire.clone(), wire.len());

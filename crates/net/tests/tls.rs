@@ -198,7 +198,7 @@ fn bare_client(shown: Option<Credentials>) -> tokio_rustls::TlsConnector {
 async fn refusal_for(listener: &Listener, shown: Option<Credentials>) -> String {
     let stream = TcpStream::connect(listener.local_addr()).await.unwrap();
     let mut stream = bare_client(shown).connect("any".try_into().unwrap(), stream).await.unwrap();
-    // Data behind the handshake has no effect either.
+    // Data after the handshake has no effect either.
     drop(stream.write_all(&head(&hello(Role::Client, InstanceId::default()))).await);
     let error = stream.read_to_end(&mut Vec::new()).await.unwrap_err();
     error.to_string()

@@ -187,7 +187,7 @@ impl RepairLoop {
             .iter()
             .map(|found| (found.from..found.to, found.cause.clone()))
             .collect();
-        // The last range first: the log behind a range proves what the range contained.
+        // The last range first: the log after a range proves what the range contained.
         ranges.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
         let identity = self.replica.identity();
         let config = self.replica.status().config;

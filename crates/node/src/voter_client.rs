@@ -169,7 +169,7 @@ impl VoterClient {
         self.send(TaskCommand::Stop);
     }
 
-    /// Makes this process's replica the primary. Returns the result as text for people.
+    /// Makes this process's replica the primary. Returns the result.
     pub async fn activate(&self, force: bool) -> Result<String, Denial> {
         let (answer, hear) = oneshot::channel();
         self.send(TaskCommand::Activate { force, answer });

@@ -71,7 +71,7 @@ fn first_difference(one: &Primary, other: &Primary) -> Lsn {
 }
 
 fn corrupt_byte(disk: &mut MemoryDisk, block: &Block, byte: u64) {
-    // Bytes behind the stored ones have no meaning.
+    // Bytes after the stored ones have no meaning.
     let at = block.lsn().0 + byte.min(block.stored().len() as u64 - 1);
     let (file, at) = (FileId::Segment(at / SEGMENT), at % SEGMENT);
     let old = disk.blocking().read(file, at, 1).unwrap()[0];
@@ -124,10 +124,10 @@ fn diverged_logs_report_the_first_differing_block() {
             assert_eq!((found, blocks.map(|block| block.unwrap().from)), (at, [at; 2]));
         }
         // If the first different block was recycled, the comparison reports that.
-        let behind = Lsn((at.0 / SEGMENT + 1) * SEGMENT);
-        if one.log.end() > behind && other.log.end() > behind {
-            let report = run(Comparison::new(), [&mut one, &mut other], [behind, Lsn::ZERO]);
-            assert_eq!(report.difference, Some(Difference::Recycled { before: behind }));
+        let after = Lsn((at.0 / SEGMENT + 1) * SEGMENT);
+        if one.log.end() > after && other.log.end() > after {
+            let report = run(Comparison::new(), [&mut one, &mut other], [after, Lsn::ZERO]);
+            assert_eq!(report.difference, Some(Difference::Recycled { before: after }));
         }
     }
 }

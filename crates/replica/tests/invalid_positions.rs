@@ -40,11 +40,11 @@ fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
     assert!(world.member.commit() > commit && world.member.serving_epoch().is_some());
 }
 
-/// A restarted primary requests the tail of a log from a position inside a block, or behind its
+/// A restarted primary requests the tail of a log from a position inside a block, or after its
 /// end. The replica refuses, and accepts the next connection.
 #[test]
 fn a_fetch_from_inside_a_block_is_refused_and_the_replica_keeps_running() {
-    for behind in [0, 1 << 30] {
+    for after in [0, 1 << 30] {
         let mut world = World::primary_with_blocks();
         let config = world.member.config().unwrap();
         let mut envelope = Envelope {
@@ -62,7 +62,7 @@ fn a_fetch_from_inside_a_block_is_refused_and_the_replica_keeps_running() {
             world.hear(link, envelope, hello);
             let greeted = |out: &Action| matches!(out, Action::Send { link: at, message: Message::Welcome { .. }, .. } if *at == link);
             assert!(world.said.iter().any(greeted), "call {call}: {:?}", world.said.last());
-            let from = Lsn(world.within().0 + behind);
+            let from = Lsn(world.within().0 + after);
             world.hear(link, envelope, Message::Fetch { from, to: Lsn(u64::MAX) });
             let hung_up = |out: &Action| matches!(out, Action::Hangup(at) if *at == link);
             assert!(world.said.iter().any(hung_up), "call {call}: {:?}", world.said.last());

@@ -66,7 +66,7 @@ fn a_missing_segment_that_the_store_needs_is_corruption() {
         deleted something"
     );
 
-    // With a checkpoint behind it, segment 3 is not needed any more. It counts as recycled, like
+    // With a checkpoint after it, segment 3 is not needed any more. It counts as recycled, like
     // segments 0 to 2.
     let told = control.recover_options(Lsn(4 * SEGMENT));
     let recovered = recover(&mut disk, &told).unwrap().expect("the log is there");
@@ -87,7 +87,7 @@ fn replica_with_unapplied_log() -> (MemoryDisk, ReplicaCore) {
 #[test]
 fn a_truncated_segment_file_fails_the_replica() {
     // The first segment's file is truncated while the replica runs. All of it was durable, so
-    // missing bytes are corruption. The new length is 0, a header, inside a block, or behind one.
+    // missing bytes are corruption. The new length is 0, a header, inside a block, or after one.
     for len in [0, 96, 8192 + 50, 8192 + 5_000, 8192] {
         let (mut disk, mut member) = replica_with_unapplied_log();
         let whole = disk.blocking().read(FileId::Segment(0), 0, len).unwrap();

@@ -71,7 +71,7 @@ fn a_marked_truncation_is_completed() {
 #[test]
 fn a_marked_truncation_of_another_history_removes_nothing() {
     // The primary named the position to continue from, with its running hash. The process died
-    // before it could see that its own hash is different. So the log behind that position is not
+    // before it could see that its own hash is different. So the log after that position is not
     // the one that the primary meant.
     let (_, _, bounds) = some_blocks();
     let (to, hash) = bounds[2];

@@ -94,7 +94,7 @@ fn run_with_prefetch(
             NextAction::Wait(until) => wire.now = until,
             NextAction::Send(body) => {
                 let soon =
-                    (1..4).map_while(|behind| target.prefetch_request(behind)).collect::<Vec<_>>();
+                    (1..4).map_while(|after| target.prefetch_request(after)).collect::<Vec<_>>();
                 let before = known.iter().position(|(asked, _)| *asked == body);
                 let (_, mut answer) = match before {
                     Some(at) => known.remove(at),
@@ -425,7 +425,7 @@ fn differential_moves_only_the_ranges_that_differ() {
 #[test]
 fn a_store_ahead_of_its_source_is_rebuilt_differentially() {
     // The old primary continued alone, and its writes were then given up as an accepted data loss.
-    // So its commit LSN is behind the divergence point. The hashes at the source's LSN decide, and
+    // So its commit LSN is after the divergence point. The hashes at the source's LSN decide, and
     // the lost writes disappear.
     let mut old = filled(300);
     let fork_disk = Folder::replica_of(&mut old);

@@ -3,16 +3,6 @@
 //!
 //! The binary `outrigger` consists of [`main`]. The library exists for `outrigger-bench` and for
 //! tests, which start clusters of the same processes.
-//!
-//! # Layout
-//! - `cli`: the commands and their options
-//! - `demo`: a primary fails, and no data is lost
-//! - [`launcher`]: starts the processes of a cluster
-//! - `inspect`: logs and stores on disk, read without their instance
-//! - `load`: import of CSV files, and the log of acknowledged rows
-//! - `http`: the server of metrics, health and the status page; `host_names`: the names it accepts
-//! - [`output`]: everything that prints; `repeat_limit`: limits repeated log lines
-//! - `colour`, `wait_progress`: colours and progress on a terminal
 #![forbid(unsafe_code)]
 
 mod cli;

@@ -52,7 +52,7 @@ fn a_dump_has_every_record_with_its_lsn_and_bytes() {
         }
         let mut end = 0;
         for block in &blocks {
-            assert_eq!(block["lsn"], end, "blocks lie one behind the other");
+            assert_eq!(block["lsn"], end, "blocks lie one after the other");
             end = block["end"].as_u64().unwrap();
             assert!(block["epoch"].is_u64() && block["stored_len"].as_u64().unwrap() >= 96);
             assert_eq!(block["plain_len"], block["stored_len"], "nothing is compressed");

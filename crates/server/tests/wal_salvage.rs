@@ -64,8 +64,8 @@ fn salvage_shows_gaps_and_exports_readable_records() {
     let gap = &report["parts"][1];
     assert_eq!((&gap["kind"], &gap["from"]), (&"gap".into(), &(places[1].0 / 4096 * 4096).into()));
     let kept = [vec![BODIES[0].to_vec()], vec![BODIES[2].to_vec(), BODIES[3].to_vec()]];
-    let [before, behind] = kept;
-    assert_eq!(read_back(&out), [("proven".to_owned(), before), ("proven".to_owned(), behind)]);
+    let [before, after] = kept;
+    assert_eq!(read_back(&out), [("proven".to_owned(), before), ("proven".to_owned(), after)]);
     let text = run(&["wal", "salvage", dir]);
     assert_eq!(text.code, Some(1));
     assert!(text.out.contains("INCOMPLETE") && text.out.contains("A GAP"), "{}", text.out);

@@ -2,18 +2,6 @@
 //!
 //! Only tests use this crate. It implements the I/O interfaces of the other crates, and none of
 //! them depends on it.
-//!
-//! # Layout
-//! - [`rng`]: random numbers from a seed
-//! - [`clock`]: simulated time, with pauses and drift for each node
-//! - [`disk`]: a disk with a page cache, crashes and faults
-//! - [`shard_sim`]: the replicas of one shard and their environment
-//! - [`cluster_sim`]: a whole cluster with coordinator, standby, voting agents and several shards
-//! - [`archive_sim`]: the archive of a shard in an unreliable object store
-//! - [`model`]: the failover protocol under a model checker
-//! - `checker`: the safety properties of every run
-//! - [`suite`]: runs over many seeds
-//! - `state_machine`: the simulation of an embedder's state machine
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cluster")]

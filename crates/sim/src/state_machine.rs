@@ -81,7 +81,7 @@ pub struct SimulationReport {
 pub struct SimulationFailure {
     /// The seed of the run.
     pub seed: u64,
-    /// The fault, as text for people.
+    /// The fault.
     pub cause: String,
 }
 

@@ -8,9 +8,6 @@
 //!   single large block.
 //! - At most a quarter of a shared buffer stays empty.
 //! - The first buffer is small, and only later ones use huge pages.
-//!
-//! # Layout
-//! - `huge_pages`: allocation of buffers in huge pages
 
 use std::collections::VecDeque;
 

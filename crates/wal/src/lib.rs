@@ -1,16 +1,4 @@
 //! Durable write-ahead log: append, group commit, read, recover, verify.
-//!
-//! # Layout
-//! - [`Wal`]: a log in a folder; start here
-//! - [`lsn`]: positions, epochs and ids
-//! - [`disk`]: the disk interface and its implementations
-//! - [`mod@format`]: the format of blocks and records on disk
-//! - [`Appender`], [`Log`], [`Watermark`]: concurrent appends, the running log as a state machine,
-//!   waiting for an LSN
-//! - [`BufferPool`]: page-aligned buffers
-//! - [`Scrub`]: background verification of old segments
-//! - [`create()`], [`mod@recover`], [`verify`]: creating, recovering and checking a log
-//! - [`mod@salvage`]: reading what is left of a corrupt log
 // Only modules that share memory with the kernel may contain unsafe code.
 #![deny(unsafe_code)]
 

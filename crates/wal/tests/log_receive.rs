@@ -91,9 +91,9 @@ fn at_a_segments_start() -> Vec<Case> {
         cases.into_iter().map(|(name, block, fits)| (name, log.clone(), block, fits)).collect();
 
     // After a head that begins an epoch comes its EpochBegin, with the same epoch and primary.
-    let mut behind = log.clone();
-    behind.epoch = next;
-    behind.push(sealed(begun, 2));
+    let mut after = log.clone();
+    after.epoch = next;
+    after.push(sealed(begun, 2));
     for (name, nonce, instance, fits) in [
         ("the epoch that its head began", 9, THERE, true),
         ("another epoch than its head began", 8, THERE, false),
@@ -101,8 +101,8 @@ fn at_a_segments_start() -> Vec<Case> {
     ] {
         let epoch = Epoch { number: 2, nonce };
         let begin = EpochBegin { epoch, instance, from: log.at, previous: log.epoch };
-        let block = Block::epoch_begin(&begin, &behind.seal());
-        cases.push((name, behind.clone(), block, fits));
+        let block = Block::epoch_begin(&begin, &after.seal());
+        cases.push((name, after.clone(), block, fits));
     }
     cases
 }

@@ -309,10 +309,10 @@ fn newer_format_is_refused_at_and_after_the_end() {
     // The changed fields are the version, a flag that must not be ignored, the kind, the checksum
     // algorithm, the compression, and a reserved byte.
     for (offset, value) in [(8, 2), (14, 1), (12, 77), (15, 2), (16, 9), (17, 1)] {
-        for behind in [0, 4096] {
+        for after in [0, 4096] {
             let (log, mut disk, _) = durable_log();
             let seal =
-                outrigger_wal::format::Seal { lsn: log.at.saturating_add(behind), ..log.seal() };
+                outrigger_wal::format::Seal { lsn: log.at.saturating_add(after), ..log.seal() };
             let mut bytes = Block::watermark(&seal).stored().to_vec();
             bytes[offset] = value;
             let mut crc = crc32fast::Hasher::new();

@@ -81,14 +81,14 @@ fn flipped_payload_bit_loses_one_block_and_keeps_continuity() {
     flip(&mut disk, bad.lsn().saturating_add(100), 3);
     let (found, _) = run_salvage(&mut disk);
     assert!(!found.is_complete());
-    let [Part::Run(before), hole, Part::Run(behind)] = found.parts.as_slice() else {
+    let [Part::Run(before), hole, Part::Run(after)] = found.parts.as_slice() else {
         panic!("{:?}", found.parts)
     };
     assert_eq!((gap(hole).from, gap(hole).to), (bad.lsn(), bad.end()));
     assert!(gap(hole).cause.contains("payload"), "{}", gap(hole).cause);
-    assert_eq!((before.to, behind.from, behind.to), (bad.lsn(), bad.end(), log.at));
-    assert_eq!(behind.continuity, Continuity::Proven);
-    assert_eq!(before.records + behind.records, data(&log).len() as u64 - 1);
+    assert_eq!((before.to, after.from, after.to), (bad.lsn(), bad.end(), log.at));
+    assert_eq!(after.continuity, Continuity::Proven);
+    assert_eq!(before.records + after.records, data(&log).len() as u64 - 1);
 }
 
 // G3

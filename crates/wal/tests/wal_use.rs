@@ -244,12 +244,12 @@ fn recycled_records_are_refused_and_the_rest_survives_reopening() {
     let wal = Wal::open(dir.path(), &options()).unwrap();
     let places: Vec<_> = (0..50).map(|n| wal.append(body(n, 100_000)).unwrap()).collect();
     wal.wait_durable(places[49].end).blocking().unwrap();
-    let mut behind = wal.reader(Lsn(0)).unwrap();
+    let mut after = wal.reader(Lsn(0)).unwrap();
     assert_eq!(wal.recycle_below(Lsn((3 << 20) - 1)).unwrap(), Lsn(2 << 20));
     assert_eq!(wal.recycle_below(Lsn(1 << 20)).unwrap(), Lsn(2 << 20));
     let recycled = |lsn, start| Error::Recycled { lsn, start };
     assert_eq!(wal.reader(Lsn(0)).unwrap_err(), recycled(Lsn(0), Lsn(2 << 20)));
-    assert_eq!(behind.next().unwrap_err(), recycled(Lsn(0), Lsn(2 << 20)));
+    assert_eq!(after.next().unwrap_err(), recycled(Lsn(0), Lsn(2 << 20)));
     // Nothing after the durable LSN is recycled, whatever is requested.
     let start = wal.recycle_below(Lsn(u64::MAX)).unwrap();
     assert!(start <= wal.durable());

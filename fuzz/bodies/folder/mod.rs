@@ -11,11 +11,6 @@
 //! The first three bytes are the options of the log. Each further group of three bytes is an event
 //! and its two parameters. The simulated disk decides what survives a crash, from a seed in the
 //! event.
-//!
-//! # Layout
-//! - `model`: the appended records, and the check of what is read
-//! - `scenario`: the log, its disk, and the events
-//! - `corruption`: corruption beyond that of a crash
 
 mod corruption;
 mod model;

@@ -1,12 +1,5 @@
 //! Compares replicated writes of three nodes: Outrigger, hiqlite and openraft.
 //!
-//! # Layout
-//! - [`accounts`]: the work, which is the same for all
-//! - [`engine`]: the common interface and the list of engines
-//! - [`ours`], [`sqlite`], [`raft`]: the engines
-//! - [`load`]: one turn of one engine
-//! - [`turns`]: the turns of all engines, and the medians of their ratios
-//!
 //! The three nodes of an engine run in one process, and talk over TCP on loopback. A write counts
 //! once it is durable on two nodes and applied.
 

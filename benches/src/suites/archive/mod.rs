@@ -1,9 +1,6 @@
 //! `outrigger-bench archive`: its cost for commits, and the speed of backlog and restore.
 //!
 //! Replicas and archives share this process and one disk.
-//!
-//! # Layout
-//! - `bulk`: backlog and restore; `baselines`: plain programs for the same work
 
 mod baselines;
 mod bulk;

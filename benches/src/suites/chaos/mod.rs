@@ -3,12 +3,6 @@
 //!
 //! The same seed draws the same faults. At the end, every acknowledged row is looked up, whichever
 //! process acknowledged it and however late. No process is left behind.
-//!
-//! # Layout
-//! - `archive`: the archive that is written meanwhile, and its restore
-//! - `faults`: what is injected
-//! - `probe`: clients that stay connected to a single replica
-//! - `verify`: the checks at the end
 
 mod archive;
 mod faults;

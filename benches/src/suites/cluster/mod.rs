@@ -1,8 +1,4 @@
 //! Cluster of real processes for a benchmark. Nothing of it is left, however this process ends.
-//!
-//! # Layout
-//! - `hosts`: agents, their processes, and the guard that ends them
-//! - `network`: loopback, or a network namespace for each host
 
 mod hosts;
 mod network;

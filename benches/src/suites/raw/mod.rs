@@ -2,11 +2,6 @@
 //!
 //! The file is like a log segment: completely allocated, and written once. The best method differs
 //! by device and file system; a log is compared with the best one.
-//!
-//! # Layout
-//! - this module: one write at a time, and two files at once
-//! - [`device`]: several writes in flight, by every available method
-//! - [`ring`]: the method that uses io_uring
 
 mod device;
 mod ring;

@@ -4,17 +4,6 @@
 //! Both replicas are real ones, each in a process of its own, on one host or two. Our rounds
 //! alternate with those of the baselines. Segments were written before, and each side keeps less
 //! than 2 GiB of them. Results are printed even if a later case fails.
-//!
-//! # Layout
-//! - [`replica_pair`]: the primary in this process, and the other side; [`peer`]: that side
-//! - [`protocol`]: messages between them; [`peer_connection`]: their connection
-//! - [`baseline`]: the same work without our code
-//! - [`test_replica`]: how the replicas are opened
-//! - [`loads`]: commits and bulk loads; [`under_tls`]: the same with TLS; [`test_credentials`]: its
-//!   certificates
-//! - [`catch_up`]: a mirror that was away
-//! - [`replay`], [`checkpoints`], [`backup`], [`switchover`]: other work of replicas, on this host
-//!   only
 
 mod backup;
 mod baseline;

@@ -1,7 +1,7 @@
 //! Protocol between the two sides of the stream benchmark: a line of JSON names the task, and its
 //! data follows.
 //!
-//! The length of a line is limited, and reading one consumes nothing behind it.
+//! The length of a line is limited, and reading one consumes nothing after it.
 
 use std::io::{self, Read, Write};
 
@@ -60,7 +60,7 @@ pub(super) fn send(mut to: impl Write, message: &impl Serialize) -> io::Result<(
     to.write_all(&line)
 }
 
-/// Receives one message, and reads nothing behind it.
+/// Receives one message, and reads nothing after it.
 pub(super) fn receive<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T> {
     let (mut line, mut byte) = (Vec::new(), [0]);
     loop {

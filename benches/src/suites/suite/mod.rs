@@ -4,11 +4,6 @@
 //! Our rounds alternate with those of the baseline in one process. The baseline is the best raw
 //! method, with as many bytes in flight as our log has. Segments were written before, and at most 2
 //! GiB of them are kept.
-//!
-//! # Layout
-//! - [`fixture`]: the log, the device, and what all cases need
-//! - [`callers`], [`in_flight`], [`half_load`], [`bulk`], [`scan`], [`size`], [`reopen`],
-//!   [`segments`]: the cases
 
 mod bulk;
 mod callers;

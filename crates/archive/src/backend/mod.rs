@@ -1,8 +1,4 @@
 //! Folders and object stores, through the crate `object_store`.
-//!
-//! # Layout
-//! - `folder`: writes to a directory, because that crate has neither compare-and-swap nor modes
-//! - `cloud`: clients and their credentials
 
 #[cfg(feature = "cloud")]
 mod cloud;

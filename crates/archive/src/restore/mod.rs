@@ -2,10 +2,6 @@
 //!
 //! A restore only reads the archive. Every byte is verified before a store gets it. A restore that
 //! was killed continues when it is repeated with the same plan.
-//!
-//! # Layout
-//! - `files`: snapshots that consist of files
-//! - `new_replica`: a replica with new ids around the restored store
 
 mod files;
 mod new_replica;

@@ -1,7 +1,7 @@
 //! A new replica around a restored store.
 //!
 //! The store is staged first, and gets its ids later. Its LSNs must keep growing, so the new log
-//! starts behind the archived one, as if everything before was recycled. Replicas of the same plan
+//! starts after the archived one, as if everything before was recycled. Replicas of the same plan
 //! get the same first block, and need no base backup. Replicas of different plans share no epoch.
 
 use std::path::Path;
@@ -43,7 +43,7 @@ pub fn is_staged(data_dir: &Path) -> bool {
 }
 
 /// Restores a shard into a data directory that is missing or empty. The store gets `last_records`
-/// behind the archived ones.
+/// after the archived ones.
 ///
 /// # Errors
 /// As [`into_folder`], or the directory holds other files.

@@ -175,7 +175,7 @@ impl Site {
         Self::with_options(ArchiveOptions::default())
     }
 
-    /// As [`Self::new`]. It takes a snapshot behind each commit, and keeps 600 s.
+    /// As [`Self::new`]. It takes a snapshot after each commit, and keeps 600 s.
     pub(super) fn brief() -> Self {
         let keep = Duration::from_secs(600);
         Self::with_options(ArchiveOptions { keep, snapshot_bytes: 1, ..ArchiveOptions::default() })

@@ -14,12 +14,6 @@
 //!
 //! The driver in the server handles processes and files. [`outrigger_replica::config::voters`] has the voter of the
 //! host.
-//!
-//! # Layout
-//! - [`message`]: requests and responses
-//! - `network_view`: the network as a host sees it
-//! - `codec`: their encoding, and that of the persistent state
-//! - `certificate`: the end of the host's certificate
 
 pub(crate) mod certificate;
 pub mod message;

@@ -4,12 +4,6 @@
 //! status in return, so they change without a restart. An instance keeps them in a file, and
 //! archives also while no coordinator runs. The files have a checksum,
 //! because one changed digit could shorten the retention.
-//!
-//! # Layout
-//! - `settings`: the settings, and the status that administrators see
-//! - `instance`: the archiver and the follower of an instance
-//! - `coordinator`: the coordinator's tasks; `survey`: one round of questions to the instances
-//! - [`restore`]: the restore of a host's instances, before their cluster exists
 
 mod coordinator;
 mod instance;

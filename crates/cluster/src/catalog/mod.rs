@@ -4,13 +4,6 @@
 //! record is applied, in log order. Of two swaps against the same version exactly one wins, and
 //! every replay picks the same one. A checkpoint is the whole catalog, stored in two slots.
 //!
-//! # Layout
-//! - [`record`]: the records of the log
-//! - [`state`]: their effect
-//! - [`PartitionMap`]: which shards hold the rows of the service
-//! - [`tables`]: hosts, instances, settings, history; `rows`: their encoding
-//! - `image`: the encoded catalog; [`CatalogBackup`]: the part that agents keep
-//!
 //! [`crate::coordinator`] decides who may request a change and whom to notify.
 
 pub mod addresses;

@@ -149,7 +149,7 @@ pub enum ClusterRunState {
     Stopped,
     /// The cluster shut itself down.
     ShutDown {
-        /// The reason, as text for people.
+        /// The reason.
         reason: String,
     },
 }

@@ -14,11 +14,6 @@
 //!
 //! [`crate::agent`] collects the inventory, [`outrigger_replica::config::voters`] records the new coordinator, and
 //! [`crate::coordinator`] verifies the shards.
-//!
-//! # Layout
-//! - `inventory`: what agents, instances and voters report
-//! - `plan`: the recovered catalog
-//! - `error`: errors and caveats
 
 mod error;
 mod inventory;

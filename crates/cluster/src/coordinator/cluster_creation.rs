@@ -134,11 +134,11 @@ fn validate_rows(
     rows: &[(Dbid, Instance)],
 ) -> Result<(), String> {
     for (at, (dbid, row)) in rows.iter().enumerate() {
-        let behind = rows.get(at.saturating_add(1)..).unwrap_or_default();
+        let after = rows.get(at.saturating_add(1)..).unwrap_or_default();
         if !state.hosts.contains_key(&row.host) && !hosts.iter().any(|host| host.name == row.host) {
             return Err(format!("instance {dbid} is on host {:?}, which is not listed", row.host));
         }
-        for (other_dbid, other) in behind {
+        for (other_dbid, other) in after {
             let both = format!("instances {dbid} and {other_dbid}");
             let same_host = other.host == row.host;
             if other_dbid == dbid || other.instance == row.instance {

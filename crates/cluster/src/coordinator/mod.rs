@@ -14,8 +14,6 @@
 //!   data loss (S10).
 //!
 //! The decisions are in [`outrigger_replica::config::register`], [`crate::detect`] and [`crate::failover`].
-//!
-//! # Layout
 //! [`Coordinator`] routes events between types that own their state, each in its file:
 //! - `served_catalog`: the applied catalog; every other type reads it
 //! - `connections`: connections after their handshake

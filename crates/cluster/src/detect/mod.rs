@@ -12,12 +12,6 @@
 //! - Silence counts after `fts_probe_timeout_millis`. Periods in which the coordinator itself was
 //!   suspended or starved do not count.
 //! - A heartbeat counts once, for a request that was sent, and from the current process only.
-//!
-//! # Layout
-//! - `event`: input and actions
-//! - `options`: the options
-//! - `monitor`: the monitor of one instance
-//! - `health`: the health of an instance
 
 mod disk_verdict;
 mod event;

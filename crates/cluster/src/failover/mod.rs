@@ -11,10 +11,6 @@
 //!
 //! The coordinator carries the decisions out. For the catalog itself the voters decide
 //! ([`outrigger_replica::config::voters`]).
-//!
-//! # Layout
-//! - `view`: the input
-//! - `decision`: the output
 
 mod decision;
 mod view;

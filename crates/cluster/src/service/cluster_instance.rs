@@ -2,7 +2,7 @@
 //! coordinator, and the administrator's commands work for it.
 //!
 //! The configuration of each agent names the program (`program`). The agent starts it with one of
-//! these commands behind the program's own arguments:
+//! these commands after the program's own arguments:
 //!
 //! | command | options |
 //! |---|---|

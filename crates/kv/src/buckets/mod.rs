@@ -9,10 +9,6 @@
 //! *moved* (the new owner serves). `migration` moves the rows.
 //!
 //! [`bucket_of`] never changes. An expansion moves as few buckets as an even distribution allows.
-//!
-//! # Layout
-//! - `plan`: distribution of buckets
-//! - `codec`: encoding of a map
 
 mod codec;
 mod plan;

@@ -142,7 +142,7 @@ impl MigrationHandler {
         });
         let records = records.collect::<Result<Vec<_>, _>>()?;
         // ORDER: freeze the buckets before the record is appended and until it is applied. A write
-        // behind the record has no effect, but a client that does not wait for a commit would be
+        // after the record has no effect, but a client that does not wait for a commit would be
         // told that it was accepted.
         let _frozen = self.ownership().freeze(buckets.iter().map(|bucket| bucket.number()), change);
         if !records.is_empty() {
@@ -178,7 +178,7 @@ impl MigrationHandler {
         self.ownership()
             .track_changes(token, buckets.iter().map(|bucket| bucket.number()).collect());
         // ORDER: a record that was being applied when tracking began is not tracked. It must be
-        // visible before any row is read, so wait until a record behind it is applied. This shard
+        // visible before any row is read, so wait until a record after it is applied. This shard
         // receives no rows under this token, so that record has no effect.
         let marker = Op::MoveRow { token, key: Bytes::new(), value: None };
         let record = Write::unnamed(marker).encode().map_err(migration_error)?;

@@ -33,11 +33,6 @@
 //! 7. The target acquires the buckets in its log.
 //! 8. Once the whole group has moved, the source deletes its rows.
 //! 9. The end is recorded.
-//!
-//! # Layout
-//! - `codec`: encoding of requests and replies
-//! - `mover`: the task beside the coordinator that takes the steps
-//! - `handler`: an instance's side
 
 mod codec;
 mod handler;
@@ -143,7 +138,7 @@ pub(crate) enum MigrationReply {
     },
     /// The request failed, or no reply arrived.
     Failed {
-        /// The reason, as text for people.
+        /// The reason.
         text: String,
     },
 }

@@ -109,7 +109,7 @@ pub(super) fn rows(answers: Vec<Answer>, max_rows: usize) -> Answer {
     let mut pages: Vec<VecDeque<(Bytes, Bytes)>> = Vec::new();
     for answer in answers {
         match answer {
-            // A shard without rows here has none behind them either.
+            // A shard without rows here has none after them either.
             Answer::Rows(rows) if rows.is_empty() => {}
             Answer::Rows(rows) => pages.push(rows.into()),
             other => return other,

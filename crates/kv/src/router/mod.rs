@@ -8,12 +8,6 @@
 //! - Writes of one connection to one shard are sent in arrival order, also when they have to be
 //!   sent again.
 //! - Memory is bounded, for each client and in total.
-//!
-//! # Layout
-//! - `client_connection`: one client, and the memory that it takes
-//! - `write_queue`: writes of one client to one shard
-//! - `forward`: requests to one shard or several
-//! - `merge`: one answer from those of several shards
 
 mod client_connection;
 mod forward;

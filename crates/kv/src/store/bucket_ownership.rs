@@ -9,10 +9,10 @@
 //! so a change that arrives late has no effect.
 //!
 //! Guarantees:
-//! - A write behind the record that releases its bucket has no effect and gets no status.
+//! - A write after the record that releases its bucket has no effect and gets no status.
 //! - A migration changes rows only while their bucket is not owned here, and only under the latest
 //!   token.
-//! - No write is appended behind a release, if each writer first calls
+//! - No write is appended after a release, if each writer first calls
 //!   [`BucketOwnership::may_write`] and each release is preceded by [`BucketOwnership::freeze`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -310,7 +310,7 @@ impl BucketOwnership {
     }
 
     /// Refuses writes to those buckets that `hold` would release, until the returned guard is
-    /// dropped. A write behind the release record would have no effect. Hold the guard from before
+    /// dropped. A write after the release record would have no effect. Hold the guard from before
     /// the record is appended until it is applied, or until appending it has failed.
     ///
     /// Blocks until all guards of [`may_write`](Self::may_write) are dropped.

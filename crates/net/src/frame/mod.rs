@@ -1,6 +1,6 @@
 //! Frames: the unit of transmission on a connection.
 //!
-//! A frame has a head of 32 bytes and a meta part with envelope and message. Only behind `Data`
+//! A frame has a head of 32 bytes and a meta part with envelope and message. Only after `Data`
 //! there is a body: whole blocks, exactly as they are on disk. The head contains its own checksum,
 //! the lengths, and the checksum of the meta part. The body has no checksum of its own, because
 //! each block has one. `docs/replication.md` describes the layout.
@@ -39,12 +39,12 @@ pub struct Frame {
     pub envelope: Envelope,
     /// The message.
     pub message: Message,
-    /// The blocks behind a `Data` message, for [`split_blocks`]. They are contiguous, or each one
+    /// The blocks after a `Data` message, for [`split_blocks`]. They are contiguous, or each one
     /// starts at a page boundary. Empty for all other messages.
     pub body: Bytes,
 }
 
-/// Encodes head and meta part into one buffer. Behind a `Data` message, the caller must send the
+/// Encodes head and meta part into one buffer. After a `Data` message, the caller must send the
 /// stored bytes of its blocks, with the total length that `lens` states.
 ///
 /// Only the newest [`MAX_EPOCHS`] epochs of a history are encoded, and a text is truncated to 4096

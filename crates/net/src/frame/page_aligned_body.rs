@@ -103,7 +103,7 @@ impl PageAlignedBody {
 const PAGE: usize = 4096;
 const _: () = assert!(PAGE as u64 == PAGE_BYTES);
 
-/// Returns the length of the body behind `message` if each block has its own pages. Returns `None`
+/// Returns the length of the body after `message` if each block has its own pages. Returns `None`
 /// if there is no body, or if it would take more than twice its length.
 pub(crate) fn page_aligned_bytes(message: &Message) -> Option<usize> {
     let Message::Data { lens, .. } = message else { return None };

@@ -187,7 +187,7 @@ pub struct Writer<W> {
 }
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
-    /// Sends one frame: its head, and the blocks behind it.
+    /// Sends one frame: its head, and the blocks after it.
     ///
     /// # Errors
     /// [`Error::Io`], or [`Error::TimedOut`] if the peer accepts no byte.
@@ -198,7 +198,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.send_pieces(&mut pieces).await
     }
 
-    /// Sends `pieces` one behind the other, and removes what was sent.
+    /// Sends `pieces` one after the other, and removes what was sent.
     pub(super) async fn send_pieces(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<(), Error> {
         loop {
             while pieces.front().is_some_and(Bytes::is_empty) {

@@ -76,7 +76,7 @@ impl Outbox {
         self.shared.peer_identity.get()
     }
 
-    /// Queues a frame: a head from [`crate::frame::encode`], and the blocks behind it. On a closing
+    /// Queues a frame: a head from [`crate::frame::encode`], and the blocks after it. On a closing
     /// or closed connection the frame is dropped, like all frames in flight; the `Closed` event
     /// reports that.
     ///

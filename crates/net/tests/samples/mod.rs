@@ -87,7 +87,7 @@ pub(crate) fn config() -> ShardConfig {
     }
 }
 
-/// Returns sealed blocks, one behind the other from `start`.
+/// Returns sealed blocks, one after the other from `start`.
 pub(crate) fn blocks(start: Lsn, sizes: &[usize]) -> Vec<Block> {
     let mut seal = Seal {
         log: LOG,
@@ -115,14 +115,14 @@ pub(crate) fn data(start: Lsn, blocks: &[Block]) -> (Message, Vec<Bytes>) {
     (Message::Data { start, commit: Lsn(4096), retain_from: Lsn(8), lens }, body)
 }
 
-/// Returns the stored bytes of the blocks behind a received message.
+/// Returns the stored bytes of the blocks after a received message.
 pub(crate) fn stored(frame: &outrigger_net::frame::Frame) -> Vec<u8> {
     let Message::Data { start, lens, .. } = &frame.message else { return Vec::new() };
     let blocks = outrigger_net::frame::split_blocks(*start, lens, frame.body.clone(), LOG).unwrap();
     blocks.iter().flat_map(|block| block.stored().to_vec()).collect()
 }
 
-/// Returns each kind of message with its name and the blocks behind it.
+/// Returns each kind of message with its name and the blocks after it.
 pub(crate) fn all() -> Vec<(&'static str, Message, Vec<Bytes>)> {
     let (data, body) = data(Lsn(8192), &blocks(Lsn(8192), &[10, 5000, 0]));
     let plain = |name, message| (name, message, Vec::new());

@@ -42,7 +42,7 @@ pub struct NodeReport {
     pub members: Vec<String>,
     /// The addresses of the nodes that hold the data, and whether each is in sync.
     pub replicas: BTreeMap<String, bool>,
-    /// Why it has failed or cannot write, as text for people.
+    /// Why it has failed or cannot write.
     pub trouble: Option<String>,
     /// What it waits for before it can work.
     pub waiting: Option<String>,

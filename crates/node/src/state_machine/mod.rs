@@ -1,14 +1,4 @@
 //! State machines in memory or on disk, with replies, exactly-once writes, and snapshots.
-//!
-//! # Layout
-//! - [`StateMachine`]: what an embedder writes; [`MachineStore`] drives it from the log
-//! - [`OnDiskStateMachine`]: the same for a state that is stored by the embedder
-//! - [`ReplicatedState`]: what both have in common
-//! - `write`: writes, and why they fail
-//! - `entry`: the records of the log
-//! - `encoding`: the bytes of states, commands and replies; `fingerprint` compares two states
-//! - `replies`: the callers that wait for a reply
-//! - `snapshot_file`: the durable copy of a state in memory
 
 pub(crate) mod encoding;
 mod entry;

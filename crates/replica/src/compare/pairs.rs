@@ -9,7 +9,7 @@ use crate::transfer::chunk::take_bytes;
 /// Returns the first key whose pairs differ, and whether each side has it.
 ///
 /// Both ranges have equal beginnings and were cut by the same rule. So a shorter range continues
-/// with the first key behind it.
+/// with the first key after it.
 pub(super) fn first_difference(ranges: [(&RangeDigest, &Bytes); 2]) -> Option<(Bytes, [bool; 2])> {
     let [(one, mut a), (other, mut b)] =
         ranges.map(|(listed, encoded)| (listed, decoded(encoded).into_iter()));
@@ -27,7 +27,7 @@ pub(super) fn first_difference(ranges: [(&RangeDigest, &Bytes); 2]) -> Option<(B
     }
 }
 
-/// Returns the next key and value. Behind the last pair this is the first key of the next range,
+/// Returns the next key and value. After the last pair this is the first key of the next range,
 /// whose value is not known here.
 fn key_of(pair: Option<Pair>, listed: &RangeDigest) -> Option<(Bytes, Option<Bytes>)> {
     match pair {

@@ -507,8 +507,8 @@ fn validate_replicas(
     let mut rest = new.replicas.as_slice();
     for old in &current.replicas {
         let now = match rest.split_first() {
-            Some((now, behind)) if now.instance == old.instance => {
-                rest = behind;
+            Some((now, after)) if now.instance == old.instance => {
+                rest = after;
                 now
             }
             _ if !by_operator || new.replica(old.instance).is_some() => {

@@ -11,8 +11,6 @@
 //!
 //! Guarantees: the safety rules S0 to S7, S9 and S10 (docs/failover.md). Each one is named where it
 //! is enforced.
-//!
-//! # Layout
 //! [`ReplicaCore`] owns the parts below and routes events between them. Each part has private
 //! fields, decides by these and a few arguments, and returns values or adds actions:
 //!

@@ -135,7 +135,7 @@ impl PrimaryStream {
         self.send(Message::Welcome { from, protocol, capabilities, history }, output);
     }
 
-    /// Sets where the primary told this mirror to continue. Log behind it is truncated first.
+    /// Sets where the primary told this mirror to continue. Log after it is truncated first.
     pub(super) const fn set_start(&mut self, from: Lsn, hash: RunningHash, generation: u64) {
         self.generation = generation;
         self.start = Some((from, hash));

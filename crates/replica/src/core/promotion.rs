@@ -196,7 +196,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Becomes primary: seals an `EpochBegin` block behind everything in the log.
+    /// Becomes primary: seals an `EpochBegin` block after everything in the log.
     fn become_primary(&mut self, out: &mut Vec<Action>) {
         let Phase::Promoting(promotion) =
             std::mem::replace(&mut self.phase, Phase::Follower(FollowerState::default()))

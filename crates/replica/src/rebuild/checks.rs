@@ -77,7 +77,7 @@ pub(super) fn check_session(info: &SessionInfo, identity: &Identity) -> Result<(
         _ => true,
     });
     // Everything that this instance ever sealed lies before the source's epoch. So the fetched log
-    // has all durable marks of this instance. None of them can appear behind the end of a log that
+    // has all durable marks of this instance. None of them can appear after the end of a log that
     // lost acknowledged blocks.
     let epoch_continues =
         epochs.last().is_some_and(|last| last.epoch == info.epoch && last.start < to);

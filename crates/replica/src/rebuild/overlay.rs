@@ -32,7 +32,7 @@ struct ChunkLocation {
 /// Maps each key range to the latest chunk that covers it. All other keys belong to the old store.
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
-    /// First key of a range, with the first key behind it and its chunk.
+    /// First key of a range, with the first key after it and its chunk.
     ranges: BTreeMap<Bytes, (Option<Bytes>, ChunkLocation)>,
     /// Number and end of the file that takes the next chunk.
     open_file: Option<(u64, u64)>,
@@ -50,13 +50,13 @@ impl Overlay {
             overlay.next_file = number.saturating_add(1);
             let len = u32::try_from(disk.len(file)?.unwrap_or_default()).unwrap_or(u32::MAX);
             let mut rest = disk.read(file, 0, len)?;
-            let behind = |rest: &Bytes| u64::from(len).saturating_sub(rest.len() as u64);
+            let after = |rest: &Bytes| u64::from(len).saturating_sub(rest.len() as u64);
             let mut at = 0;
             while let Some((digest, _)) = decode(&mut rest) {
-                let len = u32::try_from(behind(&rest).saturating_sub(at)).unwrap_or(u32::MAX);
+                let len = u32::try_from(after(&rest).saturating_sub(at)).unwrap_or(u32::MAX);
                 overlay.bytes = overlay.bytes.saturating_add(digest.bytes);
                 overlay.cover(&digest.range, ChunkLocation { file: number, at, len });
-                at = behind(&rest);
+                at = after(&rest);
             }
             if at == 0 {
                 disk.remove(file)?;
@@ -98,10 +98,10 @@ impl Overlay {
         let mut found = VecDeque::new();
         let mut at = range.from.clone();
         let begins_before = self.ranges.range::<Bytes, _>(..=&at).next_back();
-        let behind = self
+        let after = self
             .ranges
             .range::<Bytes, _>((std::ops::Bound::Excluded(&at), std::ops::Bound::Unbounded));
-        for (from, (to, chunk)) in begins_before.into_iter().chain(behind) {
+        for (from, (to, chunk)) in begins_before.into_iter().chain(after) {
             if range.to.as_ref().is_some_and(|end| from >= end) {
                 break;
             }
@@ -128,13 +128,13 @@ impl Overlay {
     fn cover(&mut self, range: &KeyRange, chunk: ChunkLocation) {
         let before = self.ranges.range::<Bytes, _>(..&range.from).next_back();
         let before = before.filter(|(_, (to, _))| to.as_ref().is_none_or(|to| *to > range.from));
-        let behind = self
+        let after = self
             .ranges
             .range::<Bytes, _>(&range.from..)
             .take_while(|(from, _)| range.to.as_ref().is_none_or(|end| *from < end));
         let hidden: Vec<_> = before
             .into_iter()
-            .chain(behind)
+            .chain(after)
             .map(|(from, (to, place))| (from.clone(), to.clone(), *place))
             .collect();
         for (from, to, place) in hidden {

@@ -1,6 +1,6 @@
 //! Repair of one corrupt range in one segment, with blocks from another replica.
 //!
-//! The running hash behind the range proves what is written. The old segment stays untouched until
+//! The running hash after the range proves what is written. The old segment stays untouched until
 //! all of the new one is durable. In a running log, [`crate::runtime::Replica::replace_segment`]
 //! does the last step, because the log must allow it.
 
@@ -23,7 +23,7 @@ pub enum RepairError {
     /// The disk of this replica failed.
     #[error("{0}")]
     Disk(#[from] DiskError),
-    /// Nothing behind the range proves what it contained.
+    /// Nothing after the range proves what it contained.
     #[error(
         "the corrupt range cannot be repaired: no intact block at its end, LSN {to}, proves \
              what it contained"
@@ -200,7 +200,7 @@ impl RepairJob {
         at.0.checked_rem(self.segment_bytes).unwrap_or_default()
     }
 
-    /// Creates the new segment: the parts before and behind the range, and zeros in between.
+    /// Creates the new segment: the parts before and after the range, and zeros in between.
     fn create_segment(&self, disk: &mut BlockingDisk<'_>) -> Result<(), RepairError> {
         let (from, to) = (self.offset(self.range.start), self.offset(self.range.end));
         let to = if to == 0 { self.segment_bytes } else { to };
@@ -215,7 +215,7 @@ impl RepairJob {
     }
 }
 
-/// Transfers bytes of the old segment to the new one. Behind the end of its file they are zeros.
+/// Transfers bytes of the old segment to the new one. After the end of its file they are zeros.
 fn transfer_range(
     disk: &mut BlockingDisk<'_>,
     segment: u64,

@@ -10,7 +10,7 @@ use outrigger_wal::salvage::salvage;
 use outrigger_wal::{Error, Lsn};
 
 /// Returns the corrupt ranges of a log that nobody writes to, the last one first. They are repaired
-/// in this order, because the blocks behind a range prove what it contained.
+/// in this order, because the blocks after a range prove what it contained.
 ///
 /// # Errors
 /// Fails if there is no log, or if the disk fails.
@@ -19,7 +19,7 @@ pub fn find_corrupt_ranges(
     segment_bytes: u64,
 ) -> Result<Vec<Range<Lsn>>, Error> {
     let found = salvage(disk, &mut |_, _| ControlFlow::Continue(()))?;
-    // Behind each gap there is an intact block, or the end that the mark of a clean close names.
+    // After each gap there is an intact block, or the end that the mark of a clean close names.
     let gaps: Vec<_> = found.gaps().map(|gap| gap.from..gap.to).collect();
     let mut joined: Vec<Range<Lsn>> = Vec::new();
     for gap in gaps {

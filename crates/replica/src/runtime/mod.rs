@@ -107,7 +107,7 @@ impl ReplicaOptions {
     #[must_use]
     pub fn new(data_dir: impl Into<PathBuf>, listen: impl Into<String>) -> Self {
         let core = CoreOptions::default();
-        // The buffer holds a full window and the largest block behind it.
+        // The buffer holds a full window and the largest block after it.
         let send_window_bytes = core.window_bytes.saturating_add(20 << 20);
         Self {
             data_dir: data_dir.into(),

@@ -18,7 +18,7 @@ pub type Pair = (Bytes, Bytes);
 pub struct KeyRange {
     /// First key of the range.
     pub from: Bytes,
-    /// First key behind the range; `None` if the range has no end.
+    /// First key after the range; `None` if the range has no end.
     pub to: Option<Bytes>,
 }
 

@@ -82,7 +82,7 @@ pub trait StateStore: Send + Sync {
 
     /// Applies the records of some partitions in LSN order, while other threads apply those of
     /// other partitions. Readers, snapshots and checkpoints must not see these records before
-    /// [`advance`](Self::advance) is called with a position behind them.
+    /// [`advance`](Self::advance) is called with a position after them.
     ///
     /// # Errors
     /// As `apply`. The default always fails, and the caller then gives every run to `apply`.

@@ -1,7 +1,7 @@
 //! Parallel application of a run of records.
 //!
 //! - One thread applies all records of a partition, in LSN order.
-//! - A barrier is applied after everything before it, and before everything behind it.
+//! - A barrier is applied after everything before it, and before everything after it.
 //! - All threads have ended when the run ends, and the run returns the first error.
 
 use std::thread::{Builder, ScopedJoinHandle};

@@ -19,7 +19,7 @@ pub fn batches(
     run: &[Record],
     applied: Lsn,
 ) -> Result<impl Iterator<Item = &[Record]>, StoreError> {
-    let mut behind = Lsn::ZERO;
+    let mut after = Lsn::ZERO;
     let mut batch_start = None;
     for record in run {
         let lsn = record.lsn;
@@ -27,13 +27,13 @@ pub fn batches(
         if record.flag == RecordFlag::Void {
             return refuse(RunError::Void);
         }
-        if lsn < behind || record.end <= lsn {
+        if lsn < after || record.end <= lsn {
             return refuse(RunError::Order);
         }
         if record.end > MAX_LSN {
             return refuse(RunError::LsnTooLarge);
         }
-        behind = record.end;
+        after = record.end;
         let start = *batch_start.get_or_insert(lsn);
         if record.flag == RecordFlag::Record {
             if start < applied && record.end > applied {

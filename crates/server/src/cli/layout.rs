@@ -49,13 +49,13 @@ pub(super) fn existing_layout(state: &ClusterState) -> Layout {
             Ok(port) if port > 0 => port,
             _ => other,
         };
-    let behind = free_port_base(&hosts, &instances, primaries_per_host);
+    let after = free_port_base(&hosts, &instances, primaries_per_host);
     Layout {
         mirroring: mirroring(state).unwrap_or(Mirroring::Group),
         primaries_per_host,
         ports: Ports {
             primaries: port("port_base", lowest),
-            mirrors: port("mirror_port_base", behind),
+            mirrors: port("mirror_port_base", after),
         },
         directories: directories(state, primaries_per_host),
         hosts,

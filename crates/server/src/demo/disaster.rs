@@ -1,6 +1,6 @@
 //! The demo of a disaster: a mistake, the loss of all hosts, and a restore into a new cluster.
 //!
-//! The run counts only if the archive contains the mistake too, and if the restore needs log behind
+//! The run counts only if the archive contains the mistake too, and if the restore needs log after
 //! the restore point.
 
 use std::collections::BTreeMap;

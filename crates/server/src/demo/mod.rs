@@ -6,14 +6,6 @@
 //!
 //! Every line of the ack log must be in the logs and stores of all replicas. The run must also be
 //! one in which a loss would have shown.
-//!
-//! # Layout
-//! - `mirrored`: the demo with mirrors; `unmirrored`: without
-//! - `disaster`: the loss of all hosts, and the restore from an archive
-//! - `cluster`: the processes; `victim`: what is killed
-//! - `writers`: the load; `stalls`: how long it was interrupted
-//! - `verification`: ack log, logs and stores compared; `report`: the result
-//! - `work_dir`: the folder; [`child_process`], [`memory`]: processes, and the memory that they use
 
 mod cluster;
 mod disaster;

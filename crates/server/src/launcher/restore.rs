@@ -30,7 +30,7 @@ use crate::wait_progress::WaitProgress;
 
 /// The time between two lines of progress, without a terminal.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// A second site adds a record to each batch. With these segments, that fits behind any write.
+/// A second site adds a record to each batch. With these segments, that fits after any write.
 const FOLLOWER_SEGMENT_BYTES: u64 = 8 << 20;
 
 /// Finds the state that a request names. For the nearest one, it verifies the whole archive.

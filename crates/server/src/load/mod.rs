@@ -1,12 +1,4 @@
 //! Loads rows from a CSV file, and logs what was acknowledged.
-//!
-//! # Layout
-//! - [`rows`]: checks a whole file, then returns its rows
-//! - [`read_ahead`]: encodes them in a thread of its own
-//! - [`run`]: stores rows through a client
-//! - [`ack_log`]: log of committed rows
-//! - [`rate_limiter`]: spaces rows evenly
-//! - [`progress`]: progress bar
 
 pub(crate) mod ack_log;
 pub(crate) mod progress;

@@ -43,7 +43,7 @@ pub(crate) struct Input {
 
 /// Malformed rows that are reported one by one.
 const MAX_REPORTED: usize = 20;
-/// Empty lines that the reader gets behind the file. A quote that is never closed includes them;
+/// Empty lines that the reader gets after the file. A quote that is never closed includes them;
 /// the reader itself would accept it, with the rest of the file as one value.
 const END_MARK: &str = "\n\r\r\r\n\n\r\n\r\r\n\n\n\r\r\n";
 
@@ -236,7 +236,7 @@ impl Input {
 
 /// Why a row cannot be returned.
 enum RowError {
-    /// The rows behind it can be read.
+    /// The rows after it can be read.
     Malformed(Error),
     Unreadable(Error),
 }

@@ -4,25 +4,6 @@
 //! A run is single-threaded and deterministic, as in [`crate::shard_sim`], whose disk, network,
 //! event queue, nodes and checker it uses. All state machines are the production code, driven as
 //! the server drives them.
-//!
-//! # Layout
-//! - `plan`: the parameters of a run
-//! - `event`: scheduled events and the inputs of processes
-//! - `initial_state`: the cluster at the beginning
-//! - `replica_node`: one replica and its process; `replica_store`: its store
-//! - `actions`: executes the actions of replica cores
-//! - `coordinator_links`: connections between instances and the coordinator
-//! - `coordinator_runtime`: the quorum client and the coordinator above the catalog
-//! - `agents`: agents, and the start and end of processes
-//! - `votes`: their voters
-//! - `images`: agents and replicas that are put back from images
-//! - `heartbeats`: heartbeats
-//! - `writes`: clients
-//! - `operator`: the administrator
-//! - `faults`: fault injection
-//! - `fault_table`: the rows of the fault table, and how often each happened
-//! - `outage`: progress while a host stays dead
-//! - `run`: a complete run and its convergence check
 
 mod actions;
 mod agents;

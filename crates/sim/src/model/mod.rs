@@ -4,13 +4,6 @@
 //! It also runs the recovery of log and control file, and the `Register` of the configuration
 //! store. It has two replicas, the connections between them, and the coordinator. docs/failover.md
 //! lists the abstractions and what each exploration covers.
-//!
-//! # Layout
-//! - `node`: one replica and its disk
-//! - `connections`: the connections between the replicas
-//! - `world`: the state of the model
-//! - `steps`: the possible transitions
-//! - `plans`: the explorations
 
 mod connections;
 mod node;

@@ -4,20 +4,6 @@
 //! A run is single-threaded and deterministic. One plan gives one trace hash, in debug and release
 //! builds. The replica cores are the production code, driven as the server drives them. The checker
 //! examines every step.
-//!
-//! # Layout
-//! - `plan`: the parameters of a run
-//! - `queue`: scheduled events
-//! - `node`, `store`, `clients`: the simulated parts
-//! - `writes`: client requests and their results
-//! - `network`, `stale_frames`, `config_store`, `coordinator`: communication
-//! - `group`: voters instead of a coordinator, and changes of the members
-//! - `actions`: executes the actions of replica cores
-//! - `operator`: switchovers, excluded replicas, accepted losses
-//! - `faults`, `corruption`, `start`, `repair`: faults and restarts
-//! - `outage`: progress while a minority stays dead
-//! - `run`: a complete run and its convergence check
-//! - `stats`, `trace_format`: counters and trace output
 
 mod actions;
 pub(crate) mod clients;

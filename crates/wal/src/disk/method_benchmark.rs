@@ -228,7 +228,7 @@ impl Trial {
         Ok(began.elapsed())
     }
 
-    /// Writes `count` times `bytes` bytes durably, one behind the other, with up to `in_flight`
+    /// Writes `count` times `bytes` bytes durably, one after the other, with up to `in_flight`
     /// writes at once.
     fn write(&mut self, count: u64, bytes: usize, in_flight: usize) -> Result<(), DiskError> {
         const WAIT: crate::lsn::Micros = crate::lsn::Micros(1_000_000);

@@ -172,7 +172,7 @@ impl fmt::Debug for FileId {
 /// One operation on a disk.
 #[derive(Clone, Debug)]
 pub enum DiskOp {
-    /// Writes `parts` one behind the other from offset `at`, and extends the file if necessary.
+    /// Writes `parts` one after the other from offset `at`, and extends the file if necessary.
     /// With `dsync`, the operation completes only when the bytes are durable.
     Write {
         /// The file.

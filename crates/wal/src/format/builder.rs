@@ -82,7 +82,7 @@ impl BlockBuilder {
         Self { bytes: buffer, record_count: 0, unpadded_len: None, payload_crc: None }
     }
 
-    /// Whether `framed` more bytes and the padding behind them fit into the buffer.
+    /// Whether `framed` more bytes and the padding after them fit into the buffer.
     pub(crate) fn has_space_for(&self, framed: u64) -> bool {
         let need = (self.bytes.len() as u64).saturating_add(framed);
         need.checked_next_multiple_of(PAGE_BYTES)

@@ -101,7 +101,7 @@ impl CompressingSealer {
             self.buffer.clear();
             return None;
         };
-        // zstd may have used the space behind its output.
+        // zstd may have used the space after its output.
         self.buffer.truncate(len);
         self.buffer.resize(len.next_multiple_of(PAGE), 0);
         Some((self.buffer.split(), len))

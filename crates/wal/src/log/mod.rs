@@ -11,14 +11,6 @@
 //! - A block is written only into a segment whose file and name are durable.
 //!
 //! [`mod@crate::recover`] recovers a log, and [`Appender`] collects the records.
-//!
-//! # Layout
-//! - `seal`: seals blocks and starts their writes
-//! - `compression_policy`: decides which blocks are compressed
-//! - `deferred_sync`: one sync for many writes that no caller waits for
-//! - `fetch`: finds blocks in memory or on disk
-//! - `segments`: creates segment files ahead of time and reuses them
-//! - `tail`: the latest blocks, in memory
 
 mod compression_policy;
 mod deferred_sync;

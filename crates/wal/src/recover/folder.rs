@@ -113,7 +113,7 @@ impl LogFolder {
     pub(crate) fn split_off_recycled(&mut self, retain_from: u64) -> Vec<u64> {
         let numbers: Vec<u64> = self.segments.keys().copied().collect();
         let gap = numbers.windows(2).rposition(|pair| match pair {
-            [before, behind] => *behind <= retain_from && before.checked_add(1) != Some(*behind),
+            [before, after] => *after <= retain_from && before.checked_add(1) != Some(*after),
             _ => false,
         });
         let Some(last) = gap.and_then(|at| numbers.get(at).copied()) else { return Vec::new() };

@@ -57,7 +57,7 @@ impl<'a> Walk<'a> {
         let size = identity.segment_bytes;
         // A number past the last possible LSN belongs to no segment.
         segments.retain(|number, _| {
-            number.checked_add(2).is_some_and(|behind| behind.checked_mul(size).is_some())
+            number.checked_add(2).is_some_and(|after| after.checked_mul(size).is_some())
         });
         let start_of = |number: u64| Lsn(number.saturating_mul(size));
         let start = segments.keys().next().copied().map_or(Lsn::ZERO, start_of);
@@ -225,8 +225,8 @@ impl<'a> Walk<'a> {
                 && header.epoch == self.chain.epoch
                 && header.end() <= self.bytes.segment_end(at)
         });
-        let behind = header.and_then(|header| Some((header.end(), header.hash_after(&page)?)));
-        Ok(behind.map(|(end, hash)| {
+        let after = header.and_then(|header| Some((header.end(), header.hash_after(&page)?)));
+        Ok(after.map(|(end, hash)| {
             (self.chain.at, self.chain.hash) = (end, Some(hash));
             end
         }))

@@ -519,8 +519,8 @@ fn is_alive(pid: Pid) -> bool {
 /// process.
 fn start_time(pid: Pid) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    let behind_name = stat.rsplit(')').next()?;
-    behind_name.split_whitespace().nth(19).map(str::to_owned)
+    let after_name = stat.rsplit(')').next()?;
+    after_name.split_whitespace().nth(19).map(str::to_owned)
 }
 
 /// Describes the end of a process by its exit status and its own report.

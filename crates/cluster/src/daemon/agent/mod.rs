@@ -4,18 +4,6 @@
 //! processes put events into its queue. State is durable before the state machine hears that it was
 //! saved. Instances survive an agent that is killed, and the next agent adopts them. SIGTERM and
 //! Ctrl-C stop the instances cleanly first.
-//!
-//! # Layout
-//! - `children`: the child processes
-//! - `data_dirs`: where they may keep their data
-//! - `instance_config`: their configuration files
-//! - `log_files`: their output; `obstacles`: what keeps them from using sound data
-//! - `network_survey`: the network as this host sees it
-//! - `inspection`: reads their control files
-//! - `listener`: the connections to the agent
-//! - `machine`: whether this machine is the recorded one; `admission`: the decision about that
-//! - `restores`: the processes that restore data directories from an archive
-//! - `voter`: its vote
 
 mod admission;
 mod children;

@@ -5,11 +5,6 @@
 //! Only the applied state of the catalog is reported. SIGTERM and Ctrl-C shut the process down
 //! cleanly. It acts only while the voters have it as the catalog's primary; otherwise it is the
 //! standby and follows.
-//!
-//! # Layout
-//! - `event_loop`: steps the coordinator and carries out its actions
-//! - `base_backup`: the state of the catalog for a new standby
-//! - `event_log`: events and their causes, for administrators
 
 //! - `agent_connections`: the connections to the hosts
 //! - `partition_maps`: the service's requests to replace the partition map

@@ -5,10 +5,6 @@
 //! address of every name at once. So neither a look-up nor a lost network costs time.
 //!
 //! The coordinator's detector decides whom to probe and what a heartbeat means.
-//!
-//! # Layout
-//! - `address_probe`: the datagrams to and from one address
-//! - `reachability`: which addresses of an instance answer, on UDP and on TCP
 
 mod address_probe;
 mod reachability;

@@ -2,10 +2,6 @@
 //!
 //! The main loop of the process leaves a report here once a second. So a reader causes no work in
 //! that loop, and still gets an answer if the loop hangs.
-//!
-//! # Layout
-//! - `agent`: health and metrics of an agent
-//! - `replica`: health and metrics of an instance, the coordinator and the standby
 
 mod agent;
 mod replica;

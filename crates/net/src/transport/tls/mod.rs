@@ -6,10 +6,6 @@
 //! from [`Tls::renew`] apply to new connections; open ones continue.
 //!
 //! The server renews certificates and decides what each party may do.
-//!
-//! # Layout
-//! - `verify`: verification of certificates, and the party that they name
-//! - `read_limit`: limit on the bytes that are read before authentication
 
 mod read_limit;
 mod verify;

@@ -73,7 +73,7 @@ impl Verifier {
         })
     }
 
-    /// Verifies a certificate and the ones behind it, and returns the party that it names.
+    /// Verifies a certificate and the ones after it, and returns the party that it names.
     pub(super) fn check(
         &self,
         leaf: &CertificateDer<'_>,

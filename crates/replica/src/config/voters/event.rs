@@ -105,7 +105,7 @@ pub enum Action {
         config: ShardConfig,
         /// How much of the activation is proved.
         outcome: ElectionOutcome,
-        /// The outcome as text for people.
+        /// The outcome.
         text: String,
     },
     /// The activation was refused or timed out.
@@ -141,7 +141,7 @@ pub enum Event {
     /// The voters that reply have missed a coordinator, so nothing can start. The client keeps
     /// asking.
     OutdatedVoters {
-        /// The situation as text for people, with the next step.
+        /// The situation, with the next step.
         text: String,
     },
     /// A voter has promised a higher or foreign epoch. This process takes a new epoch if it is
@@ -157,19 +157,19 @@ pub enum Event {
     },
     /// This replica did not take over.
     TakeoverFailed {
-        /// The reason, as text for people.
+        /// The reason.
         text: String,
     },
     /// Another instance is the coordinator.
     Deposed {
         /// The current coordinator.
         primary: InstanceId,
-        /// The situation as text for people, with the next step.
+        /// The situation, with the next step.
         text: String,
     },
     /// This instance has no replica of the catalog.
     NotAReplica {
-        /// The next step, as text for people.
+        /// The next step.
         text: String,
     },
     /// The process's own replica does not become the primary, because it lacks commits (S6).
@@ -179,14 +179,14 @@ pub enum Event {
     },
     /// A change was refused.
     Refused {
-        /// The reason, as text for people.
+        /// The reason.
         text: String,
     },
     /// A voter refused a request that was not meant for it.
     Misdirected {
         /// The voter.
         voter: VoterId,
-        /// The mismatch, as text for people.
+        /// The mismatch.
         text: String,
     },
     /// A change is pending, and no majority has accepted it yet.

@@ -104,7 +104,7 @@ pub enum PaxosReply {
     },
     /// The request was for another cluster or voter; nothing changed.
     Misdirected {
-        /// The mismatch, as text for people.
+        /// The mismatch.
         text: String,
         /// The newest value of the voter that has replaced the other one.
         newest: Option<RegisterValue>,

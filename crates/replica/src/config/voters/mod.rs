@@ -4,19 +4,6 @@
 //! recorded once a majority of the voters holds it durably. Every later start of a coordinator, or
 //! activation of a standby, finds that value or a newer one. No clock decides.
 //!
-//! # Layout
-//! - [`VoterList`]: the voters, which can change one at a time
-//! - [`membership`]: how the nodes of a group are added, replaced and removed
-//! - [`RegisterValue`]: a configuration, and the voters that own it
-//! - [`Acceptor`]: promises and accepted value of one voter, as a pure function; [`VoterFile`]
-//!   makes it durable
-//! - [`Voter`]: adds whom it hears, and when it saves the commit LSN
-//! - [`ReplicaPosition`]: whether a candidate's log reaches that commit LSN
-//! - [`VoterRequest`], [`VoterReply`]: the messages
-//! - [`PaxosProposer`]: one candidate's rounds, without time, so that a model checker can explore
-//!   them
-//! - [`QuorumClient`]: adds retries and timeouts; serves the process's own replica and the operator
-//!
 //! `crates/node/src/voter_client.rs` connects them.
 
 mod acceptor;

@@ -53,7 +53,7 @@ pub enum ProposerAction {
     Misdirected {
         /// The voter.
         voter: VoterId,
-        /// The mismatch, as text for people.
+        /// The mismatch.
         text: String,
     },
     /// A majority now holds a value that was recorded by force.

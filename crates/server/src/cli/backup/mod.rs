@@ -1,10 +1,4 @@
 //! `outrigger backup`: the archive of a cluster.
-//!
-//! # Layout
-//! - `settings`: `configure` and `promote`, which ask the coordinator
-//! - `contents`: `list`, `verify` and `snapshot`; `rows`: `get` and `export`. With `--from`, they
-//!   need no cluster.
-//! - `history_loss`: what `configure` and `delete` show before they ask
 
 mod contents;
 mod history_loss;

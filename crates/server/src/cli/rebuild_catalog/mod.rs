@@ -9,11 +9,6 @@
 //!
 //! An interrupted command resumes or starts again when it is run again. The data of the instances
 //! is never touched.
-//!
-//! # Layout
-//! - `agent_survey`: asks the agents
-//! - `voters`: asks the voters
-//! - `report`: the printed output
 
 mod agent_survey;
 mod report;

@@ -3,13 +3,6 @@
 //!
 //! The plan is shown before anything is changed. An interrupted command resumes when it is run
 //! again. A replica that moves is in sync in its new place before the old one is removed.
-//!
-//! # Layout
-//! - `plan`: decides what to do
-//! - `file`: the file format of `-i` and `-o`
-//! - `follow`: waits until each replica is in sync
-//! - `streamed_bytes`: the bytes that this took
-//! - `removal`: waits until replaced replicas are gone
 
 mod file;
 pub(super) mod follow;

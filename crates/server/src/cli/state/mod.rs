@@ -1,16 +1,6 @@
 //! `outrigger state`: the state of the cluster, in tables that WarehousePG's administrators know.
 //!
 //! With `-e`, `-m`, `-Q` and `-s` the exit code is 1 if the table shows a problem.
-//!
-//! # Layout
-//! - `replicas`: shards and their replicas, from which all tables are made
-//! - `problems`: `-e`; `corruption`: corrupt ranges in the logs
-//! - `archive`: the archive, and a second site
-//! - `findings`: the cause of each problem, and the next command
-//! - `without_coordinator`: what the agents know
-//! - `tables`: `-m`, `-c`, `-Q`, `-p`
-//! - `details`: `-b`, `-s`, `-f`
-//! - `shards_json`: all shards and replicas, in the JSON form
 
 pub(super) mod archive;
 mod corruption;

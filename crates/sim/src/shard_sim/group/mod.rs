@@ -3,11 +3,6 @@
 //! Each node has the production voter and quorum client, driven as `Node` drives them. The run
 //! starts with a formed group. A vote is durable as soon as it is given, but its voter answers
 //! nobody for as long as the save would take.
-//!
-//! # Layout
-//! - `voting`: quorum clients, voters, and their messages
-//! - `members`: nodes that are added, removed, replaced and moved
-//! - `rollback`: a node that is restored from a disk snapshot
 
 mod members;
 mod rollback;

@@ -35,7 +35,7 @@ impl SparseBytes {
         self.len == 0
     }
 
-    /// Sets the length. Truncation removes the bytes behind it. An extension reads as zeros, or as
+    /// Sets the length. Truncation removes the bytes after it. An extension reads as zeros, or as
     /// the pages that [`Self::set_page`] has put there.
     pub fn set_len(&mut self, len: u64) {
         let keep = len.div_ceil(PAGE_BYTES);

@@ -48,7 +48,7 @@ impl AlignedBuffer {
 }
 
 impl AlignedBuffers {
-    /// Copies the parts into one buffer, one behind the other.
+    /// Copies the parts into one buffer, one after the other.
     pub(super) fn gather(&self, parts: &[Bytes]) -> AlignedBuffer {
         let mut memory = self.idle.lock().pop().unwrap_or_default();
         let len: usize = parts.iter().map(Bytes::len).sum();

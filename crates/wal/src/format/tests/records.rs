@@ -77,7 +77,7 @@ fn the_largest_record_fits_and_one_byte_more_does_not() {
 }
 
 #[test]
-fn the_largest_record_fits_behind_the_head_of_any_segment() {
+fn the_largest_record_fits_after_the_head_of_any_segment() {
     for shift in 20..=30 {
         let segment_bytes = 1_u64 << shift;
         assert!(is_segment_bytes(segment_bytes));
@@ -156,11 +156,11 @@ proptest! {
     #[test]
     fn any_payload_is_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let most = u32::try_from(bytes.len() / 2).unwrap();
-        let mut behind = Lsn(96);
+        let mut after = Lsn(96);
         for record in payload(&bytes, most).flatten() {
-            prop_assert_eq!(record.lsn, behind);
-            behind = record.end;
+            prop_assert_eq!(record.lsn, after);
+            after = record.end;
         }
-        prop_assert!(behind <= Lsn(96 + bytes.len() as u64));
+        prop_assert!(after <= Lsn(96 + bytes.len() as u64));
     }
 }

@@ -8,10 +8,6 @@
 //!   never leaves a gap.
 //! - A full disk shows here, never in the middle of a record, and is retried. Any other error
 //!   poisons the log.
-//!
-//! # Layout
-//! - `change`: renames and removals, one after the other
-//! - `preallocate`: a new file of zeros, written at the pace of the log
 
 mod change;
 mod preallocate;

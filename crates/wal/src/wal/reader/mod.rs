@@ -118,7 +118,7 @@ impl Reader {
     }
 
     /// Returns the records up to the current durable end, as an iterator. The reader can go on
-    /// behind them later.
+    /// after them later.
     ///
     /// # Errors
     /// As [`Reader::next`]. Nothing follows an error.

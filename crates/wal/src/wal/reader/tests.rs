@@ -156,14 +156,14 @@ fn truncation_does_not_change_a_borrowed_record() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path(), 0);
     let places = fill(&wal, 3);
-    let behind = places.iter().position(|at| at.start > Lsn(SEGMENT + SEGMENT / 2)).unwrap();
+    let after = places.iter().position(|at| at.start > Lsn(SEGMENT + SEGMENT / 2)).unwrap();
     // Each record has a block of its own.
-    let to = Lsn(places[behind - 3].start.0 - HEADER_BYTES as u64);
-    let mut reader = wal.reader(places[behind].start).unwrap();
+    let to = Lsn(places[after - 3].start.0 - HEADER_BYTES as u64);
+    let mut reader = wal.reader(places[after].start).unwrap();
     let borrowed = reader.next_ref().unwrap().expect("there is one");
     let cut = wal.truncate(to).unwrap();
     fill(&cut, 3);
-    assert!(borrowed.body == body(behind));
+    assert!(borrowed.body == body(after));
 }
 
 #[test]

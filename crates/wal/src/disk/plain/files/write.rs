@@ -13,7 +13,7 @@ use crate::disk::method::SyncMode;
 /// Largest number of buffers in one system call (`IOV_MAX`).
 const MAX_SLICES: usize = 1024;
 
-/// Writes `parts` one behind the other from offset `at`. With a sync mode, the bytes are durable on
+/// Writes `parts` one after the other from offset `at`. With a sync mode, the bytes are durable on
 /// success.
 ///
 /// # Errors
