@@ -281,7 +281,7 @@ impl Shared {
                 tracing::warn!(
                     %gap,
                     "the archive continues with a new timeline; moments in the gap cannot be \
-                     restored, see `outrigger backup list`"
+                     restored"
                 );
                 state.log_failure =
                     Some(Failure { cause: gap.to_string(), since: Time::now(), is_over: true });

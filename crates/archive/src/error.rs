@@ -36,7 +36,7 @@ pub enum ArchiveError {
     WrongKey(String),
     /// An object is missing, or is not what was written.
     #[error(
-        "the archive is corrupt: {object} {cause}; `outrigger backup verify` shows what is left"
+        "the archive is corrupt: {object} {cause}; a verification of the archive shows what is left"
     )]
     Corrupt {
         /// Its name below the archive's URL.

@@ -302,7 +302,7 @@ impl Inventory {
     fn point(&self, name: &str) -> Result<&RestorePoint> {
         self.points().iter().find(|point| point.name == name).ok_or_else(|| {
             ArchiveError::NotRestorable(format!(
-                "the archive has no restore point {name}; see `outrigger backup list`"
+                "the archive has no restore point {name}"
             ))
         })
     }

@@ -188,6 +188,6 @@ impl Archive {
 
 pub(crate) fn not_archived(shard: i32) -> ArchiveError {
     ArchiveError::NotRestorable(format!(
-        "the archive has no snapshot of content {shard}; see `outrigger state -e`"
+        "the archive has no snapshot of content {shard}"
     ))
 }

@@ -25,7 +25,7 @@ pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
         ReplicaError::Rebuilding { .. } => Error::path(
             path,
             "a rebuild of this replica was interrupted; a partly rebuilt replica cannot start",
-            "run `outrigger rebuild` again to finish it",
+            "run the rebuild again to finish it",
         ),
         error => Error::at(path, error),
     }

@@ -219,7 +219,7 @@ fn identity(staging: &mut dyn Staging, dir: &Path, options: &Options) -> Result<
         Error::path(
             dir,
             "does not hold the identity of an instance",
-            "give --instance, --cluster and --log (`outrigger state --json` shows them)",
+            "move it away, and let the replica start with an empty one",
         )
     })
 }

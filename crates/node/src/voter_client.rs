@@ -350,7 +350,7 @@ impl VoterTask {
             }
             Event::OutdatedVoters { text } => tracing::warn!(
                 %text,
-                "no coordinator can start; start the missing agents, see `outrigger state`"
+                "no primary can start until more voters answer"
             ),
             Event::Deposed { text, .. } => (self.on_event)(VoterEvent::Deposed(text)),
             Event::TakeoverStarted { from } => {

@@ -75,7 +75,7 @@ pub enum Error {
     /// The log belongs to a replica, and only the replica may write it. Nothing was changed.
     #[error(
         "{file} was written by a replica, so this log is not a standalone one; open it with \
-         `Replica::open`, or read it with `outrigger wal dump`"
+         `Replica::open`, or read it with `Wal::read_only`"
     )]
     ReplicaLog {
         /// Segment that the replica wrote.

@@ -235,12 +235,6 @@ impl CatalogState {
         self.partition_map.as_ref()?.moves
     }
 
-    /// Returns the lowest dbid above all current ones.
-    #[must_use]
-    pub fn free_dbid(&self) -> Dbid {
-        let last = self.instances.keys().next_back().map_or(0, |dbid| dbid.0);
-        Dbid(last.saturating_add(1))
-    }
 
     /// Applies one change, which was appended at `at` (microseconds UTC).
     ///

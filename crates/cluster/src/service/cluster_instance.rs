@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::rpc::Services;
+use outrigger_node::{Error, ErrorKind, rebuild};
 use outrigger_node::group::WriteError;
 use outrigger_node::state_machine::{ReplicatedState, WriteName, write_locally};
-use outrigger_node::{Error, ErrorKind, rebuild};
 use outrigger_replica::rebuild::Mode;
 use outrigger_replica::runtime::{ReadLevel, Replica, Status};
 use outrigger_replica::store::StateStore;
@@ -32,10 +32,12 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::archive::restore;
-use crate::config::{self, InstanceConfig};
-use crate::daemon::signals::{self, Stop};
+use crate::config::InstanceConfig;
 use crate::daemon::{StartMode, exit_report, instance};
+use crate::daemon::signals::{self, Stop};
 use crate::service::application::{Application, ApplicationRequests};
+
+
 
 /// How long a write waits for its commit.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);

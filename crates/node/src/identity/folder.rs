@@ -163,5 +163,5 @@ pub(super) fn read_key(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 fn unusable(path: &Path, cause: String) -> Error {
-    Error::path(path, cause, "create a new one with `outrigger cert`")
+    Error::path(path, cause, "replace it with a new certificate")
 }

@@ -26,7 +26,7 @@ pub enum ReplicaError {
     /// A rebuild of the replica is not complete.
     #[error(
         "{folder}: the rebuild of this replica is not complete, so it cannot start; run \
-         `outrigger rebuild` again, with any source"
+         the rebuild again"
     )]
     Rebuilding {
         /// The directory.

@@ -48,14 +48,6 @@ impl WriteMethod {
 }
 
 impl Backend {
-    /// Returns the method to use when nothing was measured.
-    #[must_use]
-    pub const fn default_method(self) -> WriteMethod {
-        match self {
-            Self::Plain => WriteMethod::BUFFERED,
-            Self::IoUring => WriteMethod::RING,
-        }
-    }
 }
 
 impl fmt::Display for Backend {

@@ -24,38 +24,40 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use outrigger_net::rpc::Services;
 use outrigger_net::transport::TransportConfig;
 use outrigger_net::transport::tls::Tls;
+use outrigger_node::{Error, data_dir};
 use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts, UNWATCHED_STALL_MILLIS};
 use outrigger_node::identity::{self, Certificates, ProcessKind};
 use outrigger_node::settings::millis;
 use outrigger_node::voter_client::{PrimarySilence, VoterClient, VoterEvent};
-use outrigger_node::{Error, data_dir};
 use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::config::voters::{QuorumOptions, VoterList};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Event;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{ConfigStore, Replica};
-use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, Micros};
+use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use self::agent_connections::AgentConnections;
-use self::event_log::EventLog;
-use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
-use self::partition_maps::MapRequests;
 use crate::archive::ClusterArchive;
 use crate::catalog::Catalog;
 use crate::config::InstanceConfig;
 use crate::coordinator::{CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Input};
 use crate::daemon::StartMode;
 use crate::daemon::heartbeat_prober::HeartbeatProber;
-use crate::daemon::monitoring::{self, ReplicaReporter};
+use crate::daemon::monitoring::ReplicaReporter;
 use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
 use crate::service::application::{ClientRouter, OnListening, StartRouter};
 use crate::service::client_port::ClientPort;
 use crate::service::partition_map_writer::PartitionMapWriter;
 use crate::service::routing_table::{RoutingTable, RoutingTablePublisher};
+use self::agent_connections::AgentConnections;
+use self::event_log::EventLog;
+use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
+use self::partition_maps::MapRequests;
+
+
 
 /// Folder below the data directory with the catalog's checkpoints and the register.
 const STORE_DIR: &str = "store";

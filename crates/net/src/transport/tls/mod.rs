@@ -251,7 +251,7 @@ fn explain(error: &rustls::Error) -> String {
         Tls::NoCertificatesPresented => "it shows no certificate".to_owned(),
         Tls::InvalidCertificate(cause) => match cause {
             CertificateError::Expired => {
-                "its certificate has expired; create a new one with `outrigger cert`".to_owned()
+                "its certificate has expired; it needs a new one".to_owned()
             }
             CertificateError::NotValidYet => {
                 "its certificate is not valid yet; compare the clocks of both hosts".to_owned()

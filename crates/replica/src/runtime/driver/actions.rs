@@ -153,7 +153,7 @@ impl Shared {
             }
             Event::SlotDropped { replica, needs, limit } => {
                 let advice = "if the replica does not return before that log is recycled, \
-                              rebuild it with `outrigger recover`";
+                              it will need a rebuild";
                 tracing::warn!(%shard, %replica, %needs, %limit, advice, "the log that a replica lacks \
                     is no longer retained");
             }
@@ -171,7 +171,7 @@ impl Shared {
                 }
                 tracing::warn!(
                     %shard, %text,
-                    "a replica needs a base backup; in a cluster, run `outrigger recover`"
+                    "a replica needs a base backup"
                 );
             }
             Event::Refused { .. } => {
@@ -208,12 +208,12 @@ fn log_event(shard: ShardId, event: &Event) {
         Event::ForcedStepDown { epoch, at } => tracing::warn!(
             %shard, %epoch, %at,
             "an administrator has promoted another replica by force; commits that it lacks are \
-             lost, see `outrigger state -e`"
+             lost"
         ),
         Event::InvalidAck { text } => tracing::warn!(
             %shard, %text,
-            "a mirror's acknowledgement contradicts its log, and does not count; check that mirror \
-             with `outrigger compare`"
+            "a mirror's acknowledgement contradicts its log, and does not count; compare that mirror \
+             with its primary"
         ),
         Event::BelowDurableFloor { end, floor } => tracing::warn!(
             %shard, %end, %floor,
@@ -223,7 +223,7 @@ fn log_event(shard: ShardId, event: &Event) {
         Event::ForeignNonce { ours, theirs } => outrigger_net::limited!(tracing::warn!(
             %shard, %ours, %theirs,
             "two primaries have used one epoch number, so one comes from a copied or older disk; \
-             stop it, and see `outrigger state -e`"
+             stop it"
         )),
         event => tracing::info!(%shard, ?event, "the state of the log has changed"),
     }
