@@ -169,7 +169,7 @@ impl VoterClient {
         self.send(TaskCommand::Stop);
     }
 
-    /// Makes this process's replica the primary. Returns the result as text for people.
+    /// Makes this process's replica the primary. Returns the result.
     pub async fn activate(&self, force: bool) -> Result<String, Denial> {
         let (answer, hear) = oneshot::channel();
         self.send(TaskCommand::Activate { force, answer });
@@ -350,7 +350,7 @@ impl VoterTask {
             }
             Event::OutdatedVoters { text } => tracing::warn!(
                 %text,
-                "no coordinator can start; start the missing agents, see `outrigger state`"
+                "no primary can start until more voters answer"
             ),
             Event::Deposed { text, .. } => (self.on_event)(VoterEvent::Deposed(text)),
             Event::TakeoverStarted { from } => {

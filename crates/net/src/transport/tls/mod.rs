@@ -6,10 +6,6 @@
 //! from [`Tls::renew`] apply to new connections; open ones continue.
 //!
 //! The server renews certificates and decides what each party may do.
-//!
-//! # Layout
-//! - `verify`: verification of certificates, and the party that they name
-//! - `read_limit`: limit on the bytes that are read before authentication
 
 mod read_limit;
 mod verify;
@@ -255,7 +251,7 @@ fn explain(error: &rustls::Error) -> String {
         Tls::NoCertificatesPresented => "it shows no certificate".to_owned(),
         Tls::InvalidCertificate(cause) => match cause {
             CertificateError::Expired => {
-                "its certificate has expired; create a new one with `outrigger cert`".to_owned()
+                "its certificate has expired; it needs a new one".to_owned()
             }
             CertificateError::NotValidYet => {
                 "its certificate is not valid yet; compare the clocks of both hosts".to_owned()
