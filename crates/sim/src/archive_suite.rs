@@ -6,16 +6,10 @@ use std::process::ExitCode;
 
 use outrigger_sim::archive_sim::{self, EVENTS, RULES};
 
-use super::{Arguments, FULL_SUITE, MIN_COUNT};
+use super::{Arguments, FULL_SUITE, MIN_COUNT, find_by_name};
 
 pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
-    let find = |name: &String| {
-        let rule = RULES.into_iter().find(|rule| format!("{rule:?}") == *name);
-        rule.ok_or_else(|| {
-            io::Error::other(format!("unknown rule {name}; the rules are {RULES:?}"))
-        })
-    };
-    let disabled = arguments.rule.as_ref().map(find).transpose()?;
+    let disabled = arguments.rule.as_deref().map(|name| find_by_name(&RULES, name)).transpose()?;
     let (first, count) = arguments.seed.map_or((arguments.from, arguments.seeds), |seed| (seed, 1));
     let mut totals = BTreeMap::from(EVENTS.map(|event| (event, 0)));
     for seed in first..first.saturating_add(count) {
@@ -24,12 +18,8 @@ pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<Exi
             writeln!(io::stderr(), "{}", outcome.trace)?;
         }
         if let Some(text) = outcome.violation {
-            let rule = disabled.map(|rule| format!(" --rule {rule:?}")).unwrap_or_default();
             writeln!(out, "seed {seed} failed: {text}")?;
-            writeln!(
-                out,
-                "  replay: cargo run --release -p outrigger-sim -- --archive --seed {seed} --trace{rule}"
-            )?;
+            writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
             return Ok(ExitCode::from(1));
         }
         outcome

@@ -364,7 +364,8 @@ impl Checker {
     /// nobody acts on that report.
     pub(crate) fn check_switchover(
         &self,
-        (epoch, at): (Epoch, Lsn),
+        epoch: Epoch,
+        at: Lsn,
         from: &Shadow,
         to: &Shadow,
     ) -> Verdict {

@@ -3,8 +3,12 @@
 use bytes::Bytes;
 use outrigger_wal::Lsn;
 
-/// The number of a client, and the client's sequence number of a write.
-pub(crate) type WriteId = (u64, u64);
+/// The name of a write.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct WriteId {
+    pub(crate) client: u64,
+    pub(crate) sequence: u64,
+}
 
 /// A record that the store received.
 #[derive(Clone, Debug)]

@@ -3,17 +3,10 @@
 //! Only tests use this crate. It implements the I/O interfaces of the other crates, and none of
 //! them depends on it.
 //!
-//! # Layout
-//! - [`rng`]: random numbers from a seed
-//! - [`clock`]: simulated time, with pauses and drift for each node
-//! - [`disk`]: a disk with a page cache, crashes and faults
-//! - [`shard_sim`]: the replicas of one shard and their environment
-//! - [`cluster_sim`]: a whole cluster with coordinator, standby, voting agents and several shards
-//! - [`archive_sim`]: the archive of a shard in an unreliable object store
-//! - [`model`]: the failover protocol under a model checker
-//! - `checker`: the safety properties of every run
-//! - [`suite`]: runs over many seeds
-//! - `state_machine`: the simulation of an embedder's state machine
+//! There is one [`world`] of replicas, and three control planes decide their configuration: a
+//! scripted coordinator ([`shard_sim`]), the votes of the nodes themselves ([`group_sim`]), or the
+//! production coordinator with its agents ([`cluster_sim`]). The archive has a simulator of its own
+//! ([`archive_sim`]), and [`model`] puts the failover protocol under a model checker.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cluster")]
@@ -27,6 +20,8 @@ pub mod disk;
 #[cfg(feature = "cluster")]
 mod effects;
 #[cfg(feature = "cluster")]
+pub mod group_sim;
+#[cfg(feature = "cluster")]
 pub mod model;
 pub mod rng;
 #[cfg(feature = "cluster")]
@@ -34,7 +29,11 @@ pub mod shard_sim;
 #[cfg(feature = "state-machine")]
 pub mod state_machine;
 #[cfg(feature = "cluster")]
+pub mod stats;
+#[cfg(feature = "cluster")]
 pub mod suite;
+#[cfg(feature = "cluster")]
+pub mod world;
 
 pub use clock::{NodeClock, Pause};
 pub use disk::SimDisk;

@@ -1,9 +1,8 @@
-//! Command line of the simulators: `cargo run --release -p outrigger-sim -- --seeds N`.
+//! Command line of the simulators: `cargo run -p outrigger-sim -- --seeds N`.
 
 #![forbid(unsafe_code)]
 
 mod archive_suite;
-mod cluster_suite;
 mod model_command;
 
 use std::io::{self, Write};
@@ -11,16 +10,19 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use outrigger_replica::rules::{Rule, Rules};
-use outrigger_sim::shard_sim::{Plan, ShardSim, Stats};
-use outrigger_sim::suite::{Summary, coverage, group_coverage};
+use outrigger_sim::cluster_sim::Bug;
+use outrigger_sim::stats::{Stats, Suite};
+use outrigger_sim::suite::Runner;
 
 /// From this many seeds on, a suite fails if it has exercised an event too rarely. A smaller suite
 /// only lists such events.
 const FULL_SUITE: u64 = 500;
 /// How often each event must happen in a full suite.
 const MIN_COUNT: u64 = 50;
+/// The same for the rows of the fault table, some of which need a whole scenario.
+const MIN_ROW_COUNT: u64 = 10;
 
-/// Runs the simulated replicas of one shard with many seeds. A seed always gives the same run.
+/// Runs simulated replicas, by default those of one shard. A seed always gives the same run.
 #[derive(Parser, Debug)]
 struct Arguments {
     /// The number of seeds.
@@ -51,7 +53,7 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["kills_only", "cluster", "group"])]
     archive: bool,
     /// With --cluster: seed a defect by name, such as ObeyLower. Some seed must then fail.
-    #[arg(long)]
+    #[arg(long, requires = "cluster")]
     bug: Option<String>,
     /// Stop after this many failed seeds.
     #[arg(long, default_value_t = 1)]
@@ -59,18 +61,34 @@ struct Arguments {
 }
 
 impl Arguments {
-    fn plan(&self, seed: u64, rules: Rules) -> Plan {
-        let mut plan = match (self.group, self.kills_only) {
-            (true, _) => Plan::group(seed),
-            (_, true) => Plan::kills_only(seed),
-            _ => Plan::swarm(seed),
+    fn runner(&self) -> io::Result<Runner> {
+        let suite = match (self.cluster, self.group) {
+            (true, _) => Suite::Cluster,
+            (_, true) => Suite::Group,
+            _ => Suite::Shard,
         };
-        plan.rules = rules;
-        plan
+        Ok(Runner {
+            suite,
+            rules: self.rule.as_deref().map_or(Ok(Rules::all()), rules_without)?,
+            bug: self.bug.as_deref().map(|name| find_by_name(&Bug::ALL, name)).transpose()?,
+            kills_only: self.kills_only,
+            trace: self.trace && self.seed.is_some(),
+        })
     }
 
-    fn coverage(&self, stats: &Stats) -> Vec<(&'static str, u64)> {
-        if self.group { group_coverage(stats).to_vec() } else { coverage(stats).to_vec() }
+    /// Returns the command that repeats the run of one seed, event by event.
+    fn replay_command(&self, seed: u64) -> String {
+        let flags = [
+            (self.kills_only, " --kills-only"),
+            (self.group, " --group"),
+            (self.cluster, " --cluster"),
+            (self.archive, " --archive"),
+        ];
+        let mut command = format!("cargo run -p outrigger-sim -- --seed {seed} --trace");
+        command.extend(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)));
+        command.extend(self.rule.iter().map(|rule| format!(" --rule {rule}")));
+        command.extend(self.bug.iter().map(|bug| format!(" --bug {bug}")));
+        command
     }
 }
 
@@ -96,119 +114,52 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     if arguments.archive {
         return archive_suite::run(&mut out, arguments);
     }
-    if arguments.cluster {
-        return cluster_suite::run(&mut out, arguments);
-    }
-    let rules = match &arguments.rule {
-        None => Rules::all(),
-        Some(name) => rules_without(name)?,
-    };
+    let runner = arguments.runner()?;
     if let Some(seed) = arguments.seed {
-        let mut cluster = ShardSim::new(arguments.plan(seed, rules));
-        if arguments.trace {
-            cluster = cluster.with_trace();
-        }
-        let outcome = cluster.run();
+        let outcome = runner.run_seed(seed);
         writeln!(out, "seed {seed}: trace hash {:016x}", outcome.trace_hash)?;
-        writeln!(out, "{:?}", outcome.stats)?;
-        return Ok(match outcome.violation {
-            Some(text) => {
-                writeln!(out, "VIOLATION: {text}")?;
-                ExitCode::from(1)
-            }
-            None => ExitCode::SUCCESS,
-        });
+        report(&mut out, &outcome.stats)?;
+        let Some(violation) = outcome.violation else { return Ok(ExitCode::SUCCESS) };
+        writeln!(out, "VIOLATION: {violation}")?;
+        return Ok(ExitCode::FAILURE);
     }
-    let mut summary = Summary::default();
-    for seed in arguments.from..arguments.from.saturating_add(arguments.seeds) {
-        let outcome = ShardSim::new(arguments.plan(seed, rules)).run();
-        summary.seeds += 1;
-        summary.stats.add(&outcome.stats);
-        if let Some(text) = outcome.violation {
-            let rule =
-                arguments.rule.as_ref().map_or(String::new(), |name| format!(" --rule {name}"));
-            let kind = if arguments.kills_only { " --kills-only" } else { "" };
-            let kind = if arguments.group { " --group" } else { kind };
-            writeln!(out, "seed {seed} failed (trace hash {:016x}): {text}", outcome.trace_hash)?;
-            writeln!(
-                out,
-                "  replay: cargo run --release -p outrigger-sim -- --seed {seed} --trace{rule}{kind}"
-            )?;
-            summary.failures.push(outrigger_sim::suite::Failure {
-                seed,
-                trace_hash: outcome.trace_hash,
-                text,
-            });
-            if summary.failures.len() >= arguments.stop_after {
-                break;
-            }
-        }
+    let seeds = arguments.from..arguments.from.saturating_add(arguments.seeds);
+    let summary = runner.run_seeds(seeds, arguments.stop_after);
+    for failure in &summary.failures {
+        let (seed, violation) = (failure.seed, failure.violation.as_deref().unwrap_or_default());
+        writeln!(out, "seed {seed} failed (trace hash {:016x}): {violation}", failure.trace_hash)?;
+        writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
     }
-    report(&mut out, arguments, &summary)?;
+    writeln!(out, "{} seeds, {} failed", summary.seeds, summary.failures.len())?;
+    report(&mut out, &summary.stats)?;
     if !summary.failures.is_empty() {
-        return Ok(ExitCode::from(1));
+        return Ok(ExitCode::FAILURE);
     }
-    let rare: Vec<_> = arguments
-        .coverage(&summary.stats)
-        .into_iter()
-        .filter(|(_, seen)| *seen < MIN_COUNT)
-        .collect();
+    let min_count = if arguments.cluster { MIN_ROW_COUNT } else { MIN_COUNT };
+    let rare = runner.rare_events(&summary.stats, min_count);
     if rare.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    let rare: Vec<_> = rare.iter().map(|(what, seen)| format!("{what} {seen}")).collect();
-    let rare = rare.join(", ");
-    if arguments.seeds >= FULL_SUITE && !arguments.kills_only {
-        writeln!(out, "fewer than {MIN_COUNT} times: {rare}")?;
-        return Ok(ExitCode::from(1));
-    }
-    writeln!(
-        out,
-        "too rare to prove anything: {rare}; a suite of {FULL_SUITE} seeds must exercise each at \
-         least {MIN_COUNT} times"
-    )?;
-    Ok(ExitCode::SUCCESS)
+    writeln!(out, "too rare; {FULL_SUITE} seeds must exercise each at least {min_count} times:")?;
+    rare.iter().try_for_each(|it| writeln!(out, "{:>10} {}", it.count, it.event))?;
+    let is_full = arguments.seeds >= FULL_SUITE && !arguments.kills_only;
+    Ok(if is_full { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-fn report(out: &mut impl Write, arguments: &Arguments, summary: &Summary) -> io::Result<()> {
-    writeln!(out, "{} seeds, {} failed", summary.seeds, summary.failures.len())?;
-    for (what, seen) in arguments.coverage(&summary.stats) {
-        writeln!(out, "{seen:>10} {what}")?;
-    }
-    let stats = &summary.stats;
-    let others = [
-        ("kills", stats.kills),
-        ("epochs after a restart", stats.restart_epochs),
-        ("switchovers requested", stats.switchovers_requested),
-        ("step-downs", stats.step_downs),
-        ("switchovers refused", stats.switchovers_refused),
-        ("connections cut", stats.connections_cut),
-        ("partitions", stats.partitions),
-        ("stalled directions", stats.stalls),
-        ("pauses", stats.pauses),
-        ("writes in doubt", stats.in_doubt),
-        ("writes refused", stats.refused),
-        ("writes settled", stats.settled),
-        ("replicas stopped by a disk error", stats.disk_failures),
-        ("corrupted durable blocks", stats.corrupted_blocks),
-        ("disks rolled back", stats.rollbacks),
-        ("bit flips in control file slots", stats.control_bit_flips),
-        ("frames refused", stats.refused_frames),
-        ("events", stats.events),
-    ];
-    for (what, seen) in others {
-        writeln!(out, "{seen:>10} {what}")?;
-    }
-    Ok(())
+fn report(out: &mut impl Write, stats: &Stats) -> io::Result<()> {
+    let mut happened = stats.counters().into_iter().filter(|counter| counter.count > 0);
+    happened.try_for_each(|counter| writeln!(out, "{:>10} {}", counter.count, counter.event))
+}
+
+fn find_by_name<T: Copy + std::fmt::Debug>(known: &[T], name: &str) -> io::Result<T> {
+    let found = known.iter().copied().find(|item| format!("{item:?}") == name);
+    found.ok_or_else(|| io::Error::other(format!("{name} is not one of {known:?}")))
 }
 
 #[cfg(feature = "seeded-bugs")]
 fn rules_without(name: &str) -> io::Result<Rules> {
-    let mut rules = Rule::ALL.into_iter().chain(Rule::VOTERS).chain(Rule::TAKEOVER);
-    let rule = rules.find(|rule| format!("{rule:?}") == name);
-    rule.map(Rules::without).ok_or_else(|| {
-        io::Error::other(format!("unknown rule {name}; the rules are {:?}", Rule::ALL))
-    })
+    let rules = [&Rule::ALL[..], &Rule::VOTERS, &Rule::TAKEOVER, &Rule::COORDINATOR].concat();
+    find_by_name(&rules, name).map(Rules::without)
 }
 
 #[cfg(not(feature = "seeded-bugs"))]

@@ -63,6 +63,13 @@ impl Rng {
         self.below(1000) < u64::from(per_mille)
     }
 
+    /// Returns a rate in the range with a probability of `per_mille` in a thousand, or else 0.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn rate(&mut self, per_mille: u32, range: Range<u64>) -> u32 {
+        let rate = u32::try_from(self.range(range)).unwrap_or(u32::MAX);
+        if self.chance(per_mille) { rate } else { 0 }
+    }
+
     /// Returns one of the items, or `None` if there are none.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
         from.get(self.index(from.len()))

@@ -40,7 +40,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::effects::WriteId;
 use crate::rng::Rng;
-use crate::shard_sim::{Plan, ShardSim, UserState};
+use crate::shard_sim::ShardSim;
+use crate::world::{Plan, UserState};
 
 type Commands<S> = Box<dyn Fn(&mut Rng) -> <S as StateMachine>::Command + Send + Sync>;
 type Invariant<S> = (&'static Location<'static>, Box<dyn Fn(&S) -> bool + Send + Sync>);
@@ -81,7 +82,7 @@ pub struct SimulationReport {
 pub struct SimulationFailure {
     /// The seed of the run.
     pub seed: u64,
-    /// The fault, as text for people.
+    /// What went wrong.
     pub cause: String,
 }
 
@@ -155,7 +156,8 @@ fn simulate<S: StateMachine>(
     plan.faults.rollback = 0;
     let run = Arc::new(Run { machine: Arc::clone(machine), seed, seen: Mutex::default() });
     let mut sim = ShardSim::new(plan);
-    sim.set_user_state(&Replica { state: machine.first.clone(), run, broken: None });
+    let first = Replica { state: machine.first.clone(), run, broken: None };
+    sim.nodes.iter_mut().for_each(|node| node.store.set_user_state(&first));
     let outcome = sim.run();
     match outcome.violation {
         Some(cause) => Err(SimulationFailure { seed, cause }),
@@ -189,13 +191,14 @@ struct Replica<S: StateMachine> {
 }
 
 impl<S: StateMachine> UserState for Replica<S> {
-    fn apply(&mut self, lsn: Lsn, (client, sequence): WriteId) -> Result<(), String> {
+    fn apply(&mut self, lsn: Lsn, write: WriteId) -> Result<(), String> {
         if let Some(cause) = &self.broken {
             return Err(cause.clone());
         }
         let machine = &self.run.machine;
         let Some(draw) = &machine.commands else { return Ok(()) };
-        let command = draw(&mut Rng::new(self.run.seed).fork(&format!("{client}.{sequence}")));
+        let label = format!("{}.{}", write.client, write.sequence);
+        let command = draw(&mut Rng::new(self.run.seed).fork(&label));
         let state = &mut self.state;
         let reply = catch_unwind(AssertUnwindSafe(|| state.apply(command)))
             .map_err(|_| "a command panicked".to_owned())?;

@@ -48,7 +48,7 @@ fn assert_stays_out(mut cluster: ShardSim, seed: u64) {
         cluster.run_millis(100);
         assert!(!cluster.is_in_sync(0) && !cluster.is_serving(0), "seed {seed}: node 0 returned");
     }
-    let old = cluster.core(0).map(|member| (member.role(), member.commit()));
+    let old = cluster.core(0).map(|core| (core.role(), core.commit()));
     assert!(old.is_some_and(|(role, _)| role == Role::Mirror), "seed {seed}: {old:?}");
     assert!(cluster.is_serving(1));
     assert_eq!(cluster.violation(), None);
@@ -138,7 +138,7 @@ fn a_primary_stops_serving_when_it_learns_of_an_accepted_loss() {
         cluster.run_millis(300);
         cluster.pause_node(0);
         accept_loss_and_serve(&mut cluster, 1);
-        cluster.resume_node(0);
+        cluster.resume(0);
         cluster.unblock(1, 0);
         cluster.unblock(0, 1);
         assert!(cluster.run_while(1_000, |c| c.is_serving(0)), "seed {seed}: node 0 still serves");
@@ -176,10 +176,10 @@ fn an_excluded_replica_stays_out_until_it_is_included() {
             cluster.run_millis(100);
             assert!(!cluster.is_in_sync(1), "seed {seed}: the replica returned by itself");
         }
-        let behind = cluster.log_end(1);
+        let mirror_end = cluster.log_end(1);
         cluster.run_millis(200);
-        assert_eq!(cluster.log_end(1), behind, "seed {seed}: the primary still streams to it");
-        assert!(cluster.log_end(0) > behind);
+        assert_eq!(cluster.log_end(1), mirror_end, "seed {seed}: the primary still streams to it");
+        assert!(cluster.log_end(0) > mirror_end);
         cluster.set_excluded(1, false);
         assert!(cluster.run_while(5_000, |c| !c.is_in_sync(1)), "{:?}", cluster.violation());
         assert_converges(cluster);
@@ -205,7 +205,7 @@ fn partitioned_pair_with_rules(rules: Rules, seed: u64) -> ShardSim {
 }
 
 fn stepped_down_epoch(cluster: &ShardSim) -> Epoch {
-    cluster.core(0).map_or(Epoch::NONE, |member| member.control().stepped_down_epoch)
+    cluster.core(0).map_or(Epoch::NONE, |core| core.control().stepped_down_epoch)
 }
 
 /// The old primary is healthy and steps down durably before the loss is recorded. It commits
@@ -216,7 +216,7 @@ fn a_live_primary_steps_down_before_a_loss_is_recorded() {
         let mut cluster = partitioned_pair(seed);
         let epoch = cluster.config().epoch;
         assert!(cluster.append(0, 9_000));
-        assert!(cluster.request_step_down(1, 500).is_some());
+        cluster.request_step_down(1, 500);
         let lost = cluster.run_while(2_000, |c| c.config().accepted_loss.is_none());
         assert!(lost, "seed {seed}: {:?}", cluster.violation());
         assert_eq!(stepped_down_epoch(&cluster), epoch, "seed {seed}");
@@ -234,7 +234,7 @@ fn a_live_primary_steps_down_before_a_loss_is_recorded() {
 #[test]
 fn serving_after_an_unrecorded_step_down_is_detected() {
     let mut cluster = partitioned_pair_with_rules(Rules::without(Rule::S9StepDown), 1);
-    assert!(cluster.request_step_down(1, 500).is_some());
+    cluster.request_step_down(1, 500);
     cluster.run_millis(500);
     assert!(cluster.violation().is_some_and(|text| text.contains("after it stepped down")
         || text.contains("after the primary stepped down")));
@@ -247,9 +247,7 @@ fn a_primary_starts_a_new_epoch_when_its_step_down_is_not_used() {
     for seed in 0..20 {
         let mut cluster = partitioned_pair(seed);
         let epoch = cluster.config().epoch;
-        let Some(asked) = cluster.request_step_down(1, 100) else {
-            panic!("no coordinator is running")
-        };
+        let asked = cluster.request_step_down(1, 100);
         // The coordinator does not receive the step-down report.
         cluster.run_while(100, |c| stepped_down_epoch(c) != epoch && c.is_serving(0));
         cluster.block(0, CONFIG_STORE);
@@ -313,7 +311,7 @@ fn a_primary_that_dies_while_stepping_down_leaves_one_primary() {
         let mut cluster = partitioned_pair(seed);
         let epoch = cluster.config().epoch;
         assert!(cluster.append(0, 9_000));
-        assert!(cluster.request_step_down(1, 200).is_some());
+        cluster.request_step_down(1, 200);
         let until = cluster.now().plus(100 + seed * 150);
         cluster.run_until(until);
         if seed % 2 == 0 {
@@ -357,13 +355,13 @@ fn a_paused_old_primary_acknowledges_nothing_after_a_loss() {
     for seed in 0..20 {
         let mut cluster = partitioned_pair(seed);
         if seed % 2 == 0 {
-            assert!(cluster.request_step_down(1, 200).is_some());
+            cluster.request_step_down(1, 200);
             cluster.pause_node(0);
         } else {
             // Blocks in flight to its disk when it steps down are never committed, however long it
             // pauses.
             assert!(cluster.append(0, 9_000));
-            assert!(cluster.request_step_down(1, 200).is_some());
+            cluster.request_step_down(1, 200);
             cluster.block(0, CONFIG_STORE);
             let gave = cluster.run_while(400, |c| c.stats().forced_step_downs == 0);
             assert!(gave, "seed {seed}: {:?}", cluster.violation());
@@ -376,7 +374,7 @@ fn a_paused_old_primary_acknowledges_nothing_after_a_loss() {
         }
         assert!(cluster.run_while(5_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
         append_records(&mut cluster, 1, 5);
-        cluster.resume_node(0);
+        cluster.resume(0);
         let steps_down = cluster.run_while(2_000, |c| c.is_serving(0));
         assert!(steps_down, "seed {seed}: node 0 still serves: {:?}", cluster.violation());
         for _ in 0..20 {
@@ -417,24 +415,24 @@ fn old_primary_commits_late(seed: u64, at_once: bool) -> bool {
     assert!(cluster.append(0, 9_000));
     cluster.run_until(cluster.now().plus(seed * 40));
     cluster.pause_node(0);
-    let committed = cluster.core(0).map(|member| member.commit());
+    let committed = cluster.core(0).map(|core| core.commit());
     cluster.restart(2);
     cluster.run_millis(20);
     cluster.promote_to(1);
     if at_once {
-        let epoch = |c: &ShardSim| c.core(1).map(|member| member.epoch());
+        let epoch = |c: &ShardSim| c.core(1).map(|core| core.epoch());
         let before = epoch(&cluster);
         assert!(cluster.run_while(5_000, |c| epoch(c) == before), "{:?}", cluster.violation());
     } else {
         assert!(cluster.run_while(10_000, |c| !c.is_serving(1)), "{:?}", cluster.violation());
     }
-    assert!(cluster.request_step_down(2, 500).is_some());
+    cluster.request_step_down(2, 500);
     let lost = cluster.run_while(2_000, |c| c.config().accepted_loss.is_none());
     assert!(lost, "seed {seed}: {:?}", cluster.violation());
     assert!(cluster.run_while(5_000, |c| !c.is_serving(2)), "{:?}", cluster.violation());
-    cluster.resume_node(0);
+    cluster.resume(0);
     cluster.run_millis(100);
-    let is_late = cluster.core(0).map(|member| member.commit()) > committed;
+    let is_late = cluster.core(0).map(|core| core.commit()) > committed;
     // Starts another epoch of the promoted replica.
     cluster.kill(2);
     cluster.restart(2);

@@ -1,7 +1,8 @@
 //! Replicas of a primary that compresses its log: blocks are sent and stored exactly as the primary
 //! sealed them.
 
-use outrigger_sim::shard_sim::{Plan, ShardSim};
+use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::world::Plan;
 use outrigger_wal::Compress;
 
 use crate::scripted;
@@ -11,7 +12,7 @@ use crate::scripted;
 fn a_mirror_stores_compressed_blocks_unchanged() {
     for seed in 0..5 {
         let mut plan = Plan::quiet(seed, 2);
-        (plan.clients, plan.compress) = (1, Compress::On);
+        (plan.clients, plan.core.log.compress) = (1, Compress::On);
         let mut cluster = ShardSim::new(plan);
         cluster.start();
         assert!(cluster.run_while(5_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
@@ -34,7 +35,7 @@ fn no_seed_loses_a_commit_with_compression() {
     for seed in 0..25 {
         for compress in [Compress::On, Compress::Auto] {
             let mut plan = Plan::swarm(seed);
-            plan.compress = compress;
+            plan.core.log.compress = compress;
             let outcome = ShardSim::new(plan).run();
             assert_eq!(outcome.violation, None, "seed {seed}, {compress:?}");
         }

@@ -31,7 +31,7 @@ fn a_replica_that_knows_the_successor_refuses_a_deposed_coordinator() {
         }
         cluster.deliver_config_from(1, 1, alone);
         cluster.run_millis(50);
-        let version = cluster.core(1).map(|member| member.control().version);
+        let version = cluster.core(1).map(|core| core.control().version);
         assert_eq!(
             version,
             Some(cluster.config().version),

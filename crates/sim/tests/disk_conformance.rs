@@ -128,8 +128,8 @@ on_every_disk!(
     removing_a_missing_file_succeeds,
     creating_an_existing_file_empties_it,
     a_rename_replaces_the_target,
-    a_rename_stays_in_its_folder,
-    lists_are_sorted_and_per_folder,
+    a_rename_stays_in_its_directory,
+    lists_are_sorted_and_per_directory,
     small_files_are_replaced_atomically,
     offsets_that_overflow_are_refused,
     each_operation_in_flight_is_answered_once,
@@ -281,14 +281,14 @@ fn a_rename_replaces_the_target(target: DiskUnderTest) {
     assert_eq!(target.read(FILE, 0, 9), "newer");
 }
 
-fn a_rename_stays_in_its_folder(target: DiskUnderTest) {
+fn a_rename_stays_in_its_directory(target: DiskUnderTest) {
     let mut target = target.with_shard("x");
     let refused = target.run(DiskOp::Rename(FILE, FileId::Saved(Lsn(0), 0)));
     assert!(matches!(refused, Err(DiskError::Failed { .. })), "{refused:?}");
     assert_eq!(target.len(FILE), Some(1));
 }
 
-fn lists_are_sorted_and_per_folder(mut target: DiskUnderTest) {
+fn lists_are_sorted_and_per_directory(mut target: DiskUnderTest) {
     let log = [FileId::Segment(2), FileId::Segment(10), FileId::Prepared(0), FileId::CleanMark];
     let saved = [FileId::Saved(Lsn(4096), 1)];
     let instance = [FileId::Control(0), FileId::ControlNew];

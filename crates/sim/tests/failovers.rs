@@ -23,14 +23,14 @@ fn deposed_primary_with_longer_log(seed: u64) -> ShardSim {
     }
     cluster.run_millis(70);
     assert!(cluster.is_in_sync(1));
-    let end = cluster.core(0).map(|member| member.log().end());
+    let end = cluster.core(0).map(|core| core.log().end());
     cluster.block(1, CONFIG_STORE);
     cluster.promote_to(1);
     cluster.kill(0);
     let has_taken_over = |c: &ShardSim| c.core(1).is_some_and(|m| m.counters().promotions == 1);
     assert!(cluster.run_while(5_000, |c| !has_taken_over(c)), "{:?}", cluster.violation());
     cluster.run_millis(300);
-    let other = cluster.core(1).map(|member| member.log().end());
+    let other = cluster.core(1).map(|core| core.log().end());
     assert!(other < end, "{other:?} {end:?}");
     cluster
 }
@@ -71,16 +71,16 @@ fn a_primary_deposed_and_promoted_again_without_noticing_serves() {
 /// earlier durable mark no longer counts, because it holds everything that the other replica holds.
 #[test]
 fn a_primary_that_adopted_a_shorter_log_of_a_later_epoch_serves() {
-    let mut promised = 0;
+    let mut floors_above_log = 0;
     for seed in 0..20 {
         let mut cluster = diverged_histories(seed);
-        let other = cluster.core(1).map(|member| member.log().end());
-        promised += u32::from(Some(cluster.config().replicas[0].durable.lsn) > other);
+        let other = cluster.core(1).map(|core| core.log().end());
+        floors_above_log += u32::from(Some(cluster.config().replicas[0].durable.lsn) > other);
         cluster.restart(0);
         assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
         assert_converges(cluster);
     }
-    assert!(promised > 0, "the configuration store never knew of the longer log");
+    assert!(floors_above_log > 0, "the configuration store never knew of the longer log");
 }
 
 /// A restarted primary truncates its tail, adopts the most advanced log, and serves. The write that
@@ -91,7 +91,7 @@ fn a_primary_that_adopted_a_shorter_log_of_a_later_epoch_serves() {
 fn blocks_adopted_after_a_truncation_are_not_truncated_again() {
     for seed in 0..150 {
         let mut cluster = diverged_histories(seed);
-        cluster.set_disk_latency(0, Latency { sync_micros: 100..60_000, ..Latency::default() });
+        cluster.disk(0).set_latency(Latency { sync_micros: 100..60_000, ..Latency::default() });
         cluster.restart(0);
         assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "{:?}", cluster.violation());
         cluster.kill(1);
@@ -143,7 +143,7 @@ fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark() {
         cluster.unblock(0, 1);
         cluster.unblock(1, 0);
         cluster.run_millis(3_000);
-        cluster.set_disk_latency(1, Latency { sync_micros: 100..30_000, ..Latency::default() });
+        cluster.disk(1).set_latency(Latency { sync_micros: 100..30_000, ..Latency::default() });
         for _ in 0..20 {
             cluster.append(0, 3_000);
             cluster.run_millis(1);
@@ -166,7 +166,7 @@ fn a_replica_that_left_the_in_sync_set_records_no_new_durable_mark() {
         }
         cluster.cut_power(1);
         cluster.unblock(CONFIG_STORE, 1);
-        cluster.set_disk_latency(1, Latency::default());
+        cluster.disk(1).set_latency(Latency::default());
         cluster.restart(1);
         assert_converges(cluster);
     }
@@ -192,10 +192,10 @@ fn an_unreported_truncation_does_not_block_a_promotion() {
 }
 
 fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
-    let mut promised = 0;
+    let mut floors_above_log = 0;
     for seed in 0..20 {
         let mut cluster = deposed_primary_with_longer_log(seed);
-        let heard = cluster.config().replicas[0].durable.lsn;
+        let floor = cluster.config().replicas[0].durable.lsn;
         cluster.block(0, CONFIG_STORE);
         cluster.unblock(0, 1);
         cluster.unblock(1, 0);
@@ -208,15 +208,15 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
         cluster.unblock(0, CONFIG_STORE);
         cluster.unblock(1, CONFIG_STORE);
         cluster.restart(0);
-        let end = cluster.core(0).map(|member| member.log().end());
-        promised += u32::from(Some(heard) > end);
+        let end = cluster.core(0).map(|core| core.log().end());
+        floors_above_log += u32::from(Some(floor) > end);
         wait(&mut cluster);
         cluster.promote_to(0);
         assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
         cluster.restart(1);
         assert_converges(cluster);
     }
-    assert!(promised > 0, "the configuration store never knew of the longer log");
+    assert!(floors_above_log > 0, "the configuration store never knew of the longer log");
 }
 
 /// A deposed primary truncates its log for its successor, and the report of that is lost. The
@@ -225,7 +225,7 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
 /// log and counts only up to the divergence point (S6).
 #[test]
 fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation() {
-    let mut promised = 0;
+    let mut floors_above_log = 0;
     for seed in 0..120 {
         let mut cluster = deposed_primary_with_longer_log(seed);
         cluster.block(0, CONFIG_STORE);
@@ -237,15 +237,18 @@ fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation() {
         // Before or after the first block of the new epoch.
         cluster.run_millis(seed % 2 * 100);
         assert!(cluster.is_in_sync(0), "seed {seed}");
-        let end = cluster.core(0).map(|member| member.log().end());
+        let end = cluster.core(0).map(|core| core.log().end());
         cluster.promote_to(0);
-        promised += u32::from(Some(cluster.config().replicas[0].durable.lsn) > end);
+        floors_above_log += u32::from(Some(cluster.config().replicas[0].durable.lsn) > end);
         cluster.unblock(0, CONFIG_STORE);
         cluster.unblock(1, CONFIG_STORE);
         assert!(cluster.run_while(9_000, |c| !c.is_serving(0)), "seed {seed}");
         assert_converges(cluster);
     }
-    assert!(promised > 4, "the configuration store rarely knew of the longer log: {promised}");
+    assert!(
+        floors_above_log > 4,
+        "the configuration store rarely knew of the longer log: {floors_above_log}"
+    );
 }
 
 /// An unreachable deposed primary leaves the in-sync set at once. This one was reachable and

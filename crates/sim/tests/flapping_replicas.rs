@@ -16,7 +16,7 @@ fn hang_mirror_disk(cluster: &mut ShardSim) {
     cluster.run_millis(50);
     let long = 3_600_000_000..3_600_000_001;
     let hanging = Latency { sync_micros: long.clone(), write_micros: long, ..Latency::default() };
-    cluster.set_disk_latency(1, hanging);
+    cluster.disk(1).set_latency(hanging);
 }
 
 /// Returns how long a write waited, in milliseconds, while `act` was called every `every`

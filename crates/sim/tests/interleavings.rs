@@ -18,7 +18,7 @@ fn a_primary_restarts_while_its_last_block_is_on_its_way_to_the_mirrors_disk() {
     for seed in 0..20 {
         let mut cluster = in_sync_pair(seed);
         append_records(&mut cluster, 0, 5);
-        let before = cluster.core(1).map(|member| member.log().end());
+        let before = cluster.core(1).map(|core| core.log().end());
         assert!(cluster.append(0, 9_000));
         // Runs until the mirror has received the block, but not written it.
         let arrived = cluster.run_while(100, |c| c.core(1).map(|m| m.log().end()) == before);
@@ -219,7 +219,7 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
     }
     cluster.run_millis(100);
     let ack = cluster.last_ack(1, 0)?;
-    let held = cluster.core(1).map(|member| member.log().durable());
+    let held = cluster.core(1).map(|core| core.log().durable());
     cluster.cut_power(0);
     cluster.disk(0).set_latency(Latency::default());
     cluster.unblock(0, CONFIG_STORE);
@@ -230,7 +230,7 @@ fn deliver_ack_of_an_old_session(rules: Rules) -> Option<String> {
         cluster.violation()
     );
     cluster.run_millis(300);
-    assert!(cluster.core(0).map(|member| member.log().end()) < held, "nothing was lost");
+    assert!(cluster.core(0).map(|core| core.log().end()) < held, "nothing was lost");
     // Now the mirror's disk is slow, and the old acknowledgement arrives.
     cluster.disk(1).set_latency(slow());
     assert!(cluster.append(0, 30_000));

@@ -18,11 +18,11 @@ fn wait_serving(cluster: &mut ShardSim, node: usize, millis: u64) {
 
 /// Returns the epoch of the last step-down in a node's control file.
 fn stepped_down_epoch(cluster: &ShardSim, node: usize) -> Epoch {
-    cluster.core(node).map_or(Epoch::NONE, |member| member.control().stepped_down_epoch)
+    cluster.core(node).map_or(Epoch::NONE, |core| core.control().stepped_down_epoch)
 }
 
 fn is_switching_over(cluster: &ShardSim, node: usize) -> bool {
-    cluster.core(node).is_some_and(|member| member.switchover_target().is_some())
+    cluster.core(node).is_some_and(|core| core.switchover_target().is_some())
 }
 
 /// The request goes to the primary, or to the mirror if the coordinator cannot reach the primary.
@@ -39,7 +39,7 @@ fn switchover_works_through_the_primary_and_through_the_mirror() {
             cluster.block(0, CONFIG_STORE);
             cluster.block(CONFIG_STORE, 0);
         }
-        assert!(cluster.request_switchover(through, 1, 500).is_some());
+        cluster.request_switchover(through, 1, 500);
         wait_serving(&mut cluster, 1, 400);
         assert_eq!(cluster.stats().in_doubt, 0, "seed {seed}: a write is in doubt");
         assert_eq!(cluster.stats().switchovers, 1);
@@ -63,7 +63,7 @@ fn both_replicas_report_a_new_epoch_at_once() {
     for seed in 0..20 {
         let mut cluster = in_sync_pair(seed);
         append_records(&mut cluster, 0, 5);
-        assert!(cluster.request_switchover(0, 1, 500).is_some());
+        cluster.request_switchover(0, 1, 500);
         wait_serving(&mut cluster, 1, 400);
         let epoch = cluster.config().epoch.number;
         cluster.run_millis(60);
@@ -92,7 +92,6 @@ fn a_lost_step_down_report_is_sent_again() {
         assert_eq!(cluster.stats().switchovers, 0);
         cluster.unblock(0, CONFIG_STORE);
         // The repeated request goes through the mirror.
-        let Some(asked) = asked else { panic!("no switchover was requested") };
         let other = usize::from(seed % 2 == 1);
         if other == 1 {
             cluster.block(0, CONFIG_STORE);
@@ -115,7 +114,7 @@ fn a_primary_starts_a_new_epoch_when_its_switchover_is_not_recorded() {
         append_records(&mut cluster, 0, 5);
         let epoch = cluster.config().epoch;
         cluster.block(0, CONFIG_STORE);
-        assert!(cluster.request_switchover(0, 1, 100).is_some());
+        cluster.request_switchover(0, 1, 100);
         let gave = cluster.run_while(400, |c| c.stats().step_downs == 0);
         assert!(gave, "{:?}", cluster.violation());
         cluster.run_millis(100);
@@ -145,7 +144,7 @@ fn a_primary_that_dies_after_stepping_down_leaves_one_primary() {
         if seed % 2 == 0 {
             cluster.block(0, CONFIG_STORE);
         }
-        assert!(cluster.request_switchover(0, 1, 500).is_some());
+        cluster.request_switchover(0, 1, 500);
         let gave = cluster.run_while(400, |c| c.stats().step_downs == 0);
         assert!(gave, "{:?}", cluster.violation());
         if seed % 4 < 2 {
@@ -174,8 +173,8 @@ fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
         assert!(cluster.append(0, 9_000));
         let (slow, most) = (if seed % 3 == 0 { 8_000 } else { 1_500 }, seed * 170);
         let latency = Latency { sync_micros: 100..slow, slow_per_mille: 0, ..Latency::default() };
-        cluster.set_disk_latency(0, latency);
-        assert!(cluster.request_switchover(usize::from(seed % 2 == 1), 1, 300).is_some());
+        cluster.disk(0).set_latency(latency);
+        cluster.request_switchover(usize::from(seed % 2 == 1), 1, 300);
         let until = cluster.now().plus(most);
         cluster.run_until(until);
         let dies = usize::from(seed % 5 == 4);
@@ -184,7 +183,7 @@ fn a_crash_at_any_step_of_a_switchover_leaves_one_primary() {
         } else {
             cluster.kill(dies);
         }
-        cluster.set_disk_latency(0, Latency::default());
+        cluster.disk(0).set_latency(Latency::default());
         cluster.run_millis(30);
         cluster.restart(dies);
         let served = cluster.run_while(5_000, |c| !c.is_serving(0) && !c.is_serving(1));
@@ -204,9 +203,9 @@ fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
         // A slow disk of the mirror prolongs the pause.
         let slow =
             Latency { sync_micros: 300_000..300_001, slow_per_mille: 0, ..Latency::default() };
-        cluster.set_disk_latency(1, slow);
+        cluster.disk(1).set_latency(slow);
         assert!(cluster.append(0, 9_000));
-        assert!(cluster.request_switchover(usize::from(seed % 2 == 1), 1, 5_000).is_some());
+        cluster.request_switchover(usize::from(seed % 2 == 1), 1, 5_000);
         assert!(cluster.run_while(100, |c| !is_switching_over(c, 0)), "{:?}", cluster.violation());
         assert!(!cluster.append(0, 100), "seed {seed}: writes are not stopped");
         cluster.kill(1);
@@ -217,7 +216,7 @@ fn the_primary_resumes_when_the_mirror_dies_during_a_switchover() {
         assert!(cluster.is_serving(0) && cluster.config().epoch == epoch);
         assert!(cluster.append(0, 100));
         assert!(cluster.run_while(3_000, |c| c.is_in_sync(1)), "{:?}", cluster.violation());
-        cluster.set_disk_latency(1, Latency::default());
+        cluster.disk(1).set_latency(Latency::default());
         cluster.restart(1);
         append_records(&mut cluster, 0, 3);
         assert_converges(cluster);
@@ -232,7 +231,7 @@ fn the_primary_starts_a_new_epoch_when_the_mirror_dies_after_the_step_down() {
         let mut cluster = in_sync_pair(seed);
         append_records(&mut cluster, 0, 5);
         cluster.block(0, CONFIG_STORE);
-        assert!(cluster.request_switchover(0, 1, 100).is_some());
+        cluster.request_switchover(0, 1, 100);
         let gave = cluster.run_while(400, |c| c.stats().step_downs == 0);
         assert!(gave, "{:?}", cluster.violation());
         cluster.kill(1);
@@ -309,7 +308,7 @@ fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
         let mut cluster = in_sync_pair(seed);
         append_records(&mut cluster, 0, 3);
         assert!(cluster.append(0, 9_000));
-        assert!(cluster.request_switchover(usize::from(seed % 2 == 1), 1, 300).is_some());
+        cluster.request_switchover(usize::from(seed % 2 == 1), 1, 300);
         let until = cluster.now().plus(seed * 150);
         cluster.run_until(until);
         cluster.pause_node(0);
@@ -320,7 +319,7 @@ fn a_primary_paused_during_a_switchover_acknowledges_nothing_alone() {
         }
         append_records(&mut cluster, 1, 5);
         cluster.run_millis(27_000);
-        cluster.resume_node(0);
+        cluster.resume(0);
         cluster.run_millis(5);
         cluster.append(0, 3_000);
         cluster.run_millis(3_000);
@@ -346,7 +345,7 @@ fn a_dead_third_replica_only_delays_a_switchover() {
         cluster.kill(2);
         assert!(cluster.append(0, 9_000));
         let patient = seed % 2 == 0;
-        assert!(cluster.request_switchover(0, 1, if patient { 5_000 } else { 100 }).is_some());
+        cluster.request_switchover(0, 1, if patient { 5_000 } else { 100 });
         if patient {
             wait_serving(&mut cluster, 1, 4_000);
             assert!(!cluster.is_in_sync(2));
@@ -372,7 +371,7 @@ fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
     assert!(cluster.run_while(5_000, |c| c.is_in_sync(2)), "{:?}", cluster.violation());
     cluster.run_millis(300);
     for (refused, to) in [(1, 0), (2, 2)] {
-        assert!(cluster.request_switchover(0, to, 500).is_some());
+        cluster.request_switchover(0, to, 500);
         cluster.run_millis(50);
         assert_eq!(cluster.stats().switchovers_refused, refused);
         assert!(!is_switching_over(&cluster, 0));
@@ -387,7 +386,7 @@ fn only_an_in_sync_mirror_can_be_the_target_of_a_switchover() {
 #[test]
 fn serving_after_a_step_down_is_detected() {
     let mut cluster = replicas_with_rules(Rules::without(Rule::S9StepDown), 1, 2);
-    assert!(cluster.request_switchover(0, 1, 500).is_some());
+    cluster.request_switchover(0, 1, 500);
     cluster.run_millis(100);
     let found = cluster.violation().is_some_and(|text| text.contains("stepped down"));
     assert!(found, "{:?}", cluster.violation());

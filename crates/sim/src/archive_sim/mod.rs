@@ -3,12 +3,6 @@
 //! The shipped uploader, maintenance, verification and restore run here. The replicas are a model
 //! with real blocks and stores; [`crate::shard_sim`] proves their protocol. Each task has a thread,
 //! but only one runs at a time, in the order of simulated time. So one seed is one run.
-//!
-//! # Layout
-//! - `scheduler`: time, random numbers, and the turns of the tasks
-//! - `object_store`: the store and its faults
-//! - `replicas`: commits, failovers, old primaries and lost data
-//! - `checks`: restores, compared with the history
 
 mod checks;
 mod object_store;

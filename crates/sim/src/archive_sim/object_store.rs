@@ -160,13 +160,13 @@ impl Objects for Client {
         Ok(self.bucket.lock().objects.get(name).cloned())
     }
 
-    fn list(&self, folder: &str, found: &mut dyn FnMut(String)) -> Result<(), ArchiveError> {
+    fn list(&self, prefix: &str, found: &mut dyn FnMut(String)) -> Result<(), ArchiveError> {
         self.send()?;
         let bucket = self.bucket.lock();
         if !bucket.objects.keys().eq(&bucket.listed) {
             self.sim.count("listings that lag");
         }
-        bucket.listed.iter().filter(|name| name.starts_with(folder)).cloned().for_each(found);
+        bucket.listed.iter().filter(|name| name.starts_with(prefix)).cloned().for_each(found);
         Ok(())
     }
 

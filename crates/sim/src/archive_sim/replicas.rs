@@ -57,7 +57,7 @@ impl Replica {
         })
     }
 
-    fn push(&self, (epoch, block): (Epoch, Block)) {
+    fn push(&self, epoch: Epoch, block: Block) {
         assert!(Replay::new(1).apply(&self.store, std::slice::from_ref(&block)).is_ok());
         self.log.lock().blocks.push((epoch, block));
     }
@@ -65,7 +65,7 @@ impl Replica {
     fn catch_up(&self, primary: &Self) {
         let known = self.log.lock().blocks.len();
         let missing = primary.log.lock().blocks[known..].to_vec();
-        missing.into_iter().for_each(|block| self.push(block));
+        missing.into_iter().for_each(|(epoch, block)| self.push(epoch, block));
     }
 
     fn recycle(&self) {
@@ -143,7 +143,7 @@ pub(super) struct Shard {
     /// Whether that replica has commits that were given up.
     is_forked: bool,
     pub(super) accepts_losses: bool,
-    /// The time of each commit, and the hash of the state behind it.
+    /// The time of each commit, and the hash of the state after it.
     pub(super) history: BTreeMap<Position, (Time, Option<u128>)>,
 }
 
@@ -253,7 +253,7 @@ impl Shard {
             )
         };
         let position = Position::new(epoch, block.end());
-        replica.push((epoch, block));
+        replica.push(epoch, block);
         self.history
             .insert(position, (now, replica.store.hash(&KeyRange::all()).ok().map(|it| it.hash)));
     }

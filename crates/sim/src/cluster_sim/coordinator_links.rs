@@ -1,5 +1,4 @@
-//! Connections between instances and the coordinator, driven as the server's
-//! `process::coordinator_client` does.
+//! Connections between instances and the coordinator, driven as the process of an instance does.
 //!
 //! An instance tries the coordinators in turn until one accepts it. It handles only messages of its
 //! current connection. It repeats the report of a truncation on each new connection until the next
@@ -11,323 +10,230 @@ use outrigger_net::handshake::{LocalIdentity, check_welcome};
 use outrigger_net::heartbeat::HeartbeatRequest;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
 use outrigger_net::rpc::{Encoding, Service};
-use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::{Input, LinkId, SwitchoverRequest};
-use outrigger_wal::{Epoch, InstanceId};
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_replica::control::Identity;
+use outrigger_replica::core::{Action, Input, LinkId, SwitchoverRequest};
+use outrigger_wal::{Epoch, InstanceId, Micros};
 
-use super::ClusterSim;
-use super::event::{CoordinatorInput, Event, NodeInput};
-use super::plan::Bug;
-use crate::shard_sim::network::{Endpoint, Packet};
-use crate::shard_sim::queue::Life;
+use super::{Bug, CATALOG_NODES, ClusterSim};
+use crate::world::{FIRST_CONTROL_LINK, Packet, instance};
 
-/// The first link number of these connections. Instances have odd numbers, coordinators even ones.
-const FIRST_LINK: u64 = 1 << 40;
-/// How long a coordinator may take to answer `Hello`, in microseconds.
+/// How long a coordinator may take to answer `Hello`.
 const HANDSHAKE_TIMEOUT_MICROS: u64 = 1_000_000;
-/// How long a connection may be silent, in microseconds. The coordinator sends a message every 500
-/// ms.
+/// Both ends send a message at this interval.
+const KEEPALIVE_MICROS: u64 = 500_000;
 const MAX_SILENCE_MICROS: u64 = 2_000_000;
 
-/// An instance's connection to the coordinator.
-#[derive(Debug, Default)]
+/// What an instance knows of the coordinator. It outlives the connections.
+#[derive(Default)]
 pub(super) struct CoordinatorLink {
-    link: Option<LinkId>,
-    hello: Option<(Envelope, Message)>,
-    pub(super) is_open: bool,
-    since: u64,
-    last_received: u64,
-    /// The coordinator to try next.
-    next_coordinator: usize,
-    version: outrigger_net::shard_config::ConfigVersion,
+    connection: Option<Connection>,
+    attempts: usize,
+    version: ConfigVersion,
     coordinator_epoch: u64,
     /// The highest coordinator epoch that is durable.
-    pub(super) durable_coordinator_epoch: u64,
-    last_op: u64,
+    durable_coordinator_epoch: u64,
     truncation_report: Option<(Epoch, Message)>,
 }
 
-pub(super) const fn is_coordinator_link(link: LinkId) -> bool {
-    link.0 >= FIRST_LINK
+struct Connection {
+    link: LinkId,
+    envelope: Envelope,
+    hello: Message,
+    is_open: bool,
+    /// When the instance sent `Hello` or its last `Keepalive`.
+    last_sent: Micros,
+    last_received: Micros,
 }
 
 impl ClusterSim {
-    /// Connects an instance to the next coordinator, and closes a connection that is silent.
-    pub(super) fn update_coordinator_link(&mut self, at: usize, life: Life) {
-        if !self.is_alive(at, life) || self.nodes[at].group == 0 {
+    fn link_of(&mut self, node: usize) -> &mut CoordinatorLink {
+        &mut self.control.instances[node].coordinator_link
+    }
+
+    /// Periodically connects an instance to the next coordinator, or closes a silent connection.
+    pub(super) fn update_coordinator_link(&mut self, node: usize) {
+        let (now, micros) = (self.now, self.rng.range(20_000..60_000));
+        let process = self.process_id(node);
+        self.after_if_alive(micros, process, move |world| world.update_coordinator_link(node));
+        if self.is_paused(node) {
             return;
         }
-        let micros = self.rng.range(20_000..60_000);
-        self.schedule_in(micros, Event::CoordinatorLinkCheck { at, life });
-        if self.nodes[at].replica.clock.is_paused() {
-            return;
-        }
-        let now = self.now.0;
-        let connection = &self.nodes[at].coordinator_link;
-        if let Some(link) = connection.link {
-            let late = !connection.is_open
-                && now.saturating_sub(connection.since) > HANDSHAKE_TIMEOUT_MICROS;
-            let silent = connection.is_open
-                && now.saturating_sub(connection.last_received) > MAX_SILENCE_MICROS;
-            if late || silent {
-                self.close_coordinator_link(at, link);
-            } else if connection.is_open && now.saturating_sub(connection.since) > 500_000 {
-                self.nodes[at].coordinator_link.since = now;
-                self.send_to_coordinator(at, Epoch::NONE, Message::Keepalive);
-            }
-            return;
-        }
-        let coordinators = self.groups[0].members.clone();
-        let turn = self.nodes[at].coordinator_link.next_coordinator;
-        self.nodes[at].coordinator_link.next_coordinator += 1;
-        let Some(to) = coordinators.get(turn % coordinators.len()).copied() else { return };
-        let (here, there) = (self.nodes[at].host, self.nodes[to].host);
-        if self.nodes[to].replica.process.is_none()
-            || !self.can_reach(here, there)
-            || !self.can_reach(there, here)
+        let Some(connection) = &mut self.link_of(node).connection else {
+            return self.dial_coordinator(node);
+        };
+        let Connection { link, is_open, last_sent, last_received, .. } = *connection;
+        if !is_open && now.since(last_sent) > HANDSHAKE_TIMEOUT_MICROS
+            || is_open && now.since(last_received) > MAX_SILENCE_MICROS
         {
+            self.close_coordinator_link(node, link);
+        } else if is_open && now.since(last_sent) > KEEPALIVE_MICROS {
+            connection.last_sent = now;
+            self.send_to_coordinator(node, Epoch::NONE, Message::Keepalive);
+        }
+    }
+
+    fn dial_coordinator(&mut self, node: usize) {
+        let coordinator = self.link_of(node).attempts % CATALOG_NODES.len();
+        self.link_of(node).attempts += 1;
+        let Some(control) = self.core(node).map(|core| core.control()) else { return };
+        if self.core(coordinator).is_none() || !self.can_connect(node, coordinator) {
             return;
         }
-        let name = FIRST_LINK + 2 * self.new_id();
-        let other = self.nodes[to].replica.life;
-        let (link, theirs) = (LinkId(name + 1), LinkId(name));
-        let ends = [
-            Endpoint { node: at, life, link, closed: false },
-            Endpoint { node: to, life: other, link: theirs, closed: false },
-        ];
-        self.network.connect(self.now, ends, &mut self.queue);
-        let identity = self.nodes[at].replica.identity;
-        let session = SessionId(self.rng.next_u64());
         // The accepted version survives a restart, so that a coordinator with an older catalog
         // learns about it.
-        let accepted = self.nodes[at].replica.process.as_ref().map(|process| {
-            let control = process.core.control();
-            (control.version, control.coordinator_epoch)
-        });
-        let forgets = self.plan.bug == Some(Bug::ForgetVersion);
-        let connection = &mut self.nodes[at].coordinator_link;
-        if let Some((version, coordinator_epoch)) = accepted.filter(|_| !forgets) {
-            connection.version = connection.version.max(version);
-            connection.coordinator_epoch = connection.coordinator_epoch.max(coordinator_epoch);
+        if !self.control.has_bug(Bug::ForgetVersion) {
+            let (version, coordinator_epoch) = (control.version, control.coordinator_epoch);
+            self.link_of(node).learn(version, coordinator_epoch);
         }
-        let envelope = Envelope {
-            cluster: identity.cluster,
-            shard: identity.shard,
-            epoch: Epoch::NONE,
-            coordinator_epoch: connection.coordinator_epoch,
-            version: connection.version,
-            session,
-        };
+        let link = LinkId(FIRST_CONTROL_LINK.0 + self.control.new_id());
+        self.connect(node, link, coordinator, link);
+        let Identity { cluster, shard, instance, log, .. } = self.nodes[node].identity;
+        let CoordinatorLink { version, coordinator_epoch, .. } = *self.link_of(node);
+        let (session, epoch) = (SessionId(self.rng.next_u64()), Epoch::NONE);
+        let envelope = Envelope { cluster, shard, epoch, coordinator_epoch, version, session };
         let hello = Message::Hello {
             role: Role::Instance,
-            from: identity.instance,
+            from: instance,
             to: InstanceId::default(),
-            log: identity.log,
+            log,
             capabilities: Capabilities::CURRENT,
             history: History::default(),
         };
-        connection.link = Some(link);
-        connection.hello = Some((envelope, hello.clone()));
-        connection.is_open = false;
-        connection.since = now;
-        connection.last_received = now;
-        self.send_packet(at, link, envelope, hello);
+        self.send(node, link, envelope, hello.clone(), &[]);
+        let (last_sent, last_received) = (self.now, self.now);
+        self.link_of(node).connection =
+            Some(Connection { link, envelope, hello, is_open: false, last_sent, last_received });
     }
 
-    pub(super) fn send_packet(
-        &mut self,
-        at: usize,
-        link: LinkId,
-        envelope: Envelope,
-        message: Message,
-    ) {
-        let life = self.nodes[at].replica.life;
-        let Some((conn, side)) = self.network.find(at, life, link) else { return };
-        let per_mille = self.network.conditions.encode_per_mille;
-        match Packet::pack(envelope, message, &[], &mut self.network.rng, per_mille) {
-            Ok(packet) => self.network.send(self.now, conn, side, packet, &mut self.queue),
-            Err(text) => self.record_violation(text),
-        }
+    /// Sends the request of a replica core to the coordinator.
+    pub(super) fn forward_to_coordinator(&mut self, node: usize, request: Action) {
+        let op = self.control.new_id();
+        let (epoch, message) = match request {
+            Action::SwapConfig { expected, new } => {
+                let recorded = &self.shard_of(node).config;
+                let removes = new.epoch == recorded.epoch
+                    && recorded.in_sync_set().any(|replica| !new.is_in_sync(replica));
+                let is_open = self.link_of(node).connection.as_ref().is_some_and(|it| it.is_open);
+                self.stats.blocked_removals += u64::from(removes && !is_open);
+                (Epoch::NONE, Message::CompareAndSwap { op, expected, new })
+            }
+            Action::Report { epoch, durable, commit, applied, truncated_at, coordinator_epoch } => {
+                let report =
+                    Message::Report { durable, commit, applied, truncated_to: truncated_at };
+                self.link_of(node).durable_coordinator_epoch = coordinator_epoch;
+                if truncated_at.is_some() {
+                    self.link_of(node).truncation_report = Some((epoch, report.clone()));
+                }
+                (epoch, report)
+            }
+            Action::SteppedDown { epoch, at } => (epoch, Message::SteppedDown { epoch, at }),
+            _ => (Epoch::NONE, Message::ReadConfig { op }),
+        };
+        self.send_to_coordinator(node, epoch, message);
     }
 
-    /// Sends a message to the coordinator. Without a connection the message is dropped, because the
-    /// core repeats it.
-    pub(super) fn send_to_coordinator(&mut self, at: usize, epoch: Epoch, message: Message) {
-        let connection = &self.nodes[at].coordinator_link;
-        let (Some(link), Some((greeting, _)), true) =
-            (connection.link, &connection.hello, connection.is_open)
-        else {
+    /// Without an open connection the message is dropped, because the core repeats it.
+    fn send_to_coordinator(&mut self, node: usize, epoch: Epoch, message: Message) {
+        let known = self.link_of(node);
+        let Some(Connection { link, envelope, is_open: true, .. }) = known.connection else {
             return;
         };
-        // A report carries only the coordinator epoch that is durable.
-        let is_report = matches!(message, Message::Report { .. });
-        let coordinator_epoch = if is_report {
-            connection.durable_coordinator_epoch
-        } else {
-            connection.coordinator_epoch
+        let coordinator_epoch = match message {
+            Message::Report { .. } => known.durable_coordinator_epoch,
+            _ => known.coordinator_epoch,
         };
-        let envelope =
-            Envelope { epoch, version: connection.version, coordinator_epoch, ..*greeting };
-        self.send_packet(at, link, envelope, message);
+        let envelope = Envelope { epoch, version: known.version, coordinator_epoch, ..envelope };
+        self.send(node, link, envelope, message, &[]);
     }
 
-    pub(super) fn next_op(&mut self, at: usize) -> u64 {
-        self.nodes[at].coordinator_link.last_op += 1;
-        self.nodes[at].coordinator_link.last_op
+    pub(super) fn close_coordinator_link(&mut self, node: usize, link: LinkId) {
+        self.hang_up(node, link);
+        self.link_of(node).connection.take_if(|connection| connection.link == link);
     }
 
-    /// Sends a report of the core, and remembers the report of a truncation.
-    pub(super) fn send_report(&mut self, at: usize, epoch: Epoch, message: Message) {
-        if matches!(message, Message::Report { truncated_to: Some(_), .. }) {
-            self.nodes[at].coordinator_link.truncation_report = Some((epoch, message.clone()));
-        }
-        self.send_to_coordinator(at, epoch, message);
-    }
-
-    pub(super) fn close_coordinator_link(&mut self, at: usize, link: LinkId) {
-        let life = self.nodes[at].replica.life;
-        if let Some((conn, side)) = self.network.find(at, life, link) {
-            self.network.close(self.now, conn, side, &mut self.queue);
-        }
-        self.forget_coordinator_link(at, link);
-    }
-
-    fn forget_coordinator_link(&mut self, at: usize, link: LinkId) {
-        let connection = &mut self.nodes[at].coordinator_link;
-        if connection.link == Some(link) {
-            connection.link = None;
-            connection.is_open = false;
-        }
-    }
-
-    pub(super) fn on_coordinator_link_closed(&mut self, at: usize, link: LinkId) {
-        if link.0 % 2 == 1 {
-            self.forget_coordinator_link(at, link);
-        } else {
-            self.step_coordinator(
-                at,
-                CoordinatorInput::Coordinator(outrigger_cluster::coordinator::Input::Closed(link)),
-            );
-        }
-    }
-
-    /// Handles a message on such a connection, at the coordinator or at the instance.
-    pub(super) fn on_coordinator_message(&mut self, at: usize, link: LinkId, packet: Packet) {
-        let Packet { envelope, message, .. } = packet;
-        if link.0.is_multiple_of(2) {
-            let frame = outrigger_cluster::coordinator::Input::Frame { link, envelope, message };
-            return self.step_coordinator(at, CoordinatorInput::Coordinator(frame));
-        }
-        let now = self.now.0;
-        let connection = &mut self.nodes[at].coordinator_link;
-        let session = connection.hello.as_ref().map(|(sent, _)| sent.session);
-        let ours = connection.link == Some(link) && session == Some(envelope.session);
-        if !ours {
+    pub(super) fn on_coordinator_message(&mut self, node: usize, link: LinkId, packet: Packet) {
+        let (now, Packet { envelope, message, .. }) = (self.now, packet);
+        let Some(connection) = &mut self.link_of(node).connection else { return };
+        if connection.link != link || connection.envelope.session != envelope.session {
             return;
         }
         connection.last_received = now;
-        let is_switchover = matches!(message, Message::Switchover { .. });
+        let request = |to, max_pause_millis| {
+            let Envelope { epoch, version, coordinator_epoch, .. } = envelope;
+            SwitchoverRequest { to, max_pause_millis, epoch, version, coordinator_epoch }
+        };
         match message {
-            Message::Welcome { .. } => self.on_welcome(at, link, &envelope, &message),
+            Message::Welcome { .. } => self.on_welcome(node, link, &envelope, &message),
             Message::Request { op, service, body } => {
                 if service == Service::DiskVerdict
                     && let Ok(DiskVerdict(mirror)) = DiskVerdict::decode(&body)
                 {
-                    self.counts.count("verdicts on disks of mirrors");
-                    return self.deliver(at, NodeInput::Core(Input::MirrorDiskFailed(mirror)));
-                }
-                let request = HeartbeatRequest::decode(&body).ok();
-                let beat = request.and_then(|request| self.open_heartbeat(at, &request));
-                if let Some(beat) = beat {
-                    self.counts.count("heartbeats over connections");
-                    let body = Bytes::copy_from_slice(&beat.encode());
-                    self.send_to_coordinator(at, Epoch::NONE, Message::Response { op, body });
+                    self.stats.disk_verdicts += 1;
+                    self.deliver(node, Input::MirrorDiskFailed(mirror));
+                } else if let Ok(request) = HeartbeatRequest::decode(&body) {
+                    self.stats.stream_heartbeats += 1;
+                    let body = Bytes::copy_from_slice(&self.heartbeat(node, &request).encode());
+                    self.send_to_coordinator(node, Epoch::NONE, Message::Response { op, body });
                 }
             }
             Message::ConfigUpdate { config: Some(config), .. }
             | Message::CompareAndSwapResult { current: config, .. } => {
-                self.on_config(at, &envelope, config)
+                self.on_config(node, envelope.coordinator_epoch, config);
             }
-            Message::Switchover { to, timeout_millis: at_most_millis }
-            | Message::StepDown { to, timeout_millis: at_most_millis } => {
-                let request = SwitchoverRequest {
-                    to,
-                    max_pause_millis: at_most_millis,
-                    epoch: envelope.epoch,
-                    version: envelope.version,
-                    coordinator_epoch: envelope.coordinator_epoch,
-                };
-                let (command, repeated) = if is_switchover {
-                    (Input::Switchover(request), Event::Switchover { at, request })
-                } else {
-                    (Input::StepDown(request), Event::StepDown { at, request })
-                };
-                if self.faults.chance(300) && !self.healed {
-                    self.counts.count("late requests to instances");
-                    let micros = self.faults.range(1_000..4_000_000);
-                    self.schedule_in(micros, repeated);
-                }
-                self.step(at, command);
+            Message::Switchover { to, timeout_millis } => {
+                self.deliver_and_repeat(node, Input::Switchover(request(to, timeout_millis)));
+            }
+            Message::StepDown { to, timeout_millis } => {
+                self.deliver_and_repeat(node, Input::StepDown(request(to, timeout_millis)));
             }
             Message::Refuse { reason, text } => {
-                self.trace(|| format!("the coordinator refuses p{at}: {reason:?}: {text}"));
-                self.close_coordinator_link(at, link);
+                self.trace(|| format!("the coordinator refuses n{node}: {reason:?}: {text}"));
+                self.close_coordinator_link(node, link);
             }
             _ => {}
         }
     }
 
-    fn on_welcome(&mut self, at: usize, link: LinkId, envelope: &Envelope, welcome: &Message) {
-        let identity = self.nodes[at].replica.identity;
-        let me = LocalIdentity {
-            cluster: identity.cluster,
-            shard: identity.shard,
-            instance: identity.instance,
-            log: identity.log,
-            capabilities: Capabilities::CURRENT,
-        };
-        let connection = &mut self.nodes[at].coordinator_link;
-        let Some((sent, hello)) = &connection.hello else { return };
-        if check_welcome(&me, sent, hello, envelope, welcome).is_err() {
-            return self.close_coordinator_link(at, link);
+    /// Delivers a request, and sometimes again much later, even to the next process.
+    fn deliver_and_repeat(&mut self, node: usize, request: Input) {
+        if self.happens(300) {
+            self.stats.late_orders += 1;
+            let (micros, late) = (self.faults.range(1_000..4_000_000), request.clone());
+            self.after(micros, move |world| world.deliver(node, late));
+        }
+        self.deliver(node, request);
+    }
+
+    fn on_welcome(&mut self, node: usize, link: LinkId, envelope: &Envelope, welcome: &Message) {
+        let Identity { cluster, shard, instance, log, .. } = self.nodes[node].identity;
+        let own =
+            LocalIdentity { cluster, shard, instance, log, capabilities: Capabilities::CURRENT };
+        let Some(connection) = &mut self.link_of(node).connection else { return };
+        if check_welcome(&own, &connection.envelope, &connection.hello, envelope, welcome).is_err()
+        {
+            return self.close_coordinator_link(node, link);
         }
         connection.is_open = true;
-        let cut = connection.truncation_report.clone();
-        let op = self.next_op(at);
-        self.send_to_coordinator(at, Epoch::NONE, Message::ReadConfig { op });
-        if let Some((epoch, report)) = cut {
-            self.send_to_coordinator(at, epoch, report);
+        self.forward_to_coordinator(node, Action::ReadConfig);
+        if let Some((epoch, report)) = self.link_of(node).truncation_report.clone() {
+            self.send_to_coordinator(node, epoch, report);
         }
     }
 
-    fn on_config(&mut self, at: usize, envelope: &Envelope, config: ShardConfig) {
-        let connection = &mut self.nodes[at].coordinator_link;
-        connection.version = connection.version.max(config.version);
-        connection.coordinator_epoch = connection.coordinator_epoch.max(envelope.coordinator_epoch);
-        if connection
-            .truncation_report
-            .as_ref()
-            .is_some_and(|(epoch, _)| epoch.number < config.epoch.number)
-        {
-            connection.truncation_report = None;
-        }
-        let (group, instance) = (self.nodes[at].group, self.nodes[at].replica.instance);
-        let recorded = self.groups[group].config.as_ref();
-        if config.primary == instance
-            && recorded.is_some_and(|recorded| recorded.epoch.number > config.epoch.number)
-        {
-            self.counts.count_row(43);
-        }
-        let coordinator_epoch = envelope.coordinator_epoch;
-        self.step(at, Input::Config { config, coordinator_epoch });
+    fn on_config(&mut self, node: usize, coordinator_epoch: u64, config: ShardConfig) {
+        let known = self.link_of(node);
+        known.learn(config.version, coordinator_epoch);
+        known.truncation_report.take_if(|(epoch, _)| epoch.number < config.epoch.number);
+        let is_late = self.shard_of(node).config.epoch.number > config.epoch.number;
+        self.stats.late_promotions += u64::from(is_late && config.primary == instance(node));
+        self.deliver(node, Input::Config { config, coordinator_epoch });
     }
+}
 
-    /// Delivers a message to a process.
-    pub(super) fn deliver_packet(&mut self, at: usize, link: LinkId, packet: Packet) {
-        if is_coordinator_link(link) {
-            return self.deliver(at, NodeInput::CoordinatorMessage(link, packet));
-        }
-        let Packet { envelope, message, body } = packet;
-        self.deliver(at, NodeInput::Core(Input::Frame { link, envelope, message, body }));
+impl CoordinatorLink {
+    fn learn(&mut self, version: ConfigVersion, coordinator_epoch: u64) {
+        self.version = self.version.max(version);
+        self.coordinator_epoch = self.coordinator_epoch.max(coordinator_epoch);
     }
 }

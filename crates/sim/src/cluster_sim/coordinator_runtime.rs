@@ -17,416 +17,352 @@ use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::voters::{
     self, QuorumClient, QuorumOptions, RegisterValue, VoterList,
 };
-use outrigger_replica::core::Input;
+use outrigger_replica::control::Identity;
+use outrigger_replica::core::{Action, Input};
 use outrigger_wal::{Epoch, Micros};
 
-use super::ClusterSim;
-use super::agents::AgentConnection;
-use super::coordinator_links::is_coordinator_link;
-use super::event::{CoordinatorInput, Event};
-use super::plan::Bug;
-use crate::shard_sim::queue::Life;
+use super::agents::{AgentConnection, host_name};
+use super::instances::dbid;
+use super::{Bug, ClusterSim, DATA_SHARDS};
+use crate::world::{FIRST_CONTROL_LINK, RecordedConfig, config_order, instance, quorum_input};
 
-/// The state machines above one replica of the catalog.
 pub(super) struct CoordinatorRuntime {
     pub(super) quorum: QuorumClient,
     pub(super) coordinator: Coordinator,
-    pub(super) next_deadline: Option<Micros>,
+    next_deadline: Option<Micros>,
     /// Whether it was activated by force since its process started.
     pub(super) was_forced: bool,
     /// The hosts whose agents the coordinator must reach.
     pub(super) agent_hosts: Vec<String>,
-    pub(super) agents: BTreeMap<String, AgentConnection>,
+    /// By host.
+    pub(super) agents: BTreeMap<usize, AgentConnection>,
 }
 
+pub(super) enum RuntimeInput {
+    Quorum(voters::Input),
+    Coordinator(coordinator::Input),
+}
+
+impl From<voters::Input> for RuntimeInput {
+    fn from(input: voters::Input) -> Self {
+        Self::Quorum(input)
+    }
+}
+
+impl From<coordinator::Input> for RuntimeInput {
+    fn from(input: coordinator::Input) -> Self {
+        Self::Coordinator(input)
+    }
+}
+
+/// The inputs that the actions of one step have caused.
+type Waiting = VecDeque<RuntimeInput>;
+
 impl ClusterSim {
-    /// Creates the state machines after the process of a catalog replica has opened its log.
-    pub(super) fn create_runtime(&mut self, at: usize) {
-        let (seed, salt) = (self.rng.u128(), self.rng.u128());
-        let node = &self.nodes[at];
-        let now = node.replica.clock.node_now(self.now);
-        let id = node.replica.identity;
-        let Some(store) = node.replica.store.as_catalog() else { return };
-        let catalog = store.catalog.clone();
-        let rules = self.plan.rules();
-        // Like its process, it knows the addresses in its order, but not the ids.
-        let agent = AgentState::decode(&self.hosts[node.host].agent_state).unwrap_or_default();
-        let voters = agent.specs.get(&node.dbid).map(|it| it.voters.clone()).unwrap_or_default();
+    pub(super) fn create_runtime(&mut self, node: usize) {
+        let (seed, salt, own) = (self.rng.u128(), self.rng.u128(), &self.nodes[node]);
+        let Some(catalog) = own.store.catalog().cloned() else { return };
+        let (now, rules) = (own.clock.node_now(self.now), self.plan.rules);
+        let Identity { cluster, instance, log, segment_bytes, .. } = own.identity;
+        // Like its process, it knows the addresses of the voters from its order, but not their ids.
+        let agent = AgentState::decode(&self.control.hosts[own.host].agent_state);
+        let order = agent.ok().and_then(|mut agent| agent.specs.remove(&dbid(node)));
+        let voters = order.map(|order| order.voters).unwrap_or_default();
         let list = VoterList::new(voters.clone());
-        let options = QuorumOptions {
-            takeover_millis: self.plan.takeover_millis,
-            watch_millis: if self.plan.takeover_millis.is_some() { 100 } else { 1_000 },
-            ..QuorumOptions::default()
-        };
-        let quorum = QuorumClient::new(id.cluster, id.instance, &list, options, rules, salt, now);
-        let identity = CoordinatorIdentity {
-            cluster: id.cluster,
-            instance: id.instance,
-            log: id.log,
-            segment_bytes: id.segment_bytes,
-        };
+        let takeover_millis = self.control.plan.takeover_millis;
+        let watch_millis = if takeover_millis.is_some() { 100 } else { 1_000 };
+        let options = QuorumOptions { takeover_millis, watch_millis, ..QuorumOptions::default() };
+        let identity = CoordinatorIdentity { cluster, instance, log, segment_bytes };
         let coordinator =
-            Coordinator::new(identity, catalog, seed, CoordinatorOptions::default(), now)
-                .with_voters(voters);
-        let runtime = CoordinatorRuntime {
-            quorum,
-            coordinator,
+            Coordinator::new(identity, catalog, seed, CoordinatorOptions::default(), now);
+        self.control.instances[node].runtime = Some(CoordinatorRuntime {
+            quorum: QuorumClient::new(cluster, instance, &list, options, rules, salt, now),
+            coordinator: coordinator.with_voters(voters),
             next_deadline: None,
             was_forced: false,
             agent_hosts: Vec::new(),
             agents: BTreeMap::new(),
+        });
+        self.after_if_alive(10_000, self.process_id(node), move |world| world.watch_peers(node));
+    }
+
+    /// Periodically checks the silence of the catalog's primary, and the connections to agents.
+    fn watch_peers(&mut self, node: usize) {
+        let micros = self.rng.range(50_000..120_000);
+        self.after_if_alive(micros, self.process_id(node), move |world| world.watch_peers(node));
+        if self.is_paused(node) {
+            return;
+        }
+        if self.control.plan.takeover_millis.is_some() {
+            self.report_primary_silence(node);
+        }
+        (0..self.host_count).for_each(|host| self.update_agent_connection(node, host));
+    }
+
+    /// Passes a request of the catalog's own replica core to the quorum client.
+    pub(super) fn handle_catalog_request(&mut self, node: usize, request: Action) {
+        let progress = match request {
+            Action::SteppedDown { .. } => return,
+            Action::Report { durable, commit, applied, .. } => {
+                Some(coordinator::Input::CatalogReplicaProgress {
+                    instance: instance(node),
+                    connected: true,
+                    durable,
+                    commit,
+                    applied,
+                })
+            }
+            _ => None,
         };
-        self.nodes[at].runtime = Some(runtime);
-        let life = self.nodes[at].replica.life;
-        self.schedule_in(10_000, Event::AgentConnectionCheck { at, life });
+        quorum_input(node, request).into_iter().for_each(|it| self.step_coordinator(node, it));
+        progress.into_iter().for_each(|it| self.step_coordinator(node, it));
     }
 
     /// Tells the coordinator that its own core serves in an epoch, or no longer serves.
-    pub(super) fn set_coordinator_serving(&mut self, at: usize, epoch: Option<Epoch>) {
-        if self.nodes[at].runtime.is_none() {
-            return;
+    pub(super) fn set_coordinator_serving(&mut self, node: usize, epoch: Option<Epoch>) {
+        if self.control.instances[node].runtime.is_some() {
+            let has_rival = self.serving_coordinator().is_some_and(|other| other != node);
+            self.stats.rival_coordinators += u64::from(epoch.is_some() && has_rival);
+            self.step_coordinator(node, coordinator::Input::Serving(epoch));
         }
-        if epoch.is_some() && self.serving_coordinator().is_some_and(|other| other != at) {
-            self.counts.count_row(44);
-        }
-        self.step_coordinator(
-            at,
-            CoordinatorInput::Coordinator(coordinator::Input::Serving(epoch)),
-        );
-    }
-
-    /// Tells the quorum client how long its replica has not heard its primary.
-    pub(super) fn report_primary_silence(&mut self, at: usize) {
-        let replica = &self.nodes[at].replica;
-        let (Some(_), Some(process)) = (self.plan.takeover_millis, &replica.process) else {
-            return;
-        };
-        let now = replica.clock.node_now(self.now);
-        let core = &process.core;
-        let has_other = core.config().is_some_and(|config| config.primary != replica.instance);
-        let silence = core.primary_heard_at().map_or(u64::MAX, |heard| now.since(heard) / 1_000);
-        let silence = has_other.then(|| u32::try_from(silence).unwrap_or(u32::MAX));
-        let silence = CoordinatorInput::Quorum(voters::Input::PrimarySilence(silence));
-        self.step_coordinator(at, silence);
     }
 
     /// Handles the deadlines of both state machines.
-    pub(super) fn on_coordinator_deadline(&mut self, at: usize, life: Life) {
-        if !self.is_alive(at, life) || self.nodes[at].replica.clock.is_paused() {
-            return;
+    pub(super) fn tick_coordinator(&mut self, node: usize) {
+        if !self.is_paused(node)
+            && let Some(runtime) = &mut self.control.instances[node].runtime
+        {
+            runtime.next_deadline.take_if(|due| *due <= self.now);
+            self.step_coordinator(node, voters::Input::Tick);
+            self.step_coordinator(node, coordinator::Input::Tick);
         }
-        let Some(runtime) = &mut self.nodes[at].runtime else { return };
-        if runtime.next_deadline.is_some_and(|due| due <= self.now) {
-            runtime.next_deadline = None;
-        }
-        self.step_coordinator(at, CoordinatorInput::Quorum(voters::Input::Tick));
-        self.step_coordinator(at, CoordinatorInput::Coordinator(coordinator::Input::Tick));
+    }
+
+    /// Passes an input to a state machine, or queues it while the process is paused.
+    pub(super) fn deliver_to_coordinator(&mut self, node: usize, input: impl Into<RuntimeInput>) {
+        let input = input.into();
+        self.run_in(node, move |world| world.step_coordinator(node, input));
     }
 
     /// Steps a state machine and executes its actions.
-    pub(super) fn step_coordinator(&mut self, at: usize, event: CoordinatorInput) {
-        let life = self.nodes[at].replica.life;
-        let mut waiting = VecDeque::from([event]);
-        while let Some(event) = waiting.pop_front() {
-            let now = self.nodes[at].replica.clock.node_now(self.now);
-            let node = &mut self.nodes[at];
-            let Some(runtime) = &mut node.runtime else { return };
-            match event {
-                CoordinatorInput::Quorum(event) => {
-                    if let Some(process) = &node.replica.process {
-                        runtime.quorum.set_position((&process.core).into());
-                    }
-                    let mut action = Vec::new();
-                    runtime.quorum.step(now, event, &mut action);
-                    for action in action {
-                        self.perform_quorum_action(at, action, &mut waiting);
+    pub(super) fn step_coordinator(&mut self, node: usize, input: impl Into<RuntimeInput>) {
+        let mut waiting = Waiting::from([input.into()]);
+        while let Some(input) = waiting.pop_front()
+            && let Some(process) = &self.nodes[node].process
+            && let Some(runtime) = &mut self.control.instances[node].runtime
+        {
+            let now = self.nodes[node].clock.node_now(self.now);
+            match input {
+                RuntimeInput::Quorum(input) => {
+                    let mut actions = Vec::new();
+                    runtime.quorum.set_position((&process.core).into());
+                    runtime.quorum.step(now, input, &mut actions);
+                    for action in actions {
+                        self.perform_quorum_action(node, action, &mut waiting);
                     }
                 }
-                CoordinatorInput::Coordinator(event) => {
-                    let mut action = Vec::new();
-                    runtime.coordinator.step(now, event, &mut action);
-                    self.mix_into_hash(4, at, action.len() as u64);
-                    for action in action {
-                        self.perform_coordinator_action(at, action, &mut waiting);
+                RuntimeInput::Coordinator(input) => {
+                    let mut actions = Vec::new();
+                    runtime.coordinator.step(now, input, &mut actions);
+                    self.mix_into_hash(node, actions.len() as u64);
+                    for action in actions {
+                        self.perform_coordinator_action(node, action, &mut waiting);
                     }
                 }
-            }
-            if !self.is_alive(at, life) {
-                return;
             }
         }
-        self.schedule_coordinator(at);
+        self.schedule_coordinator(node);
     }
 
-    fn schedule_coordinator(&mut self, at: usize) {
-        let now = self.now;
-        let node = &mut self.nodes[at];
-        let (clock, life) = (&node.replica.clock, node.replica.life);
-        let Some(runtime) = &mut node.runtime else { return };
+    fn schedule_coordinator(&mut self, node: usize) {
+        let (now, clock, process) = (self.now, &self.nodes[node].clock, self.process_id(node));
+        let Some(runtime) = &mut self.control.instances[node].runtime else { return };
         let due = [runtime.quorum.deadline(), runtime.coordinator.deadline()];
         let due = due.into_iter().flatten().min().and_then(|due| clock.global_at(due, now));
         if let Some(due) = due.map(|due| due.max(now.plus(500)))
             && runtime.next_deadline.is_none_or(|known| due < known || known < now)
         {
             runtime.next_deadline = Some(due);
-            self.queue.push(due, Event::CoordinatorDeadline { at, life });
+            self.after_if_alive(due.since(now), process, move |world| world.tick_coordinator(node));
         }
     }
 
     fn perform_quorum_action(
         &mut self,
-        at: usize,
+        node: usize,
         action: voters::Action,
-        waiting: &mut VecDeque<CoordinatorInput>,
+        waiting: &mut Waiting,
     ) {
+        let Some(runtime) = &self.control.instances[node].runtime else { return };
         match action {
-            voters::Action::Send(ask) => self.send_voter_request(at, ask),
+            voters::Action::Send(request) => {
+                if let Some(host) = self.host_at(runtime.quorum.addresses(request.voter)) {
+                    self.send_to_voter(node, host, &request);
+                }
+            }
             voters::Action::Recorded { config } => {
-                self.on_catalog_config(&config);
-                if let Some(CoordinatorRuntime { quorum, .. }) = &self.nodes[at].runtime {
-                    let voters = quorum.recorded_voters().unwrap_or(quorum.voters()).clone();
-                    if voters.is_changing() {
-                        self.counts.count_row(62);
-                    }
-                    let value = RegisterValue { config: config.clone(), voters };
-                    waiting.push_back(CoordinatorInput::Coordinator(coordinator::Input::Voters(
-                        value,
-                    )));
+                let quorum = &runtime.quorum;
+                let voters = quorum.recorded_voters().unwrap_or(quorum.voters()).clone();
+                self.stats.voter_changes += u64::from(voters.is_changing());
+                let value = RegisterValue { config: config.clone(), voters };
+                waiting.push_back(coordinator::Input::Voters(value).into());
+                let mut known = config.clone();
+                if self.control.has_bug(Bug::ForgetForce) && !runtime.was_forced {
+                    known.accepted_loss = None;
                 }
+                waiting.push_back(coordinator::Input::CatalogConfig { config: known }.into());
                 let coordinator_epoch = config.epoch.number;
-                let mut own = config.clone();
-                let forced =
-                    self.nodes[at].runtime.as_ref().is_some_and(|runtime| runtime.was_forced);
-                if self.plan.bug == Some(Bug::ForgetForce) && !forced {
-                    own.accepted_loss = None;
+                if config_order(&self.shards[0].config) < config_order(&config) {
+                    self.record_config(0, coordinator_epoch, config.clone());
                 }
-                let own = coordinator::Input::CatalogConfig { config: own };
-                waiting.push_back(CoordinatorInput::Coordinator(own));
-                self.step(at, Input::Config { config, coordinator_epoch });
+                self.deliver(node, Input::Config { config, coordinator_epoch });
             }
             voters::Action::Activated { outcome, text, .. } => {
-                self.trace(|| format!("p{at} is activated: {text}"));
-                self.on_activated(at, outcome);
+                self.trace(|| format!("n{node} is activated: {text}"));
+                self.on_activated(node, outcome);
             }
             voters::Action::Denied { denial, .. } => {
-                self.trace(|| format!("p{at} is not activated: {denial}"));
-                self.on_activation_refused(at, denial.reason);
+                self.trace(|| format!("n{node} is not activated: {denial}"));
+                self.on_activation_refused(node, denial.reason);
             }
             voters::Action::Event(event) => {
-                self.trace(|| format!("p{at} voters: {event:?}"));
+                self.trace(|| format!("n{node} voters: {event:?}"));
                 match event {
-                    voters::Event::Preempted { .. } => self.counts.count_row(44),
-                    voters::Event::TakeoverStarted { .. } => {
-                        self.counts.count("takeovers without an operator");
-                    }
-                    voters::Event::Deposed { .. } => {
-                        self.counts.count("coordinators that learn that they are deposed");
-                    }
+                    voters::Event::Preempted { .. } => self.stats.rival_coordinators += 1,
+                    voters::Event::TakeoverStarted { .. } => self.stats.takeovers += 1,
                     _ => {}
                 }
             }
         }
     }
 
-    /// Records a configuration of the catalog itself.
-    fn on_catalog_config(&mut self, config: &ShardConfig) {
-        let name = |config: &ShardConfig| (config.epoch.number, config.version);
-        let group = &mut self.groups[0];
-        if group.config.as_ref().is_none_or(|known| name(known) < name(config)) {
-            group.config = Some(config.clone());
-            group.history.push((config.epoch.number, config.clone()));
-            self.mix_into_hash(5, 0, config.version.0);
-            self.counts.count("configurations of the catalog");
-        }
-    }
-
     fn perform_coordinator_action(
         &mut self,
-        at: usize,
+        node: usize,
         action: coordinator::Action,
-        waiting: &mut VecDeque<CoordinatorInput>,
+        waiting: &mut Waiting,
     ) {
+        use coordinator::Action;
         match action {
-            coordinator::Action::Append { ticket, record } => {
-                let other = *self.epoch_owners.entry(ticket.epoch).or_insert(at);
-                if other != at {
-                    let epoch = ticket.epoch;
-                    self.record_violation(format!(
-                        "p{at} and p{other} both append records in epoch {epoch}"
-                    ));
+            Action::Append { ticket, record } => {
+                let epoch = ticket.epoch;
+                let owner = *self.control.epoch_owners.entry(epoch).or_insert(node);
+                if owner != node {
+                    self.record_violation(format!("n{node} and n{owner} append in epoch {epoch}"));
                 }
-                let Some(process) = &self.nodes[at].replica.process else { return };
-                match process.core.appender().append_batch(&[&record[..]]) {
-                    Ok(_) => self.step(at, Input::Tick),
+                let Some(core) = self.core(node) else { return };
+                match core.appender().append_batch(&[&record[..]]) {
+                    Ok(_) => self.deliver(node, Input::Tick),
                     Err(error) => {
                         let text = error.to_string();
-                        let not = coordinator::Input::AppendFailed { ticket, text };
-                        waiting.push_back(CoordinatorInput::Coordinator(not));
+                        waiting.push_back(coordinator::Input::AppendFailed { ticket, text }.into());
                     }
                 }
             }
-            coordinator::Action::Send { link, envelope, message } => {
-                if is_coordinator_link(link) {
-                    self.send_packet(at, link, envelope, message);
-                } else {
-                    self.on_admin_response(message);
-                }
+            Action::Send { link, message, .. } if link.0 < FIRST_CONTROL_LINK.0 => {
+                self.on_admin_response(message);
             }
-            coordinator::Action::CloseLink(link) => {
-                if !is_coordinator_link(link) {
-                    return self.on_admin_link_closed(link);
-                }
-                let life = self.nodes[at].replica.life;
-                if let Some((conn, side)) = self.network.find(at, life, link) {
-                    self.network.close(self.now, conn, side, &mut self.queue);
-                }
+            Action::Send { link, envelope, message } => {
+                self.send(node, link, envelope, message, &[]);
             }
-            coordinator::Action::ConnectAgents { agents } => {
-                if let Some(runtime) = &mut self.nodes[at].runtime {
+            Action::CloseLink(link) => {
+                self.on_admin_link_closed(link);
+                self.hang_up(node, link);
+            }
+            Action::ConnectAgents { agents } => {
+                if let Some(runtime) = &mut self.control.instances[node].runtime {
                     runtime.agent_hosts = agents.into_iter().map(|(host, _)| host).collect();
-                    let CoordinatorRuntime { agent_hosts: reach, agents, .. } = runtime;
-                    agents.retain(|host, _| reach.contains(host));
+                    runtime
+                        .agents
+                        .retain(|host, _| runtime.agent_hosts.contains(&host_name(*host)));
                 }
             }
             // No rows move in this simulator. The tests of `outrigger-kv` simulate that.
-            coordinator::Action::PartitionMapDecided { .. } => {}
-            coordinator::Action::SwapCatalogConfig { seen, new } => {
-                let by = Initiator::Operator;
-                let swap = voters::Input::Swap { seen, new, by };
-                waiting.push_back(CoordinatorInput::Quorum(swap));
+            Action::PartitionMapDecided { .. } => {}
+            Action::SwapCatalogConfig { seen, new } => {
+                waiting
+                    .push_back(voters::Input::Swap { seen, new, by: Initiator::Operator }.into());
             }
-            coordinator::Action::ChangeVoters(change) => {
-                waiting.push_back(CoordinatorInput::Quorum(voters::Input::ChangeVoters(change)));
+            Action::ChangeVoters(change) => {
+                waiting.push_back(voters::Input::ChangeVoters(change).into());
             }
-            coordinator::Action::AskAgent { host, request: ask } => {
-                self.send_agent_command(at, &host, ask)
-            }
-            coordinator::Action::Ping { address, ping } => {
-                self.send_heartbeat_request(at, &address, ping)
-            }
-            coordinator::Action::Event(event) => self.on_coordinator_event(at, event),
+            Action::AskAgent { host, request } => self.send_order(node, &host, request),
+            Action::Ping { address, ping } => self.send_heartbeat_request(node, &address, ping),
+            Action::Event(event) => self.on_coordinator_event(node, &event),
         }
     }
 
-    fn send_agent_command(&mut self, at: usize, host: &str, ask: AgentRequest) {
+    fn send_order(&mut self, node: usize, name: &str, request: AgentRequest) {
+        let Some(host) = (0..self.host_count).find(|host| host_name(*host) == name) else { return };
         // No request outlives a start of its agent in reality. This one would revive a lost voter.
-        let may_be_late = !matches!(ask, AgentRequest::CreateVoter { .. });
-        if may_be_late && self.faults.chance(self.plan.late_command_per_mille) && !self.healed {
-            self.counts.count("late orders to agents");
-            if let Some(host) = self.hosts.iter().position(|known| known.name == host) {
-                let micros = self.faults.range(1_000..5_000_000);
-                let ask = Box::new(ask.clone());
-                let agent = u64::MAX;
-                self.schedule_in(
-                    micros,
-                    Event::AgentRequest {
-                        host,
-                        agent,
-                        from: super::event::AgentClient::Administrator,
-                        request: ask,
-                    },
-                );
-            }
+        let may_be_late = !matches!(request, AgentRequest::CreateVoter { .. });
+        if may_be_late && self.happens(self.control.plan.faults.late_order) {
+            self.stats.late_orders += 1;
+            let micros = self.faults.range(1_000..5_000_000);
+            self.post_to_agent(micros, host, request.clone());
         }
-        self.send_to_agent(at, host, ask);
+        self.send_to_agent(node, host, request);
     }
 
-    fn on_coordinator_event(&mut self, at: usize, event: coordinator::Event) {
-        self.trace(|| format!("p{at} coordinator: {event:?}"));
+    fn on_coordinator_event(&mut self, node: usize, event: &coordinator::Event) {
+        self.trace(|| format!("n{node} coordinator: {event:?}"));
         match event {
-            coordinator::Event::ServingStarted { .. } => {
-                self.counts.count("coordinators that began to serve")
-            }
             coordinator::Event::FailoverStarted { to, .. } => {
-                self.counts.count("failovers");
-                if self.faults.chance(self.plan.kill_promotion_per_mille) && !self.healed {
-                    let victim = if self.faults.chance(400) { Some(at) } else { self.node_of(to) };
-                    let Some(at) = victim else { return };
-                    let life = self.nodes[at].replica.life;
+                self.stats.failovers += 1;
+                if self.happens(self.control.plan.faults.kill_promotion) {
+                    self.stats.promotion_kills += 1;
+                    let promoted = self.node_of(*to).filter(|_| self.faults.chance(600));
                     let micros = self.faults.range(0..30_000);
-                    self.schedule_in(micros, Event::Kill { at, life, row: Some(47) });
+                    self.kill_later(promoted.unwrap_or(node), micros);
                 }
             }
             coordinator::Event::Alarm { kind, .. } => {
-                self.counts.count("alarms");
-                if kind == AlarmKind::Superseded {
-                    self.counts.count_row(54);
-                }
-                if kind == AlarmKind::DuplicateIdentity {
-                    self.counts.count_row(56);
-                }
+                self.stats.alarms += 1;
+                self.stats.stale_coordinators += u64::from(*kind == AlarmKind::Superseded);
+                self.stats.duplicate_answers += u64::from(*kind == AlarmKind::DuplicateIdentity);
             }
             _ => {}
         }
     }
 
-    /// Examines new records of the catalog for configurations of shards.
-    pub(super) fn on_catalog_applied(&mut self, at: usize) {
-        let applied = self.nodes[at].replica.store.applied();
-        if applied <= self.catalog_end {
-            return;
-        }
-        self.catalog_end = applied;
-        let Some(store) = self.nodes[at].replica.store.as_catalog() else { return };
-        let found: Vec<_> = store.catalog.read(|state| {
-            let shards = state.shards.iter();
-            shards
-                .filter_map(|(id, row)| Some((*id, row.log, row.register.config()?.clone())))
-                .collect()
-        });
+    /// Examines the newly applied records of a catalog for configurations of shards.
+    pub(super) fn record_shard_configs(&mut self, node: usize) {
+        let (store, shadow) = (&self.nodes[node].store, &self.nodes[node].shadow);
+        let is_new = !shadow.holds_lost_commits && store.applied() > self.control.catalog_end;
+        let Some(catalog) = store.catalog().filter(|_| is_new).cloned() else { return };
+        self.control.catalog_end = store.applied();
         // The last records of a forced coordinator may be older than this check. They must not
         // count as recorded again.
-        let is_tail = std::mem::take(&mut self.is_log_tail_unread);
-        let epoch = self.groups[0].config.as_ref().map_or(0, |config| config.epoch.number);
-        let mut losses = Vec::new();
-        for (shard, _, config) in found {
-            let Some(number) = self.groups.iter().position(|group| group.shard == shard) else {
-                continue;
-            };
-            let group = &mut self.groups[number];
-            // A coordinator that was forced without all records may know older configurations. It
-            // may also record new ones under the same numbers, once all replicas have proved that
-            // they know nothing of the missing ones.
-            let name = |config: &ShardConfig| (config.epoch.number, config.version);
-            let newer = group.config.as_ref().is_none_or(|known| name(known) < name(&config));
-            if is_tail && !newer {
-                group.history.push((epoch, config));
-                continue;
-            }
-            let instead = !newer
-                && self.has_lost_catalog_records
-                && group.history.iter().all(|(_, at)| *at != config);
-            let known = group.config.as_ref().filter(|_| instead);
-            let knows = |at: &usize| {
-                let process = self.nodes[*at].replica.process.as_ref();
-                let config = process.and_then(|process| process.core.config());
-                config.is_some_and(|config| known.is_some_and(|known| *known == **config))
-            };
-            if let Some(knows) = group.members.iter().find(|at| known.is_some() && knows(at)) {
-                let text = format!(
-                    "shard {}: p{knows} knows a configuration whose number was assigned again",
-                    group.shard
-                );
-                self.record_violation(text);
-                return;
-            }
-            if newer || instead {
-                let version = config.version.0;
-                let before = group.config.as_ref().and_then(|known| known.accepted_loss);
-                losses.extend(
-                    config
-                        .accepted_loss
-                        .filter(|_| config.accepted_loss != before)
-                        .map(|at| (number, at)),
-                );
-                group.config = Some(config.clone());
-                group.history.push((epoch, config));
-                self.mix_into_hash(6, at, version);
-                self.counts.count("configurations");
+        let is_tail = std::mem::take(&mut self.control.is_log_tail_unread);
+        let coordinator_epoch = self.shards[0].config.epoch.number;
+        for number in DATA_SHARDS {
+            let shard = &self.shards[number];
+            let config = catalog.read(|it| it.shards.get(&shard.id)?.register.config().cloned());
+            let Some(config) = config else { continue };
+            if config_order(&shard.config) < config_order(&config) {
+                self.record_config(number, coordinator_epoch, config);
+            } else if is_tail {
+                self.shards[number].history.push(RecordedConfig { coordinator_epoch, config });
+            } else if self.control.has_lost_catalog_records
+                && shard.history.iter().all(|recorded| recorded.config != config)
+            {
+                self.replace_lost_config(number, coordinator_epoch, config);
             }
         }
-        for (group, loss) in losses {
-            self.on_loss_recorded(group, loss);
+    }
+
+    /// A coordinator that was forced without all records may record new configurations under the
+    /// numbers of the missing ones, once all replicas have proved that they know nothing of those.
+    fn replace_lost_config(&mut self, shard: usize, coordinator_epoch: u64, config: ShardConfig) {
+        let lost = &self.shards[shard].config;
+        let knows_lost = |node: &usize| {
+            self.core(*node).and_then(|core| core.config()).is_some_and(|known| **known == *lost)
+        };
+        match self.shards[shard].nodes.clone().find(knows_lost) {
+            Some(node) => self.record_violation(format!(
+                "n{node} knows a configuration whose number was assigned again"
+            )),
+            None => self.record_config(shard, coordinator_epoch, config),
         }
     }
 }

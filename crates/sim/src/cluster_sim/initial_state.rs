@@ -1,261 +1,101 @@
-//! The initial state of the cluster simulator. Agents have a vote and the orders of `init`.
-//! Coordinator and standby have empty catalogs and are in sync. Two shards have nodes in group
-//! mirroring.
-//!
-//! The operator creates the rows of the catalog.
+//! A cluster as `init` leaves it. Agents have a vote and their first orders. Coordinator and standby
+//! have empty catalogs and are in sync. The operator creates the other shards.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use outrigger_cluster::agent::{AgentState, InstanceSpec};
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
+use outrigger_cluster::catalog::tables::DesiredState;
 use outrigger_cluster::coordinator::CATALOG;
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
-use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterFile, VoterId, VoterList};
-use outrigger_replica::control::Identity;
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, Micros, ShardId};
+use outrigger_wal::{Lsn, ShardId};
 
-use super::agents::Host;
-use super::coordinator_links::CoordinatorLink;
-use super::event::Event;
-use super::fault_table::Counts;
-use super::images::Images;
+use super::agents::{Host, agent_address, host_name};
+use super::faults::ForcedScenario;
+use super::instances::{Instance, dbid};
 use super::operator::Operator;
-use super::outage::Outage;
-use super::replica_node::ReplicaNode;
-use super::replica_store::ReplicaStore;
-use super::writes::ShardClient;
-use super::{ClusterPlan, ClusterSim, ReplicaGroup};
-use crate::checker::{Checker, Shadow};
-use crate::disk::{SimDisk, SimDiskOptions};
-use crate::rng::Rng;
-use crate::shard_sim::clients::Client;
-use crate::shard_sim::network::Network;
-use crate::shard_sim::node::Node;
-use crate::shard_sim::queue::Queue;
-
-pub(super) const CLUSTER: ClusterId = ClusterId(0xC1);
-pub(super) const SEGMENT_BYTES: u64 = 1 << 20;
-/// The number of shards that hold rows.
-pub(super) const DATA_SHARDS: usize = 2;
-const CATALOG_LOG: LogId = LogId(0xCA7);
+use super::snapshots::Snapshots;
+use super::{CATALOG_NODES, Cluster, ClusterPlan, ClusterSim, DATA_SHARDS};
+use crate::world::{CLUSTER, LOG, Plan, SEGMENT_BYTES, Store, first_config, instance};
 
 impl ClusterSim {
-    /// Creates a cluster whose processes have not started.
-    ///
-    /// # Errors
-    /// If the initial files cannot be created.
-    pub fn new(plan: ClusterPlan) -> Result<Self, String> {
-        let rng = Rng::new(plan.seed);
-        let weather = plan.conditions.clone();
-        let mut cluster = Self {
-            now: Micros(1_000_000),
-            queue: Queue::default(),
-            network: Network::new(weather, rng.fork("network")),
-            hosts: Vec::new(),
-            nodes: Vec::new(),
-            groups: Vec::new(),
-            clients: Vec::new(),
+    /// Creates a cluster whose processes have not started. The catalog's replicas are on the first
+    /// two hosts, and those of each shard on two adjacent hosts.
+    pub(super) fn new(plan: ClusterPlan) -> Self {
+        let (hosts, world_plan) = (plan.hosts, Plan { rules: plan.rules(), ..plan.world.clone() });
+        let cluster = Cluster {
+            plan,
+            hosts: (0..hosts).map(|_| Host::new()).collect(),
+            instances: Vec::new(),
             operator: Operator::default(),
-            blocked_directions: BTreeMap::new(),
             catalog_end: Lsn::ZERO,
             epoch_owners: BTreeMap::new(),
-            executed_rebuilds: BTreeMap::new(),
             has_lost_catalog_records: false,
             is_log_tail_unread: false,
-            datagrams_closed: BTreeMap::new(),
-            only_datagrams: BTreeMap::new(),
-            agent_ports_closed: BTreeMap::new(),
-            images: Images::default(),
-            outage: Outage::default(),
+            forced_scenario: ForcedScenario::Waiting,
+            snapshots: Snapshots::default(),
+            dead_host: None,
             last_id: 0,
-            faults: rng.fork("faults"),
-            counts: Counts::default(),
-            hash: plan.seed,
-            tracing: false,
-            violation: None,
-            healed: false,
-            forced_story: (0, 1),
-            clients_stopped: false,
-            rng,
-            plan,
         };
-        cluster.create_nodes()?;
-        cluster.create_hosts()?;
-        for client in 0..cluster.plan.clients * DATA_SHARDS {
-            let seed = cluster.rng.next_u64();
-            let number = client as u64 + 1;
-            let group = 1 + client % DATA_SHARDS;
-            let client = Client::new(number, Rng::new(seed));
-            cluster.clients.push(ShardClient { client, group });
+        let mut world = Self::empty(world_plan, hosts, cluster);
+        world.add_shard(CATALOG, CATALOG_NODES);
+        let first_host = world.rng.index(hosts);
+        for (shard, id) in DATA_SHARDS.zip(0..) {
+            world.add_shard(ShardId(id), [0, 1].map(|slot| (first_host + shard + slot) % hosts));
+            world.add_clients(shard);
         }
-        Ok(cluster)
+        for (number, node) in world.nodes.iter().enumerate() {
+            let address = format!("{}:{}", host_name(node.host), 101 + number);
+            world.control.instances.push(Instance::new(address, CATALOG_NODES.contains(&number)));
+        }
+        if let Err(error) = world.create_catalog() {
+            world.record_violation(format!("cannot create the cluster: {error}"));
+        }
+        world
     }
 
-    /// Places the catalog's replicas on the first two hosts, and those of each shard on two
-    /// adjacent hosts.
-    fn create_nodes(&mut self) -> Result<(), String> {
-        let hosts = self.plan.hosts;
-        let first = usize::try_from(self.rng.below(hosts as u64)).unwrap_or(0);
-        for group in 0..=DATA_SHARDS {
-            let shard = if group == 0 {
-                CATALOG
-            } else {
-                ShardId(i32::try_from(group).map_err(|error| error.to_string())? - 1)
+    fn create_catalog(&mut self) -> Result<(), Box<dyn std::error::Error>> {
+        let (rules, voter_count) = (self.plan.rules, self.control.plan.voters);
+        for node in CATALOG_NODES {
+            self.nodes[node].store = Store::for_catalog(rules)?;
+        }
+        let addresses = |node: usize| vec![self.control.instances[node].address.clone()];
+        let config = first_config(CATALOG_NODES.len(), addresses);
+        let voters: Vec<_> = (0..voter_count).map(|host| vec![agent_address(host)]).collect();
+        let first =
+            RegisterValue { config: config.clone(), voters: VoterList::new(voters.clone()) };
+        let coordinators: Vec<_> = CATALOG_NODES.flat_map(addresses).collect();
+        for (number, host) in self.control.hosts.iter_mut().enumerate() {
+            let spec = |node: usize| InstanceSpec {
+                shard: CATALOG,
+                instance: instance(node),
+                log: LOG,
+                segment_bytes: SEGMENT_BYTES,
+                addresses: vec![coordinators[node].clone()],
+                data_dir: format!("/data/{}", dbid(node)),
+                desired_state: DesiredState::Up,
+                run: 1,
+                coordinators: coordinators.clone(),
+                voters: voters.clone(),
+                source: Vec::new(),
+                max_rate_bytes: 0,
+                settings: Vec::new(),
+                program: Vec::new(),
             };
-            let mut members = Vec::new();
-            for slot in 0..2 {
-                let host = if group == 0 { slot } else { (first + group + slot) % hosts };
-                members.push(self.create_node((group, shard), slot, host)?);
-            }
-            let (checker, past) = (Checker::default(), Vec::new());
-            self.groups.push(ReplicaGroup {
-                shard,
-                members,
-                checker,
-                config: None,
-                history: past,
-                commits: 0,
-            });
-        }
-        let replicas = self.groups[0].members.iter().map(|at| ReplicaInfo {
-            instance: self.nodes[*at].replica.instance,
-            addresses: vec![self.nodes[*at].address.clone()],
-            in_sync: true,
-            excluded: false,
-            durable: DurableMark::NONE,
-        });
-        let config = ShardConfig {
-            version: ConfigVersion(1),
-            epoch: Epoch::NONE,
-            primary: self.nodes[0].replica.instance,
-            replicas: replicas.collect(),
-            commit_rule: CommitRule::AllInSync,
-            accepted_loss: None,
-        };
-        self.groups[0].config = Some(config);
-        for at in self.groups[0].members.clone() {
-            self.nodes[at].replica.create_files(true)?;
-            self.nodes[at].is_created = true;
-        }
-        Ok(())
-    }
-
-    fn create_node(
-        &mut self,
-        (group, shard): (usize, ShardId),
-        slot: usize,
-        host: usize,
-    ) -> Result<usize, String> {
-        let at = self.nodes.len();
-        let number = u16::try_from(at).map_err(|error| error.to_string())? + 1;
-        let identity = Identity {
-            cluster: CLUSTER,
-            shard,
-            instance: InstanceId(u128::from(number)),
-            // The coordinator draws the log ids of data shards and sends them with its orders.
-            log: if group == 0 { CATALOG_LOG } else { LogId::default() },
-            segment_bytes: SEGMENT_BYTES,
-        };
-        let seed = self.rng.next_u64();
-        let disk = SimDisk::new(SimDiskOptions::new(seed));
-        let store = if group == 0 {
-            ReplicaStore::catalog(self.plan.rules())?
-        } else {
-            ReplicaStore::rows()
-        };
-        self.nodes.push(ReplicaNode {
-            replica: Node::with_store(identity, ReplicaNode::core_options(), disk, store),
-            group,
-            slot,
-            host,
-            dbid: Dbid(number),
-            address: format!("h{host}:{}", 100 + number),
-            is_created: false,
-            is_partly_rebuilt: false,
-            last_rebuild_run: 0,
-            opening_since: None,
-            is_rebuilding: false,
-            incarnation: 0,
-            pid: 0,
-            inbox: VecDeque::new(),
-            coordinator_link: CoordinatorLink::default(),
-            runtime: None,
-            frozen_liveness: None,
-            disk_hangs_since: None,
-            duplicate_incarnation: None,
-            had_duplicate: false,
-            disk_activity: BTreeMap::new(),
-        });
-        Ok(at)
-    }
-
-    fn create_hosts(&mut self) -> Result<(), String> {
-        let Some(config) = self.groups[0].config.clone() else { return Ok(()) };
-        let voters = VoterList::new((0..self.plan.voters).map(|host| vec![format!("h{host}:1")]));
-        let first = RegisterValue { config, voters };
-        for host in 0..self.plan.hosts {
-            let orders = self.groups[0].members.iter().filter(|at| self.nodes[**at].host == host);
-            let orders = orders.map(|at| (self.nodes[*at].dbid, self.initial_spec(*at))).collect();
-            let memory = AgentState {
+            let nodes = CATALOG_NODES.filter(|node| self.nodes[*node].host == number);
+            let state = AgentState {
                 cluster: CLUSTER,
-                host: format!("h{host}"),
-                coordinator_epoch: 0,
-                specs: orders,
-                done: BTreeMap::new(),
+                host: host_name(number),
+                specs: nodes.map(|node| (dbid(node), spec(node))).collect(),
                 ..AgentState::default()
             };
-            let memory = memory.encode().map_err(|error| error.to_string())?;
-            let slots = MemorySlots::default();
-            let voter_id = VoterId(u64::try_from(host).map_err(|error| error.to_string())?);
-            if host < self.plan.voters {
-                let voter = Acceptor::create(CLUSTER, voter_id, first.clone())
-                    .map_err(|error| error.to_string())?;
-                VoterFile::create(Box::new(slots.clone()), voter, self.plan.rules())
-                    .map_err(|error| error.to_string())?;
+            host.agent_state = state.encode()?;
+            if number < voter_count {
+                let vote = Acceptor::create(CLUSTER, VoterId(number as u64), first.clone())?;
+                VoterFile::create(Box::new(host.voter_slots.clone()), vote, rules)?;
             }
-            self.hosts.push(Host::new(host, memory, slots));
         }
+        self.create_first_shard(config.epoch.number, config);
         Ok(())
-    }
-
-    /// Returns the order that `init` gives to the agent of a coordinator or standby.
-    fn initial_spec(&self, at: usize) -> InstanceSpec {
-        let node = &self.nodes[at];
-        let coordinators = self.groups[0].members.iter();
-        InstanceSpec {
-            shard: node.replica.identity.shard,
-            instance: node.replica.instance,
-            log: node.replica.identity.log,
-            segment_bytes: node.replica.identity.segment_bytes,
-            addresses: vec![node.address.clone()],
-            data_dir: format!("/data/{}", node.dbid),
-            desired_state: DesiredState::Up,
-            run: 1,
-            coordinators: coordinators.map(|at| self.nodes[*at].address.clone()).collect(),
-            voters: (0..self.plan.voters).map(|host| vec![format!("h{host}:1")]).collect(),
-            source: Vec::new(),
-            max_rate_bytes: 0,
-            settings: Vec::new(),
-            program: Vec::new(),
-        }
-    }
-
-    /// Schedules the start of the agents and the periodic events.
-    pub(super) fn start(&mut self) {
-        for host in 0..self.hosts.len() {
-            let micros = self.rng.range(0..50_000);
-            self.schedule_in(micros, Event::AgentStart { host });
-        }
-        self.resume_clients();
-        self.schedule_in(2_000_000, Event::Fault);
-        self.schedule_in(300_000, Event::OperatorCheck);
-    }
-
-    /// Returns the checker's record of a replica.
-    pub(super) fn shadow(&self, at: usize) -> &Shadow {
-        &self.nodes[at].replica.shadow
     }
 }

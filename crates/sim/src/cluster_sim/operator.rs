@@ -18,12 +18,12 @@ use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::config::DenialReason;
 use outrigger_replica::config::voters::{self, ElectionOutcome};
 use outrigger_replica::core::LinkId;
-use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, ShardId};
+use outrigger_wal::{Epoch, InstanceId, LogId, Micros, ShardId};
 
-use super::ClusterSim;
-use super::event::{AgentClient, CoordinatorInput, Event, NodeInput};
-use super::initial_state::{CLUSTER, DATA_SHARDS, SEGMENT_BYTES};
-use crate::shard_sim::queue::Life;
+use super::agents::{agent_address, host_name};
+use super::instances::dbid;
+use super::{CATALOG_NODES, ClusterSim};
+use crate::world::{CLUSTER, ProcessId, SEGMENT_BYTES, instance};
 
 /// The kind of a request to a coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,11 +34,17 @@ enum RequestKind {
     StopHost,
 }
 
-/// An administrator.
-#[derive(Debug, Default)]
+/// The operator's connection to a coordinator.
+#[derive(Clone, Copy)]
+struct Session {
+    coordinator: ProcessId,
+    link: LinkId,
+    id: SessionId,
+}
+
+#[derive(Default)]
 pub(super) struct Operator {
-    session: Option<(usize, Life, LinkId, SessionId)>,
-    op: u64,
+    session: Option<Session>,
     pending_requests: BTreeMap<u64, RequestKind>,
     /// Since when no coordinator has been serving.
     no_coordinator_since: Option<Micros>,
@@ -53,12 +59,12 @@ pub(super) struct Operator {
 impl ClusterSim {
     pub(super) fn run_operator(&mut self) {
         let micros = self.faults.range(150_000..450_000);
-        self.schedule_in(micros, Event::OperatorCheck);
-        if self.plan.is_unattended && self.groups[1].commits > 0 {
+        self.after(micros, Self::run_operator);
+        if self.control.plan.is_unattended && self.shards[1].commits > 0 {
             return;
         }
-        let Some(at) = self.serving_coordinator() else {
-            let since = *self.operator.no_coordinator_since.get_or_insert(self.now);
+        let Some(node) = self.serving_coordinator() else {
+            let since = *self.control.operator.no_coordinator_since.get_or_insert(self.now);
             let timeout =
                 if self.healed { 2_000_000 } else { self.faults.range(500_000..4_000_000) };
             if self.now.since(since) > timeout {
@@ -66,13 +72,16 @@ impl ClusterSim {
             }
             return;
         };
-        self.operator.no_coordinator_since = None;
-        let Some(store) = self.nodes[at].replica.store.as_catalog() else { return };
-        let run_state = store.catalog.read(|state| state.run_state.clone());
+        self.control.operator.no_coordinator_since = None;
+        let Some(catalog) = self.nodes[node].store.catalog() else { return };
+        let run_state = catalog.read(|state| state.run_state.clone());
         let hosts = self.cluster_spec().hosts;
-        let has_names = store.catalog.read(|state| state.hosts.values().eq(&hosts));
+        let has_names = catalog.read(|state| state.hosts.values().eq(&hosts));
         match run_state {
-            ClusterRunState::Creating => return self.create_cluster(),
+            ClusterRunState::Creating => {
+                let request = Request::CreateCluster(self.cluster_spec());
+                return self.send_admin_request(&request, RequestKind::Other);
+            }
             _ if !has_names => {
                 self.send_admin_request(&Request::Readdress { hosts }, RequestKind::Other)
             }
@@ -81,14 +90,14 @@ impl ClusterSim {
             }
             ClusterRunState::Running => {}
         }
-        for standby in self.groups[0].members.clone() {
-            if !self.nodes[standby].has_process() && (self.healed || self.faults.chance(250)) {
+        for standby in CATALOG_NODES {
+            if !self.is_up(standby) && (self.healed || self.faults.chance(250)) {
                 self.start_catalog_node(standby);
             }
         }
-        let due = self.now.since(self.operator.last_recovery) > 1_500_000;
+        let due = self.now.since(self.control.operator.last_recovery) > 1_500_000;
         if (self.healed && due) || self.faults.chance(150) {
-            self.operator.last_recovery = self.now;
+            self.control.operator.last_recovery = self.now;
             let shards = Vec::new();
             let mode = match self.faults.below(10) {
                 0 if !self.healed => RecoverMode::Full,
@@ -105,7 +114,7 @@ impl ClusterSim {
 
     /// Sends random requests beyond recovery.
     fn send_random_requests(&mut self) {
-        let faults = self.plan.faults;
+        let faults = self.control.plan.faults;
         if self.faults.chance(faults.admin_requests) {
             self.send_admin_request(&Request::Rebalance, RequestKind::Other);
         }
@@ -119,8 +128,7 @@ impl ClusterSim {
             }
         }
         if self.faults.chance(faults.admin_requests / 2) {
-            let host = self.faults.below(self.hosts.len() as u64);
-            let host = Some(format!("h{host}"));
+            let host = Some(host_name(self.random_host()));
             self.send_admin_request(&Request::Stop { host }, RequestKind::StopHost);
         }
         if self.faults.chance(faults.admin_requests / 2) {
@@ -128,74 +136,50 @@ impl ClusterSim {
             self.send_admin_request(&request, RequestKind::Invalid);
         }
         if self.faults.chance(faults.move_vote) {
-            let host = format!("h{}", self.faults.below(self.hosts.len() as u64));
+            let host = host_name(self.random_host());
             // With fewer than three voters, an activation would need force.
-            let votes = self.hosts.len() < 4 || self.faults.chance(400);
-            if votes || self.operator.host_without_vote.get_or_insert_with(|| host.clone()) == &host
+            let votes = self.host_count < 4 || self.faults.chance(400);
+            if votes
+                || self.control.operator.host_without_vote.get_or_insert_with(|| host.clone())
+                    == &host
             {
                 self.send_admin_request(&Request::SetVote { host, votes }, RequestKind::Other);
             }
         }
         if self.faults.chance(faults.activate_standby) {
-            self.activate_random(false);
+            self.activate_random();
         }
-        if self.faults.chance(faults.accept_loss) && !self.has_lost_catalog_records {
+        if self.faults.chance(faults.accept_loss) && !self.control.has_lost_catalog_records {
             self.promote_with_loss();
         }
-        if faults.rename_host > 0 && self.faults.chance(faults.rename_host) {
+        if self.faults.chance(faults.rename_host) {
             self.rename_host();
         }
     }
 
     /// Renames a host in the network. The administrator's next check tells the catalog.
     fn rename_host(&mut self) {
-        let host = self.faults.index(self.hosts.len());
-        let name = format!("h{host}-{}", self.new_id());
+        let host = self.random_host();
+        let name = format!("h{host}-{}", self.control.new_id());
         self.trace(|| format!("h{host} is now at {name}"));
-        self.counts.count_row(65);
-        for node in self.nodes.iter_mut().filter(|node| node.host == host) {
-            node.address.replace_range(..node.address.find(':').unwrap_or(0), &name);
+        self.stats.renamed_hosts += 1;
+        for node in self.nodes_on(host) {
+            let address = &mut self.control.instances[node].address;
+            address.replace_range(..address.find(':').unwrap_or(0), &name);
         }
-        self.operator.new_names.insert(host, name);
+        self.control.operator.new_names.insert(host, name);
     }
 
     /// Promotes the mirror of a shard whose primary is unavailable, and accepts the loss of what it
     /// lacks (S10). The request claims that the old primary is fenced only if its process has
-    /// ended.
+    /// exited.
     fn promote_with_loss(&mut self) {
-        let shard = ShardId(i32::from(self.faults.chance(500)));
-        let Some(group) = self.groups.iter().find(|group| group.shard == shard) else { return };
-        let Some(config) = &group.config else { return };
-        let mut members = group.members.iter();
-        let Some(old) = members.find(|at| self.nodes[**at].replica.instance == config.primary)
-        else {
-            return;
-        };
-        let loss = if self.nodes[*old].has_process() {
-            LossPolicy::Accepted
-        } else {
-            LossPolicy::AcceptedAndFenced
-        };
-        self.send_admin_request(&Request::Promote { shard, loss }, RequestKind::Promote);
-    }
-
-    /// Records an accepted loss. From then on only the log of the promoted replica counts as
-    /// committed.
-    pub(super) fn on_loss_recorded(
-        &mut self,
-        group: usize,
-        loss: outrigger_net::shard_config::AcceptedDataLoss,
-    ) {
-        self.counts.count("accepted losses");
-        let members = self.groups[group].members.clone();
-        for at in members {
-            if self.nodes[at].replica.instance == loss.instance {
-                let shadow = &self.nodes[at].replica.shadow;
-                self.groups[group].checker.record_loss(loss.end, shadow);
-            } else {
-                self.nodes[at].replica.shadow.holds_lost_commits = true;
-            }
-        }
+        let node = self.random_data_node();
+        let Some(primary) = self.primary(self.nodes[node].shard) else { return };
+        let loss =
+            if self.is_up(primary) { LossPolicy::Accepted } else { LossPolicy::AcceptedAndFenced };
+        let request = Request::Promote { shard: self.shard_of(node).id, loss };
+        self.send_admin_request(&request, RequestKind::Promote);
     }
 
     /// Returns a request that the coordinator must refuse.
@@ -220,37 +204,34 @@ impl ClusterSim {
         }
     }
 
-    fn instance_row(&self, at: usize) -> Instance {
-        let node = &self.nodes[at];
-        let data = node.group > 0;
+    fn instance_row(&self, node: usize) -> Instance {
+        let is_first = self.shard_of(node).nodes.start == node;
+        let is_catalog = CATALOG_NODES.contains(&node);
         Instance {
-            shard: node.replica.identity.shard,
-            instance: node.replica.instance,
-            preferred_role: if node.slot == 0 {
-                PreferredRole::Primary
-            } else {
-                PreferredRole::Mirror
-            },
-            host: self.hosts[node.host].name.clone(),
-            addresses: vec![node.address.clone()],
-            data_dir: format!("/data/{}", node.dbid),
-            desired_state: if data { DesiredState::New } else { DesiredState::Up },
+            shard: self.shard_of(node).id,
+            instance: instance(node),
+            preferred_role: if is_first { PreferredRole::Primary } else { PreferredRole::Mirror },
+            host: host_name(self.nodes[node].host),
+            addresses: vec![self.control.instances[node].address.clone()],
+            data_dir: format!("/data/{}", dbid(node)),
+            desired_state: if is_catalog { DesiredState::Up } else { DesiredState::New },
             run: 1,
             max_rate_bytes: 0,
         }
     }
 
     fn cluster_spec(&self) -> ClusterSpec {
-        let hosts = self.hosts.iter().enumerate().map(|(at, host)| Host {
-            name: host.name.clone(),
-            addresses: vec![self.operator.new_names.get(&at).unwrap_or(&host.name).clone()],
-            agent_addresses: vec![host.agent_address()],
+        let new_names = &self.control.operator.new_names;
+        let hosts = (0..self.host_count).map(|host| Host {
+            name: host_name(host),
+            addresses: vec![new_names.get(&host).cloned().unwrap_or_else(|| host_name(host))],
+            agent_addresses: vec![agent_address(host)],
             rack: None,
             storage: None,
             program: Vec::new(),
         });
-        let rows = (0..self.nodes.len()).map(|at| (self.nodes[at].dbid, self.instance_row(at)));
-        let rejoin = self.plan.auto_rejoin_millis;
+        let rows = (0..self.nodes.len()).map(|node| (dbid(node), self.instance_row(node)));
+        let rejoin = self.control.plan.auto_rejoin_millis;
         let settings = rejoin.map(|millis| ("auto_rejoin".to_owned(), millis));
         ClusterSpec {
             hosts: hosts.collect(),
@@ -260,192 +241,147 @@ impl ClusterSim {
         }
     }
 
-    fn create_cluster(&mut self) {
-        let spec = self.cluster_spec();
-        self.send_admin_request(&Request::CreateCluster(spec), RequestKind::Other);
-    }
-
     /// Restarts the coordinator or activates the standby when no coordinator serves.
     fn restore_coordinator(&mut self, absent_micros: u64) {
-        for at in self.groups[0].members.clone() {
-            if !self.nodes[at].has_process() && (self.healed || self.faults.chance(500)) {
-                self.start_catalog_node(at);
+        for node in CATALOG_NODES {
+            if !self.is_up(node) && (self.healed || self.faults.chance(500)) {
+                self.start_catalog_node(node);
             }
         }
-        if self.plan.takeover_millis.is_some() && !self.outage.nodes.is_empty() {
+        if self.control.plan.takeover_millis.is_some() && !self.dead.is_empty() {
             // An activation would hide a takeover that never finishes.
             return;
         }
-        let patient = absent_micros < 8_000_000;
-        if (self.healed && !patient) || (!self.healed && self.faults.chance(350)) {
-            self.activate_random(self.healed);
+        if self.healed && absent_micros >= 8_000_000 || self.happens(350) {
+            self.activate_random();
         }
     }
 
     /// Asks the agent to start an instance of the catalog.
-    pub(super) fn start_catalog_node(&mut self, at: usize) {
-        let (host, dbid) = (self.nodes[at].host, self.nodes[at].dbid);
-        if self.hosts[host].agent.is_some() && !self.hosts[host].is_paused {
-            let ask = Box::new(AgentRequest::SetRunning { dbid, up: true });
-            let from = AgentClient::Administrator;
-            self.schedule_in(
+    pub(super) fn start_catalog_node(&mut self, node: usize) {
+        let host = self.nodes[node].host;
+        if self.control.hosts[host].agent.is_some() && !self.control.hosts[host].is_paused {
+            self.post_to_agent(
                 1_000,
-                Event::AgentRequest { host, agent: u64::MAX, from, request: ask },
+                host,
+                AgentRequest::SetRunning { dbid: dbid(node), up: true },
             );
         }
     }
 
-    /// Activates a catalog instance that is not serving, as `activate-standby` does.
-    fn activate_random(&mut self, any: bool) {
-        let candidates: Vec<usize> = self.groups[0]
-            .members
-            .iter()
-            .filter(|at| {
-                let runtime = self.nodes[**at].runtime.as_ref();
-                runtime.is_some_and(|runtime| runtime.coordinator.serving().is_none())
-            })
-            .filter(|at| any || !self.is_recorded_coordinator(**at))
-            .copied()
-            .collect();
-        let Some(at) = self.faults.pick(&candidates).copied() else { return };
-        self.trace(|| format!("activating p{at}"));
-        self.counts.count("activation requests");
-        self.activate(at, false);
+    /// Activates a catalog instance that is not serving, as `activate-standby` does. Only after the
+    /// faults may that be the recorded coordinator.
+    fn activate_random(&mut self) {
+        let candidate = self.pick_node(|world, node| {
+            world.control.instances[node].runtime.is_some()
+                && world.coordinator_epoch(node).is_none()
+                && (world.healed || world.primary(0) != Some(node))
+        });
+        if let Some(node) = candidate {
+            self.activate(node, false);
+        }
     }
 
-    fn is_recorded_coordinator(&self, at: usize) -> bool {
-        let config = self.groups[0].config.as_ref();
-        config.is_some_and(|config| config.primary == self.nodes[at].replica.instance)
-    }
-
-    pub(super) fn activate(&mut self, at: usize, force: bool) {
-        let op = self.new_id();
-        let activate = voters::Input::Activate { op, force };
-        self.deliver(at, NodeInput::Coordinator(CoordinatorInput::Quorum(activate)));
+    pub(super) fn activate(&mut self, node: usize, force: bool) {
+        self.trace(|| format!("activating n{node} (by force: {force})"));
+        let op = self.control.new_id();
+        self.deliver_to_coordinator(node, voters::Input::Activate { op, force });
     }
 
     /// Handles a refused activation. If the coordinator is lost, the administrator may force it.
-    pub(super) fn on_activation_refused(&mut self, at: usize, reason: DenialReason) {
-        self.counts.count("activations refused");
-        let behind = reason == DenialReason::DataLoss;
-        if behind {
-            self.counts.count_row(54);
-        }
-        let others = self.groups[0].members.iter().filter(|other| **other != at);
-        let gone = others.clone().all(|other| !self.nodes[*other].has_process());
-        if behind && gone && !self.healed && self.faults.chance(self.plan.faults.force_activation) {
-            self.trace(|| format!("activating p{at} by force"));
-            self.activate(at, true);
+    pub(super) fn on_activation_refused(&mut self, node: usize, reason: DenialReason) {
+        self.stats.refused_activations += 1;
+        if reason == DenialReason::DataLoss {
+            self.stats.stale_coordinators += 1;
+            if !self.is_up(1 - node) && self.happens(self.control.plan.faults.force_activation) {
+                self.activate(node, true);
+            }
         }
     }
 
     /// Handles a recorded activation. If it was forced, the records that the new coordinator lacks
     /// are lost (S8).
-    pub(super) fn on_activated(&mut self, at: usize, election: ElectionOutcome) {
-        self.counts.count("activations");
+    pub(super) fn on_activated(&mut self, node: usize, election: ElectionOutcome) {
+        self.stats.activations += 1;
         if !election.is_forced() {
             return;
         }
-        self.counts.count("forced activations");
-        if let Some(runtime) = &mut self.nodes[at].runtime {
+        self.stats.forced_activations += 1;
+        if let Some(runtime) = &mut self.control.instances[node].runtime {
             runtime.was_forced = true;
         }
-        if self.faults.chance(500) && !self.healed {
+        if self.happens(500) {
             // The coordinator can crash before it has recorded anything.
-            self.counts.count("coordinators that crash right after a forced activation");
-            let (life, micros) = (self.nodes[at].replica.life, self.faults.range(0..20_000));
-            self.schedule_in(micros, Event::Kill { at, life, row: None });
+            let micros = self.faults.range(0..20_000);
+            self.kill_later(node, micros);
         }
-        let end = self.shadow(at).durable;
-        let top = self.groups[0].checker.committed_end();
         // A log of equal length can have another history, from a coordinator that was forced
         // earlier.
-        let holds_all = self.groups[0].checker.has_all_commits(self.shadow(at));
-        if holds_all && election.had_majority {
+        let shadow = &self.nodes[node].shadow;
+        if self.shards[0].checker.has_all_commits(shadow) && election.had_majority {
             return;
         }
-        self.trace(|| format!("p{at} has the catalog up to {end} of {top}; the rest is lost"));
-        self.counts.count("catalogs that lost records");
-        self.has_lost_catalog_records = true;
-        self.is_log_tail_unread = true;
-        let shadow = &self.nodes[at].replica.shadow;
-        self.groups[0].checker.record_loss(end, shadow);
-        self.catalog_end = self.catalog_end.min(end).max(Lsn::ZERO);
-        for other in self.groups[0].members.clone() {
-            if other != at {
-                self.nodes[other].replica.shadow.holds_lost_commits = true;
-            }
-        }
+        let end = shadow.durable;
+        self.trace(|| format!("n{node} has the catalog up to {end}; the rest is lost"));
+        self.stats.lost_catalogs += 1;
+        self.control.has_lost_catalog_records = true;
+        self.control.is_log_tail_unread = true;
+        self.control.catalog_end = self.control.catalog_end.min(end);
+        self.record_loss(node, end);
     }
 
     /// Sends a request to the serving coordinator.
     fn send_admin_request(&mut self, request: &Request, kind: RequestKind) {
-        let Some(at) = self.serving_coordinator() else { return };
-        let life = self.nodes[at].replica.life;
+        let Some(node) = self.serving_coordinator() else { return };
         let body = match request.encode() {
             Ok(body) => body,
-            Err(error) => return self.record_violation(error.to_string()),
+            Err(error) => return self.record_violation(error),
         };
-        let open_session =
-            self.operator.session.filter(|(there, then, ..)| (*there, *then) == (at, life));
-        let (link, session) = match open_session {
-            Some((_, _, link, session)) => (link, session),
-            None => {
-                let link = LinkId((1 << 30) + self.new_id());
-                let session = SessionId(self.rng.next_u64());
-                self.operator.session = Some((at, life, link, session));
-                let hello = Message::Hello {
-                    role: Role::Operator,
-                    from: InstanceId::default(),
-                    to: InstanceId::default(),
-                    log: LogId::default(),
-                    capabilities: Capabilities::CURRENT,
-                    history: History::default(),
-                };
-                self.send_admin_message(at, link, session, hello);
-                (link, session)
-            }
-        };
-        self.operator.op += 1;
-        let op = self.operator.op;
-        self.operator.pending_requests.insert(op, kind);
-        self.send_admin_message(
-            at,
-            link,
-            session,
-            Message::Request { op, service: request.service(), body },
-        );
+        let coordinator = self.process_id(node);
+        let session = self.control.operator.session.filter(|open| open.coordinator == coordinator);
+        let session = session.unwrap_or_else(|| self.open_session(coordinator));
+        let op = self.control.new_id();
+        self.control.operator.pending_requests.insert(op, kind);
+        self.send_admin_message(session, Message::Request { op, service: request.service(), body });
     }
 
-    fn send_admin_message(
-        &mut self,
-        at: usize,
-        link: LinkId,
-        session: SessionId,
-        message: Message,
-    ) {
+    fn open_session(&mut self, coordinator: ProcessId) -> Session {
+        let link = LinkId((1 << 30) + self.control.new_id());
+        let session = Session { coordinator, link, id: SessionId(self.rng.next_u64()) };
+        self.control.operator.session = Some(session);
+        let hello = Message::Hello {
+            role: Role::Operator,
+            from: InstanceId::default(),
+            to: InstanceId::default(),
+            log: LogId::default(),
+            capabilities: Capabilities::CURRENT,
+            history: History::default(),
+        };
+        self.send_admin_message(session, hello);
+        session
+    }
+
+    fn send_admin_message(&mut self, session: Session, message: Message) {
         let envelope = Envelope {
             cluster: CLUSTER,
             shard: CATALOG,
             epoch: Epoch::NONE,
             coordinator_epoch: 0,
             version: ConfigVersion(0),
-            session,
+            session: session.id,
         };
-        let frame = coordinator::Input::Frame { link, envelope, message };
-        self.step_coordinator(at, CoordinatorInput::Coordinator(frame));
+        let frame = coordinator::Input::Frame { link: session.link, envelope, message };
+        self.step_coordinator(session.coordinator.node, frame);
     }
 
     pub(super) fn on_admin_link_closed(&mut self, link: LinkId) {
-        if self.operator.session.is_some_and(|(_, _, known, _)| known == link) {
-            self.operator.session = None;
-        }
+        self.control.operator.session.take_if(|session| session.link == link);
     }
 
     /// Handles a response of the coordinator.
     pub(super) fn on_admin_response(&mut self, message: Message) {
         let Message::Response { op, body } = message else { return };
-        let Some(kind) = self.operator.pending_requests.remove(&op) else { return };
+        let Some(kind) = self.control.operator.pending_requests.remove(&op) else { return };
         let answer = match Answer::decode(&body) {
             Ok(answer) => answer,
             Err(error) => {
@@ -454,27 +390,17 @@ impl ClusterSim {
         };
         self.trace(|| format!("the operator receives {answer:?}"));
         match (kind, answer) {
-            (RequestKind::Invalid, Answer::Denied(_)) => self.counts.count_row(59),
+            (RequestKind::Invalid, Answer::Denied(_)) => self.stats.invalid_requests += 1,
             (RequestKind::Invalid, Answer::Done { text }) => {
                 self.record_violation(format!("an invalid request was executed: {text}"));
             }
-            (RequestKind::Promote, Answer::Denied(denial)) => {
-                if denial.reason == DenialReason::DataLoss {
-                    self.counts.count_row(45);
-                } else if denial.reason == DenialReason::Conflict {
-                    self.counts.count_row(44);
-                }
-            }
-            (RequestKind::Promote, Answer::Promoted { .. }) => {
-                self.counts.count("promotions by the operator");
-            }
-            (RequestKind::StopHost, Answer::Done { .. }) => self.counts.count_row(58),
+            (RequestKind::Promote, Answer::Denied(denial)) => match denial.reason {
+                DenialReason::DataLoss => self.stats.refused_promotions += 1,
+                DenialReason::Conflict => self.stats.rival_coordinators += 1,
+                _ => {}
+            },
+            (RequestKind::StopHost, Answer::Done { .. }) => self.stats.stopped_hosts += 1,
             _ => {}
         }
-    }
-
-    /// Returns the groups that hold rows.
-    pub(super) fn data_groups(&self) -> std::ops::RangeInclusive<usize> {
-        1..=DATA_SHARDS.min(self.groups.len() - 1)
     }
 }

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_sync_covers_the_changes_made_before_it_was_submitted() {
+    fn a_directory_sync_covers_the_changes_made_before_it_was_submitted() {
         let mut lost = false;
         for seed in 0..50 {
             let mut names = Names::default();
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn ordered_folders_lose_their_last_changes_only() {
+    fn ordered_directories_lose_their_last_changes_only() {
         for seed in 0..200 {
             let mut names = Names::default();
             for n in 0..8 {

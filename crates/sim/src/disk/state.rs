@@ -321,7 +321,7 @@ impl DiskState {
             DiskOp::SyncDir(dir) => {
                 self.names.fail_sync(dir, stamp, &mut self.rng);
                 self.remove_unnamed_files();
-                Err(io_error(format!("{dir:?}"), "sync of the folder"))
+                Err(io_error(format!("{dir:?}"), "sync of the directory"))
             }
             DiskOp::Read { file, .. } | DiskOp::ReadDevice { file, .. } | DiskOp::Len(file) => {
                 Err(io_error(file.name(), "read"))

@@ -45,7 +45,7 @@ pub(super) struct Conn {
     pub(super) is_cut: bool,
 }
 
-/// A message that arrives after its connection has ended.
+/// A message that arrives after its connection has closed.
 #[derive(Clone, Debug)]
 pub(super) struct StaleMessage {
     pub(super) from: usize,

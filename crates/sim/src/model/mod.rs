@@ -4,13 +4,6 @@
 //! It also runs the recovery of log and control file, and the `Register` of the configuration
 //! store. It has two replicas, the connections between them, and the coordinator. docs/failover.md
 //! lists the abstractions and what each exploration covers.
-//!
-//! # Layout
-//! - `node`: one replica and its disk
-//! - `connections`: the connections between the replicas
-//! - `world`: the state of the model
-//! - `steps`: the possible transitions
-//! - `plans`: the explorations
 
 mod connections;
 mod node;
@@ -93,8 +86,8 @@ pub fn explore(
     rules: Rules,
     steps: usize,
 ) -> Exploration {
-    let seen = Arc::new(Coverage::default());
-    let mut world = World::cold(rules, false, Arc::clone(&seen));
+    let coverage = Arc::new(Coverage::default());
+    let mut world = World::cold(rules, false, Arc::clone(&coverage));
     if begin == StartState::Serving {
         world.start(0);
         world.start(1);
@@ -121,6 +114,6 @@ pub fn explore(
         exhaustive: checker.state_count() < steps && broken.is_none(),
         seconds: began.elapsed().as_secs_f64(),
         violation: broken,
-        coverage: seen,
+        coverage,
     }
 }

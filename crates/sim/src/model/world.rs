@@ -168,7 +168,7 @@ impl PartialEq for World {
 impl World {
     /// Creates a new shard: empty logs, both replicas in sync, no process running.
     #[must_use]
-    pub fn cold(rules: Rules, slow: bool, seen: Arc<Coverage>) -> Self {
+    pub fn cold(rules: Rules, slow: bool, coverage: Arc<Coverage>) -> Self {
         let replicas = (0..2).map(|node| ReplicaInfo {
             instance: instance(node),
             addresses: Vec::new(),
@@ -191,7 +191,7 @@ impl World {
         let mut world = Self {
             rules,
             separate_disk_steps: slow,
-            coverage: seen,
+            coverage,
             nodes: [0, 1].map(|node| Arc::new(Node::new(node))),
             conns: Vec::new(),
             config_store: Arc::new(config_store),
@@ -305,14 +305,14 @@ impl World {
                 self.send(node, link, envelope, message, &body);
             }
             Action::ReadConfig | Action::SwitchoverFailed { .. } => {}
-            Action::SwapConfig { expected: seen, new } => {
-                if seen == self.config().version
+            Action::SwapConfig { expected, new } => {
+                if expected == self.config().version
                     && !self
                         .config_requests
                         .iter()
                         .any(|(from, swap)| *from == node && swap.1 == new)
                 {
-                    self.config_requests.push((node, Arc::new((seen, new))));
+                    self.config_requests.push((node, Arc::new((expected, new))));
                 }
             }
             Action::Report { epoch, durable, .. } => {
@@ -338,8 +338,8 @@ impl World {
                     events.push_back(Input::Applied(last.end()));
                 }
             }
-            Action::TruncateLog { at: cut, hash } => {
-                let pending = Pending::TruncateLog(cut, hash);
+            Action::TruncateLog { at, hash } => {
+                let pending = Pending::TruncateLog(at, hash);
                 self.node(node).pending.push_back(pending);
                 if !self.separate_disk_steps {
                     self.finish_oldest_disk_op(node, events);
@@ -427,14 +427,14 @@ impl World {
                 self.node(node).durable.write_control(bytes);
                 events.push_back(Input::Io(op, Ok(DiskOutput::Done)));
             }
-            Some(Pending::TruncateLog(cut, hash)) => {
+            Some(Pending::TruncateLog(at, hash)) => {
                 let lost = self.committed.last().filter(|(end, hash)| {
-                    cut < *end && self.nodes[node].hash_at(*end) == Some(*hash)
+                    at < *end && self.nodes[node].hash_at(*end) == Some(*hash)
                 });
                 if lost.is_some() {
-                    self.record_violation(format!("n{node} truncates committed log at {cut}"));
+                    self.record_violation(format!("n{node} truncates committed log at {at}"));
                 }
-                match self.node(node).truncate_log(cut, hash) {
+                match self.node(node).truncate_log(at, hash) {
                     Ok(result) => events.push_back(Input::LogTruncated(Box::new(result))),
                     Err(text) => self.record_violation(text),
                 }
@@ -557,10 +557,10 @@ impl World {
         self.swap(swap.0, &swap.1, Initiator::Instance(instance(from)));
     }
 
-    pub(super) fn swap(&mut self, seen: ConfigVersion, new: &ShardConfig, proposer: Initiator) {
+    pub(super) fn swap(&mut self, expected: ConfigVersion, new: &ShardConfig, proposer: Initiator) {
         let rules = self.rules;
         let config_store = Arc::make_mut(&mut self.config_store);
-        if config_store.register.compare_and_swap(seen, new, proposer, rules).is_err() {
+        if config_store.register.compare_and_swap(expected, new, proposer, rules).is_err() {
             return;
         }
         let config = config_store.register.config().cloned();

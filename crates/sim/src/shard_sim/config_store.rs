@@ -3,8 +3,7 @@
 //!
 //! A request becomes a record of the log, and takes effect in log order once the record is durable
 //! and applied. A restart recovers only the last checkpoint and the durable log. Reports that no
-//! record contains and records that were not durable are lost. `coordinator` simulates messages and
-//! crashes.
+//! record contains and records that were not durable are lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,44 +15,13 @@ use outrigger_replica::config::register::{DurableReport, Initiator, Register};
 use outrigger_replica::rules::Rules;
 use outrigger_replica::store::StateStore as _;
 use outrigger_wal::format::{Record as LogRecord, RecordFlag};
-use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
-use super::node::{CLUSTER, LOG, SEGMENT_BYTES, SHARD};
-
-/// A request of a replica to the configuration store.
-#[derive(Clone, Debug)]
-pub(crate) enum ConfigStoreRequest {
-    /// Reads the recorded configuration.
-    Read,
-    /// Proposes a new configuration.
-    Swap {
-        /// The version that it replaces.
-        expected: ConfigVersion,
-        /// The new configuration.
-        new: ShardConfig,
-    },
-    /// Reports the progress of the replica.
-    Report {
-        /// The epoch of its log.
-        epoch: Epoch,
-        /// The durable LSN.
-        durable: Lsn,
-        /// The divergence point, if the log was truncated there.
-        truncated_at: Option<Lsn>,
-    },
-    /// Reports a durable step-down.
-    SteppedDown {
-        /// The epoch that has ended.
-        epoch: Epoch,
-    },
-}
-
-/// A configuration, and the epoch of the coordinator that recorded it.
-pub(crate) type EpochConfig = (u64, ShardConfig);
+use crate::checker::Verdict;
+use crate::world::{CLUSTER, LOG, RecordedConfig, SEGMENT_BYTES, SHARD};
 
 /// The catalog and the log of a coordinator.
-pub(crate) struct ConfigStore {
+pub(super) struct ConfigStore {
     rules: Rules,
     catalog: Catalog,
     slots: MemorySlots,
@@ -63,27 +31,23 @@ pub(crate) struct ConfigStore {
     tail: VecDeque<(LogRecord, Change)>,
     end: Lsn,
     /// The coordinator's epoch.
-    epoch: u64,
+    pub(super) epoch: u64,
     tickets: u64,
     /// Reports that no record contains yet.
     reports: BTreeMap<InstanceId, DurableReport>,
-    /// All configurations that were ever recorded, with their coordinator's epoch.
-    history: Vec<EpochConfig>,
     config: ShardConfig,
     /// Configurations whose records were lost with an earlier coordinator.
-    lost_configs: Vec<EpochConfig>,
+    pub(super) lost_configs: Vec<RecordedConfig>,
     /// By replica and epoch: where the log was truncated.
     truncations: BTreeMap<(InstanceId, u64), Lsn>,
 }
 
 impl ConfigStore {
-    /// Creates the store of a new shard. The second value tells whether the shard could be
-    /// recorded.
     #[expect(clippy::expect_used, reason = "empty slots in memory are readable")]
-    pub(crate) fn new(config: ShardConfig, rules: Rules) -> (Self, Result<(), String>) {
+    pub(super) fn new(config: ShardConfig, rules: Rules) -> Self {
         let slots = MemorySlots::default();
         let catalog = open_catalog(&slots, rules).expect("an empty catalog");
-        let mut store = Self {
+        Self {
             rules,
             catalog,
             slots,
@@ -93,65 +57,31 @@ impl ConfigStore {
             epoch: 1,
             tickets: 0,
             reports: BTreeMap::new(),
-            history: vec![(1, config.clone())],
-            config: config.clone(),
+            config,
             lost_configs: Vec::new(),
             truncations: BTreeMap::new(),
-        };
+        }
+    }
+
+    /// Records the cluster, and the shard with its first configuration.
+    pub(super) fn create_shard(&mut self) -> Verdict {
+        let config = self.config.clone();
         let create =
             Change::CreateShard { shard: SHARD, log: LOG, segment_bytes: SEGMENT_BYTES, config };
-        let changes = [Change::CreateCluster { cluster: CLUSTER }, create];
-        let created = changes.into_iter().try_for_each(|change| {
-            store.append(change)?;
-            store.decide().map(drop)
-        });
-        (store, created)
-    }
-
-    /// Returns the recorded configuration.
-    pub(crate) const fn config(&self) -> &ShardConfig {
-        &self.config
-    }
-
-    /// Returns the coordinator's epoch.
-    pub(crate) const fn epoch(&self) -> u64 {
-        self.epoch
-    }
-
-    /// Returns all configurations that were ever recorded, oldest first.
-    pub(crate) fn history(&self) -> &[EpochConfig] {
-        &self.history
-    }
-
-    /// Returns the configurations that earlier coordinators recorded only in their own log.
-    pub(crate) fn lost_configs(&self) -> &[EpochConfig] {
-        &self.lost_configs
-    }
-
-    /// Notes a configuration that the voters of a group have recorded. A group has no catalog.
-    pub(crate) fn record_voted(&mut self, config: ShardConfig) {
-        self.epoch = config.epoch.number;
-        self.history.retain(|(_, known)| *known != config);
-        self.history.push((self.epoch, config.clone()));
-        self.config = config;
+        [Change::CreateCluster { cluster: CLUSTER }, create].into_iter().try_for_each(|change| {
+            self.append(change)?;
+            self.decide().map(drop)
+        })
     }
 
     /// Returns whether records are waiting for a decision.
-    pub(crate) fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         !self.tail.is_empty()
-    }
-
-    /// Returns the durable mark that a replica has reported. With `unrecorded` it includes reports
-    /// that no record contains yet.
-    pub(crate) fn durable_floor(&self, instance: InstanceId, unrecorded: bool) -> DurableMark {
-        let register =
-            if unrecorded { self.register_with_reports() } else { self.recorded_register() };
-        register.durable_floor(instance)
     }
 
     /// Handles a proposal of a replica. It becomes a record unless it has already won, cannot win,
     /// or is already waiting. Returns whether the recorded configuration answers the request.
-    pub(crate) fn compare_and_swap(
+    pub(super) fn compare_and_swap(
         &mut self,
         from: InstanceId,
         seen: ConfigVersion,
@@ -170,103 +100,77 @@ impl ConfigStore {
     }
 
     /// Proposes the promotion of `to` in a new epoch (S3).
-    pub(crate) fn promote(&mut self, to: InstanceId, nonce: u128) -> Result<(), String> {
-        let register = self.register_with_reports();
-        let seen = self.config.version;
-        let Ok(new) = register.promotion(to, nonce) else { return Ok(()) };
-        if register.decide(seen, &new, Initiator::Coordinator, self.rules).is_err() {
-            return Ok(());
-        }
-        self.append_swap(seen, new, Initiator::Coordinator)
+    pub(super) fn promote(&mut self, to: InstanceId, nonce: u128) -> Verdict {
+        let new = self.register_with_reports().promotion(to, nonce);
+        self.propose(new.ok(), Initiator::Coordinator)
     }
 
     /// Proposes `to` as the new primary after a switchover (S9).
-    pub(crate) fn switchover(&mut self, to: InstanceId, nonce: u128) -> Result<(), String> {
+    pub(super) fn switchover(&mut self, to: InstanceId, nonce: u128) -> Verdict {
         let new = self.register_with_reports().switchover(to, nonce);
         self.propose(new.ok(), Initiator::Coordinator)
     }
 
     /// Excludes a replica on behalf of an operator, or includes it again.
-    pub(crate) fn set_excluded(&mut self, instance: InstanceId, held: bool) -> Result<(), String> {
+    pub(super) fn set_excluded(&mut self, instance: InstanceId, excluded: bool) -> Verdict {
         let mut new = ShardConfig { version: self.config.version.next(), ..self.config.clone() };
         for replica in new.replicas.iter_mut().filter(|replica| replica.instance == instance) {
-            replica.excluded = held;
+            replica.excluded = excluded;
         }
         self.propose(Some(new), Initiator::Operator)
     }
 
     /// Records an accepted loss on behalf of an operator (S10).
-    pub(crate) fn accept_loss(
-        &mut self,
-        to: InstanceId,
-        nonce: u128,
-        end: Lsn,
-    ) -> Result<(), String> {
-        let new = self
-            .register_with_reports()
-            .accept_loss(to, nonce, end)
-            .map_err(|error| error.to_string())?;
-        self.propose(Some(new), Initiator::Operator)
+    pub(super) fn accept_loss(&mut self, to: InstanceId, nonce: u128, end: Lsn) -> Verdict {
+        let new = self.register_with_reports().accept_loss(to, nonce, end);
+        self.propose(Some(new.map_err(|error| error.to_string())?), Initiator::Operator)
     }
 
     /// Appends a proposal if it can win.
-    fn propose(&mut self, new: Option<ShardConfig>, proposer: Initiator) -> Result<(), String> {
-        let seen = self.config.version;
-        match new {
-            Some(new)
-                if self
-                    .register_with_reports()
-                    .decide(seen, &new, proposer, self.rules)
-                    .is_ok() =>
-            {
-                self.append_swap(seen, new, proposer)
-            }
-            _ => Ok(()),
-        }
+    fn propose(&mut self, new: Option<ShardConfig>, proposer: Initiator) -> Verdict {
+        let (seen, register) = (self.config.version, self.register_with_reports());
+        let new = new.filter(|new| register.decide(seen, new, proposer, self.rules).is_ok());
+        new.map_or(Ok(()), |new| self.append_swap(seen, new, proposer))
     }
 
     /// Stores a report under the register's rules. Returns `false` if the replica reports two
     /// different truncations for one epoch.
-    pub(crate) fn report(
+    pub(super) fn report(
         &mut self,
         instance: InstanceId,
         epoch: Epoch,
         durable: Lsn,
-        cut: Option<Lsn>,
+        truncated_at: Option<Lsn>,
     ) -> bool {
         let report = DurableReport { instance, epoch: epoch.number, durable };
         if self.register_with_reports().report(&report).is_ok() {
             let kept = self.reports.entry(instance).or_insert(report);
             *kept = kept.merge(report);
         }
-        cut.is_none_or(|cut| {
-            *self.truncations.entry((instance, epoch.number)).or_insert(cut) == cut
-        })
+        let key = (instance, epoch.number);
+        truncated_at.is_none_or(|at| *self.truncations.entry(key).or_insert(at) == at)
     }
 
-    /// Applies the oldest waiting record, which is now durable. Returns whether it changed the
-    /// configuration.
-    pub(crate) fn decide(&mut self) -> Result<bool, String> {
-        let Some((record, _)) = self.tail.pop_front() else { return Ok(false) };
+    /// Applies the oldest waiting record, which is now durable. Returns the configuration if it
+    /// has changed.
+    pub(super) fn decide(&mut self) -> Result<Option<ShardConfig>, String> {
+        let Some((record, _)) = self.tail.pop_front() else { return Ok(None) };
         self.catalog.apply(std::slice::from_ref(&record)).map_err(|error| error.to_string())?;
         self.log.push(record);
         let recorded = self.catalog.read(recorded_config).filter(|config| *config != self.config);
-        let Some(config) = recorded else { return Ok(false) };
-        self.config = config.clone();
-        self.history.push((self.epoch, config));
-        Ok(true)
+        Ok(recorded.inspect(|config| self.config = config.clone()))
     }
 
     /// Writes a checkpoint of the catalog and removes the log records that it covers.
-    pub(crate) fn checkpoint(&mut self) -> Result<(), String> {
+    pub(super) fn checkpoint(&mut self) -> Verdict {
         let to = self.catalog.checkpoint().map_err(|error| error.to_string())?;
         self.log.retain(|record| record.end > to);
         Ok(())
     }
 
     /// Crashes the coordinator and starts it in a higher epoch. The first `durable` waiting records
-    /// survive. Everything recorded before must be unchanged.
-    pub(crate) fn restart(&mut self, durable: usize) -> Result<(), String> {
+    /// survive, and their configurations are returned. Everything recorded before must be unchanged.
+    pub(super) fn restart(&mut self, durable: usize) -> Result<Vec<ShardConfig>, String> {
         let before = self.catalog.read(CatalogState::clone);
         let lost = self.tail.split_off(durable.min(self.tail.len()));
         self.reports.clear();
@@ -276,8 +180,9 @@ impl ConfigStore {
         if self.catalog.read(|state| *state != before) {
             return Err("the coordinator lost recorded changes when it restarted".to_owned());
         }
+        let mut recorded = Vec::new();
         while self.is_busy() {
-            self.decide()?;
+            recorded.extend(self.decide()?);
         }
         self.end = self.catalog.applied();
         let mut alone = self.catalog.read(CatalogState::clone);
@@ -285,10 +190,11 @@ impl ConfigStore {
             if alone.apply(0, &change, self.rules).is_ok()
                 && let Some(config) = recorded_config(&alone)
             {
-                self.lost_configs.push((self.epoch - 1, config));
+                self.lost_configs
+                    .push(RecordedConfig { coordinator_epoch: self.epoch - 1, config });
             }
         }
-        Ok(())
+        Ok(recorded)
     }
 
     fn append_swap(
@@ -296,12 +202,12 @@ impl ConfigStore {
         seen: ConfigVersion,
         new: ShardConfig,
         proposer: Initiator,
-    ) -> Result<(), String> {
+    ) -> Verdict {
         let reports = std::mem::take(&mut self.reports).into_values().collect();
         self.append(Change::SwapConfig { shard: SHARD, seen, new, proposer, reports })
     }
 
-    fn append(&mut self, change: Change) -> Result<(), String> {
+    fn append(&mut self, change: Change) -> Verdict {
         self.tickets += 1;
         let ticket = Ticket { epoch: self.epoch, number: self.tickets };
         let record = Record { ticket, at: 0, change: change.clone() };
@@ -313,13 +219,13 @@ impl ConfigStore {
         Ok(())
     }
 
-    fn recorded_register(&self) -> Register {
+    pub(super) fn recorded_register(&self) -> Register {
         let found = |state: &CatalogState| state.shards.get(&SHARD).map(|row| row.register.clone());
         self.catalog.read(found).unwrap_or_default()
     }
 
     /// Returns the register including reports that no record contains yet.
-    fn register_with_reports(&self) -> Register {
+    pub(super) fn register_with_reports(&self) -> Register {
         let mut register = self.recorded_register();
         for report in self.reports.values() {
             // An outdated report has no effect.

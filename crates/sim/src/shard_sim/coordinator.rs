@@ -1,222 +1,149 @@
-//! The coordinator of the simulated shard: its messages, crashes and restarts.
+//! The process of the scripted coordinator: its messages, crashes and restarts.
 //!
 //! If the plan has no coordinator restarts, decisions take effect at once. Otherwise a record takes
 //! time to become durable, and a restart loses records that are not durable. A deposed coordinator
 //! can still send configurations that only it has recorded. Replicas that know its successor must
-//! refuse them (S0). The decisions are in `config_store`.
+//! refuse them (S0).
 
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_replica::core::Action;
 use outrigger_wal::Lsn;
 
-use super::config_store::EpochConfig;
-use super::node::instance;
-use super::queue::Event;
-use super::{ConfigStoreRequest, ShardSim, format_config};
+use super::ShardSim;
+use crate::checker::Verdict;
+use crate::world::{RecordedConfig, instance};
 
 impl ShardSim {
-    /// Sends a request to the configuration store. The network may lose or duplicate it.
-    pub(super) fn send_to_config_store(&mut self, from: usize, ask: ConfigStoreRequest) {
-        if self.plan.group.is_some() {
-            return self.ask_quorum(from, ask);
-        }
-        for micros in self.config_message_delays() {
-            self.schedule_in(
-                micros,
-                Event::ConfigStoreRequest { from, request: Box::new(ask.clone()) },
-            );
-        }
-    }
-
-    /// Returns the delay of each arrival of a message: none if it is lost, two if it is duplicated.
-    pub(super) fn config_message_delays(&mut self) -> Vec<u64> {
-        let times = if self.network.rng.chance(self.plan.config_store_loss_per_mille) {
-            if self.network.rng.chance(500) { 0 } else { 2 }
-        } else {
-            1
-        };
-        (0..times)
-            .map(|_| self.network.rng.range(self.plan.config_store_delay_micros.clone()))
-            .collect()
-    }
-
-    pub(super) fn handle_config_store_request(&mut self, from: usize, ask: ConfigStoreRequest) {
-        let config_store = self.nodes.len();
-        if self.network.is_blocked(from, config_store) || self.coordinator_down {
+    pub(super) fn handle_request(&mut self, node: usize, request: &Action) {
+        if self.is_blocked(node, self.outside_host()) || self.control.is_down {
             return;
         }
-        match ask {
-            ConfigStoreRequest::Read => self.send_config(from, None),
-            ConfigStoreRequest::Swap { expected: seen, new } => {
-                match self.config_store.compare_and_swap(instance(from), seen, new) {
-                    Ok(false) => self.schedule_decision(),
-                    Ok(true) => self.send_config(from, None),
-                    Err(text) => self.record_violation(text),
+        let store = &mut self.control.store;
+        match *request {
+            Action::SwapConfig { expected, ref new } => {
+                match store.compare_and_swap(instance(node), expected, new.clone()) {
+                    Ok(true) => self.send_recorded_config(node),
+                    proposed => self.await_decision(proposed.map(drop)),
                 }
             }
-            ConfigStoreRequest::SteppedDown { epoch } => self.on_stepped_down(epoch),
-            ConfigStoreRequest::Report { epoch, durable, truncated_at: cut } => {
-                let once = self.config_store.report(instance(from), epoch, durable, cut);
+            Action::SteppedDown { epoch, .. } => self.on_stepped_down(epoch),
+            Action::Report { epoch, durable, truncated_at, .. } => {
+                let is_consistent = store.report(instance(node), epoch, durable, truncated_at);
                 // A disk that was rolled back has lost the first truncation.
-                if !once && self.nodes[from].shadow.rolled_back_from == Lsn::ZERO {
+                if !is_consistent && self.nodes[node].shadow.rolled_back_from == Lsn::ZERO {
                     self.record_violation(format!(
-                        "node {from} reported two truncations for epoch {epoch}"
+                        "node {node} reported two truncations for epoch {epoch}"
                     ));
                 }
             }
+            _ => self.send_recorded_config(node),
         }
     }
 
-    /// Applies waiting records: at once, or when they are durable.
-    pub(super) fn schedule_decision(&mut self) {
-        if self.plan.faults.coordinator == 0 {
-            while self.config_store.is_busy() {
-                self.decide();
-            }
-        } else if self.config_store.is_busy() && !std::mem::replace(&mut self.is_deciding, true) {
-            let micros = self.network.rng.range(200..30_000);
-            self.schedule_in(micros, Event::Decide { epoch: self.config_store.epoch() });
+    /// Takes the result of a proposal, and applies the waiting records at once or when they are
+    /// durable.
+    pub(super) fn await_decision(&mut self, proposed: Verdict) {
+        self.record_verdict(proposed);
+        while self.plan.faults.coordinator == 0 && self.control.store.is_busy() {
+            self.decide();
+        }
+        if self.control.store.is_busy() && !std::mem::replace(&mut self.control.is_deciding, true) {
+            let (micros, epoch) = (self.network.rng.range(200..30_000), self.control.store.epoch);
+            self.after(micros, move |world| {
+                if epoch == world.control.store.epoch && !world.control.is_down {
+                    world.control.is_deciding = false;
+                    world.decide();
+                    world.await_decision(Ok(()));
+                }
+            });
             // Most crashes at other times would find no waiting record to lose.
-            if self.faults.chance(50) && !self.healed {
+            if self.happens(50) {
                 self.kill_coordinator();
             }
         }
     }
 
-    /// Applies a record that has become durable, if its coordinator still runs.
-    pub(super) fn on_record_durable(&mut self, epoch: u64) {
-        if epoch == self.config_store.epoch() && !self.coordinator_down {
-            self.is_deciding = false;
-            self.decide();
-            self.schedule_decision();
-        }
-    }
-
     fn decide(&mut self) {
-        match self.config_store.decide() {
-            Ok(false) => {}
-            Ok(true) => self.on_config_recorded(),
-            Err(text) => self.record_violation(format!("the configuration store: {text}")),
+        match self.control.store.decide() {
+            Ok(None) => {}
+            Ok(Some(config)) => self.publish([config]),
+            Err(error) => self.record_violation(format!("the configuration store: {error}")),
         }
     }
 
-    /// Counts a new configuration and sends it to all nodes.
-    fn on_config_recorded(&mut self) {
-        self.count_recorded_config();
-        self.broadcast_config();
+    /// Notes newly recorded configurations, and sends the newest one to all nodes.
+    fn publish(&mut self, configs: impl IntoIterator<Item = ShardConfig>) {
+        for config in configs {
+            self.record_config(0, self.control.store.epoch, config);
+        }
+        (0..self.nodes.len()).for_each(|node| self.send_recorded_config(node));
     }
 
-    pub(super) fn count_recorded_config(&mut self) {
-        let config = self.config_store.config();
-        let (version, line) = (config.version.0, format_config(config));
-        self.trace(|| format!("the configuration store records {line}"));
-        self.mix_into_hash(3, 0, version);
-        if let [.., (_, before), (_, after)] = self.config_store.history() {
-            for replica in &after.replicas {
-                match (before.is_in_sync(replica.instance), replica.in_sync) {
-                    (false, true) => self.stats.in_sync_joins += 1,
-                    (true, false) => self.stats.in_sync_exits += 1,
-                    _ => {}
-                }
-            }
-            if let Some(loss) =
-                after.accepted_loss.filter(|_| after.accepted_loss != before.accepted_loss)
-            {
-                self.checker.announce_loss(loss.epoch, before.epoch);
-                self.on_loss_recorded(loss);
-            }
+    pub(super) fn repeat_broadcast(&mut self) {
+        self.publish([]);
+        self.after(300_000, Self::repeat_broadcast);
+    }
+
+    fn send_recorded_config(&mut self, node: usize) {
+        if !self.control.is_down {
+            let (coordinator_epoch, config) = (self.control.store.epoch, self.config().clone());
+            self.send_config(node, RecordedConfig { coordinator_epoch, config });
         }
     }
 
-    pub(super) fn broadcast_config(&mut self) {
-        for node in 0..self.nodes.len() {
-            self.send_config(node, None);
-        }
-    }
-
-    /// Sends a node the recorded configuration or an older one. The network may lose it.
-    pub(super) fn send_config(&mut self, node: usize, older: Option<EpochConfig>) {
-        let config_store = self.nodes.len();
-        let lost = self.network.rng.chance(self.plan.config_store_loss_per_mille / 2);
-        if self.network.is_blocked(config_store, node) || lost || self.coordinator_down {
-            return;
-        }
-        let epoch_config = older
-            .unwrap_or_else(|| (self.config_store.epoch(), self.config_store.config().clone()));
-        let micros = self.network.rng.range(self.plan.config_store_delay_micros.clone());
-        self.schedule_in(micros, Event::RecordedConfig { node, config: Box::new(epoch_config) });
-    }
-
-    /// Injects coordinator faults for one tick.
-    pub(super) fn inject_coordinator_faults(&mut self, node: usize) {
-        if self.faults.chance(self.plan.faults.coordinator) {
+    pub(super) fn inject_coordinator_faults(&mut self) {
+        if self.happens(self.plan.faults.coordinator) {
             self.kill_coordinator();
         }
-        if self.faults.chance(50) {
+        if self.happens(50) {
             self.checkpoint_coordinator();
         }
-        if self.faults.chance(200) {
-            self.send_deposed_config(node);
+        if self.happens(200) {
+            self.send_deposed_config();
         }
     }
 
-    /// Crashes the coordinator, which restarts later.
-    pub(super) fn kill_coordinator(&mut self) {
-        if std::mem::replace(&mut self.coordinator_down, true) {
-            return;
-        }
-        self.trace(|| "the coordinator crashes".to_owned());
-        self.stats.coordinator_restarts += 1;
-        let micros = self.faults.range(5_000..900_000);
-        self.schedule_in(micros, Event::CoordinatorStart);
-    }
-
-    pub(super) fn start_coordinator(&mut self) {
-        let durable = usize::try_from(self.faults.below(3)).unwrap_or(0);
-        let before = self.config_store.config().version;
-        let restarted = self.config_store.restart(durable);
-        self.record_verdict(restarted);
-        self.coordinator_down = false;
-        self.is_deciding = false;
-        self.pending_switchover = None;
-        self.pending_step_down = None;
-        let epoch = self.config_store.epoch();
-        self.trace(|| format!("the coordinator starts in epoch {epoch}"));
-        self.mix_into_hash(7, 0, epoch);
-        if self.config_store.config().version > before {
-            self.on_config_recorded();
-        } else {
-            self.broadcast_config();
+    fn kill_coordinator(&mut self) {
+        if !std::mem::replace(&mut self.control.is_down, true) {
+            self.trace(|| "the coordinator crashes".to_owned());
+            let micros = self.faults.range(5_000..900_000);
+            self.after(micros, Self::restart_coordinator);
         }
     }
 
-    /// Crashes the coordinator and restarts it at once in a higher epoch.
+    /// Crashes the coordinator if it runs, and starts it at once in a higher epoch.
     pub fn restart_coordinator(&mut self) {
         self.stats.coordinator_restarts += 1;
-        self.start_coordinator();
+        let control = &mut self.control;
+        (control.is_down, control.is_deciding) = (false, false);
+        (control.pending_switchover, control.pending_step_down) = (None, None);
+        let restarted = control.store.restart(self.faults.index(3));
+        self.trace(|| format!("the coordinator starts in epoch {}", self.control.store.epoch));
+        match restarted {
+            Ok(configs) => self.publish(configs),
+            Err(violation) => self.record_violation(violation),
+        }
     }
 
     /// Writes a checkpoint of the coordinator's catalog.
     pub fn checkpoint_coordinator(&mut self) {
-        let done = self.config_store.checkpoint();
-        self.record_verdict(done);
+        let written = self.control.store.checkpoint();
+        self.record_verdict(written);
     }
 
-    /// Lets a deposed coordinator send a configuration that only it has recorded.
-    pub(super) fn send_deposed_config(&mut self, node: usize) {
-        let lost = self.config_store.lost_configs();
-        let newest = lost.len().saturating_sub(2);
-        let Some(epoch_config) = self.faults.pick(&lost[newest..]).cloned() else { return };
+    /// Lets a deposed coordinator send a configuration that only it has recorded. It reaches only
+    /// replicas that know the successor, because a real one sends only committed configurations.
+    fn send_deposed_config(&mut self) {
+        let (node, lost) = (self.random_node(), &self.control.store.lost_configs);
+        let recent = &lost[lost.len().saturating_sub(2)..];
+        let Some(deposed) = self.faults.pick(recent).cloned() else { return };
         let micros = self.faults.range(0..20_000);
-        self.schedule_in(micros, Event::DeposedConfig { node, config: Box::new(epoch_config) });
-    }
-
-    /// Delivers such a configuration only to replicas that know the successor. No other replica can
-    /// receive one, because a coordinator sends only committed configurations.
-    pub(super) fn deliver_deposed_config(&mut self, node: usize, epoch_config: EpochConfig) {
-        let known = self.nodes[node].process.as_ref();
-        let known = known.map(|process| process.core.control().coordinator_epoch);
-        if known > Some(epoch_config.0) {
-            self.stats.deposed_configs += 1;
-            self.deliver_recorded_config(node, epoch_config);
-        }
+        self.after(micros, move |world| {
+            let known = world.core(node).map(|core| core.control().coordinator_epoch);
+            if known > Some(deposed.coordinator_epoch) {
+                world.stats.deposed_configs += 1;
+                world.deliver_recorded_config(node, deposed);
+            }
+        });
     }
 }

@@ -4,7 +4,8 @@
 #![allow(dead_code, reason = "each test uses a part")]
 
 use outrigger_replica::rules::Rules;
-use outrigger_sim::shard_sim::{Plan, ShardSim};
+use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::world::Plan;
 
 /// The node number of the configuration store in a shard with two replicas.
 pub(crate) const CONFIG_STORE: usize = 2;

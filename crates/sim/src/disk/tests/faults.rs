@@ -85,7 +85,7 @@ fn a_failed_durable_write_leaves_any_prefix_that_is_not_durable() {
 }
 
 #[test]
-fn a_later_folder_sync_does_not_repair_a_failed_one() {
+fn a_later_directory_sync_does_not_repair_a_failed_one() {
     let lost = (0..50).filter(|seed| {
         let mut disk = SimDisk::new(SimDiskOptions::immediate(*seed));
         run_ok(&mut disk, DiskOp::Create(FILE));

@@ -5,9 +5,8 @@ use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::voters::membership::{self, MemberStep, NodeIdentity};
 use outrigger_replica::config::voters::{Acceptor, Input, RegisterValue, VoterId};
 
-use super::{GroupEvent, first_address};
-use crate::shard_sim::ShardSim;
-use crate::shard_sim::node::{CLUSTER, NodeState, instance};
+use super::{GroupSim, first_address};
+use crate::world::{CLUSTER, NodeState, instance};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum MemberChange {
@@ -29,16 +28,15 @@ pub(super) enum MemberChange {
     },
 }
 
-impl ShardSim {
+impl GroupSim {
     pub(super) fn change_members(&mut self) {
-        self.queue.push(self.now.plus(50_000), GroupEvent::Members);
-        let per_mille = self.plan.group.map_or(0, |plan| plan.change_per_mille);
-        if self.group.change.is_none() && !self.healed && self.faults.chance(per_mille) {
+        self.after(50_000, Self::change_members);
+        if self.control.change.is_none() && self.happens(self.control.change_per_mille) {
             let change = self.begin_member_change();
             self.trace(|| format!("the members change: {change:?}"));
-            self.group.change = change;
+            self.control.change = change;
         }
-        for node in 0..self.group.nodes.len() {
+        for node in 0..self.control.nodes.len() {
             if self.is_serving(node) {
                 self.continue_member_change(node);
             }
@@ -48,16 +46,16 @@ impl ShardSim {
     fn begin_member_change(&mut self) -> Option<MemberChange> {
         let present: Vec<_> = self.present_nodes().collect();
         let node = *self.faults.pick(&present)?;
-        let has_spare = self.group.nodes.len() < self.nodes.len();
-        let is_redundant = self.config().in_sync_set().any(|other| other != instance(node));
+        let has_spare = self.control.nodes.len() < self.nodes.len();
+        let is_redundant = self.shards[0].config.in_sync_set().any(|other| other != instance(node));
         match self.faults.below(4) {
             0 if has_spare => {
-                let node = self.start_empty_node(first_address(self.group.nodes.len()))?;
+                let node = self.start_empty_node(first_address(self.control.nodes.len()))?;
                 Some(MemberChange::Add { node, holds_data: self.faults.chance(600) })
             }
             1 if has_spare && is_redundant => {
                 self.lose_node(node);
-                let node = self.start_empty_node(self.group.nodes[node].address.clone())?;
+                let node = self.start_empty_node(self.control.nodes[node].address.clone())?;
                 Some(MemberChange::Replace { node })
             }
             2 if present.len() > 3 && is_redundant => {
@@ -66,7 +64,7 @@ impl ShardSim {
             }
             3 => {
                 self.kill(node);
-                self.group.nodes[node].address = format!("moved-{}:1", self.now.0);
+                self.control.nodes[node].address = format!("moved-{}:1", self.now.0);
                 Some(MemberChange::Move { node })
             }
             _ => None,
@@ -80,8 +78,9 @@ impl ShardSim {
 
     /// Starts a node whose vote begins with the value of any other node, however old that is.
     fn start_empty_node(&mut self, address: String) -> Option<usize> {
-        let (node, present) = (self.group.nodes.len(), self.present_nodes().collect::<Vec<_>>());
-        let accepted = self.group.nodes[*self.faults.pick(&present)?].acceptor().accepted().clone();
+        let (node, present) = (self.control.nodes.len(), self.present_nodes().collect::<Vec<_>>());
+        let accepted =
+            self.control.nodes[*self.faults.pick(&present)?].acceptor().accepted().clone();
         let acceptor = Acceptor::join(CLUSTER, VoterId(node as u64), accepted).ok()?;
         self.add_node(address, acceptor);
         self.nodes[node].state = NodeState::Down;
@@ -90,10 +89,10 @@ impl ShardSim {
     }
 
     fn continue_member_change(&mut self, primary: usize) -> Option<()> {
-        let (change, quorum) = (self.group.change?, self.group.nodes[primary].quorum.as_ref()?);
+        let (change, quorum) = (self.control.change?, self.control.nodes[primary].quorum.as_ref()?);
         let (config, voters) = (quorum.recorded()?.clone(), quorum.recorded_voters()?.clone());
         let value = RegisterValue { config, voters };
-        let (nodes, dead, stats) = (&self.group.nodes, &self.dead, &mut self.stats);
+        let (nodes, dead, stats) = (&self.control.nodes, &self.dead, &mut self.stats);
         let admit = |node: usize, added| {
             // A primary admits only a node that answers. A dead voter more could cost the majority.
             if dead.contains(&node) {
@@ -115,9 +114,9 @@ impl ShardSim {
         };
         match step {
             // A deposed primary may never have known the node that is to be removed.
-            MemberStep::Done if value.config == *self.config_store.config() => {
+            MemberStep::Done if value.config == self.shards[0].config => {
                 *count += 1;
-                self.group.change = None;
+                self.control.change = None;
             }
             MemberStep::Voters(change) => self.step_quorum(primary, Input::ChangeVoters(change)),
             MemberStep::Replicas(new) => {

@@ -4,45 +4,44 @@
 //! Commits that no voter has saved yet cannot be protected, so this is a scenario after a run and
 //! not one of its random faults.
 
-use std::ops::Range;
-
-use crate::shard_sim::ShardSim;
+use super::GroupSim;
 
 /// The time limit for the voters to save the commit LSN, in simulated milliseconds. A voter whose
 /// disk was slow a moment ago pauses for longer than a second.
 const SAVE_MILLIS: u64 = 12_000;
 
-impl ShardSim {
+impl GroupSim {
     /// Rolls back one replica of a group that has converged. It must not serve, and the group must
     /// converge again with all commits when the others return.
-    pub(in crate::shard_sim) fn survive_rollback(&mut self, think_micros: &Range<u64>) {
+    pub(super) fn survive_rollback(&mut self) {
         let replicas: Vec<usize> = self.present_nodes().filter(|at| self.is_in_sync(*at)).collect();
         let Some(node) = self.faults.pick(&replicas).copied().filter(|_| replicas.len() > 1) else {
             return;
         };
-        self.snapshot_disk(node);
-        let (vote, before) = (self.group.nodes[node].acceptor().clone(), self.committed_end());
-        self.resume_clients(think_micros);
-        self.run_while(5_000, |sim| sim.committed_end() == before);
-        self.stop_clients();
+        let Some(snapshot) = self.take_snapshot(node) else { return };
+        let committed_end = |sim: &Self| sim.shards[0].checker.committed_end();
+        let (vote, before) = (self.control.nodes[node].acceptor().clone(), committed_end(self));
+        self.start_clients();
+        self.run_while(5_000, |sim| committed_end(sim) == before);
+        self.are_clients_stopped = true;
         let is_unsaved = |sim: &Self| {
             let voters = sim.newest_value(sim.present_nodes()).map(|value| &value.voters);
-            let mut votes = sim.present_nodes().map(|at| sim.group.nodes[at].acceptor());
+            let mut votes = sim.present_nodes().map(|at| sim.control.nodes[at].acceptor());
             votes.any(|vote| {
                 voters.is_some_and(|voters| voters.addresses(vote.id()).is_some())
-                    && vote.commit().lsn < sim.committed_end()
+                    && vote.commit().lsn < committed_end(sim)
             })
         };
         self.run_millis(200);
         if !self.run_while(SAVE_MILLIS, is_unsaved) {
-            return self.record_violation("the voters do not save the commit LSN".to_owned());
+            return self.record_violation("the voters do not save the commit LSN");
         }
         for other in self.present_nodes().collect::<Vec<_>>() {
             self.cut_power(other);
         }
-        self.roll_back(node);
+        self.roll_back(snapshot);
         // A forgotten promise could break Paxos itself, which is another matter.
-        if vote.promised() == self.group.nodes[node].acceptor().promised() {
+        if vote.promised() == self.control.nodes[node].acceptor().promised() {
             self.open_voter(node, vote);
         }
         for other in replicas.into_iter().filter(|other| *other != node) {
@@ -54,7 +53,7 @@ impl ShardSim {
         self.run_millis(2_500);
         self.dead.clear();
         self.heal();
-        self.resume_clients(think_micros);
+        self.start_clients();
         self.converge();
     }
 }

@@ -3,8 +3,8 @@
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::{Action, Event as CoreEvent, Input};
 
-pub(crate) fn format_input(event: &Input) -> String {
-    match event {
+pub(crate) fn format_input(input: &Input) -> String {
+    match input {
         Input::Frame { link, envelope, message, .. } => format!(
             "{link:?} e{:?} v{} s{:04x} {message:?}",
             envelope.epoch,
@@ -21,8 +21,8 @@ pub(crate) fn format_input(event: &Input) -> String {
     }
 }
 
-pub(crate) fn format_action(out: &Action) -> String {
-    match out {
+pub(crate) fn format_action(action: &Action) -> String {
+    match action {
         Action::Io(op, io) => {
             let name = format!("{io:?}");
             format!("io {op:?} {}", name.chars().take(90).collect::<String>())
@@ -30,8 +30,8 @@ pub(crate) fn format_action(out: &Action) -> String {
         Action::Send { link, envelope, message, .. } => {
             format!("send {link:?} e{:?} v{} {message:?}", envelope.epoch, envelope.version.0)
         }
-        Action::SwapConfig { expected: seen, new } => {
-            format!("swap {} -> {}", seen.0, format_config(new))
+        Action::SwapConfig { expected, new } => {
+            format!("swap {} -> {}", expected.0, format_config(new))
         }
         Action::Apply(blocks) => format!("apply {} blocks", blocks.len()),
         Action::Event(CoreEvent::LogTruncated(saved)) => {
@@ -47,8 +47,13 @@ pub(crate) fn format_config(config: &ShardConfig) -> String {
         .iter()
         .map(|replica| {
             let mark = if replica.in_sync { "+" } else { "-" };
-            let held = replica.durable;
-            format!("n{}{mark}@{}:{}", replica.instance.0.wrapping_sub(1), held.epoch, held.lsn)
+            let durable = replica.durable;
+            format!(
+                "n{}{mark}@{}:{}",
+                replica.instance.0.wrapping_sub(1),
+                durable.epoch,
+                durable.lsn
+            )
         })
         .collect();
     format!(

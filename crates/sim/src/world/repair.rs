@@ -10,22 +10,22 @@ use outrigger_replica::store::{Snapshot, StoreError};
 use outrigger_wal::disk::{DiskError, FileId};
 use outrigger_wal::{Lsn, Micros};
 
-use super::ShardSim;
 use super::node::{LOG, Node, NodeState, SEGMENT_BYTES};
+use super::{ControlPlane, World};
 
 /// Serves the log of another node for a repair.
 struct PeerLog<'a>(&'a Node);
 
 impl ReplicaReader for PeerLog<'_> {
     fn summary(&self) -> ReplicaSummary {
-        let member = self.0.process.as_ref().map(|process| &process.core);
+        let core = self.0.process.as_ref().map(|process| &process.core);
         ReplicaSummary {
             log: LOG,
             segment_bytes: SEGMENT_BYTES,
-            start: member.map_or(Lsn(u64::MAX), |member| member.log().start()),
-            durable: member.map_or(Lsn::ZERO, |member| member.log().durable()),
-            commit: member.map_or(Lsn::ZERO, |member| member.commit()),
-            applied: member.map_or(Lsn::ZERO, |member| member.applied()),
+            start: core.map_or(Lsn(u64::MAX), |core| core.log().start()),
+            durable: core.map_or(Lsn::ZERO, |core| core.log().durable()),
+            commit: core.map_or(Lsn::ZERO, |core| core.commit()),
+            applied: core.map_or(Lsn::ZERO, |core| core.applied()),
         }
     }
 
@@ -52,27 +52,27 @@ impl ReplicaReader for PeerLog<'_> {
     }
 }
 
-impl ShardSim {
+impl<C: ControlPlane> World<C> {
     /// Repairs the log of a replica that refused to start, if a running replica has the missing
     /// blocks. Returns whether the replica can start again. Often the repairing process is killed,
     /// and the next one starts over.
     pub fn repair(&mut self, node: usize) -> bool {
-        if self.nodes[node].state != NodeState::Corrupt || self.nodes[node].process.is_some() {
+        if self.nodes[node].state != NodeState::Corrupt {
             return false;
         }
-        for from in 0..self.nodes.len() {
+        for from in self.shard_of(node).nodes.clone() {
             let runs = from != node && self.nodes[from].process.is_some();
-            if !runs || self.network.is_blocked(node, from) || self.network.is_blocked(from, node) {
+            if !runs || !self.can_connect(node, from) {
                 continue;
             }
             if self.faults.chance(500) {
                 let after = self.faults.range(0..40);
                 self.nodes[node].disk.crash_after(after);
             }
-            let mut repaired = self.replica_corrupt_ranges(node, from);
+            let mut repaired = self.copy_corrupt_ranges(node, from);
             if self.nodes[node].disk.is_crashed() {
                 self.nodes[node].disk.power_cut();
-                repaired = self.replica_corrupt_ranges(node, from);
+                repaired = self.copy_corrupt_ranges(node, from);
             }
             self.nodes[node].disk.crash_after(u64::MAX / 2);
             match repaired {
@@ -92,7 +92,7 @@ impl ShardSim {
         false
     }
 
-    fn replica_corrupt_ranges(&mut self, node: usize, from: usize) -> Result<usize, RepairError> {
+    fn copy_corrupt_ranges(&mut self, node: usize, from: usize) -> Result<usize, RepairError> {
         let mut disk = self.nodes[node].disk.reopen();
         disk.set_immediate(true);
         let mut repair = || {

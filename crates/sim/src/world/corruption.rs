@@ -10,15 +10,15 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::FileId;
 use outrigger_wal::format::BlockHeader;
 
-use super::ShardSim;
-use super::node::{LOG, Node, SEGMENT_BYTES};
+use super::node::{Node, SEGMENT_BYTES};
+use super::{ControlPlane, World};
 use crate::checker::CorruptBlock;
 
-impl ShardSim {
+impl<C: ControlPlane> World<C> {
     /// Corrupts a block that both slots of the control file record as durable, on one node per run.
     /// Often the replica is killed soon afterwards and must detect the corruption.
     pub fn corrupt_block(&mut self, node: usize) {
-        if self.has_corrupted_block {
+        if self.stats.corrupted_blocks > 0 {
             return;
         }
         let blocks = durable_blocks(&self.nodes[node]);
@@ -62,7 +62,6 @@ impl ShardSim {
     }
 
     fn on_corrupted(&mut self, node: usize, corrupt: CorruptBlock) {
-        self.has_corrupted_block = true;
         self.stats.corrupted_blocks += 1;
         self.nodes[node].shadow.corrupt_block = Some(corrupt);
         if self.faults.chance(700) {
@@ -103,7 +102,7 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
         let (_, control) = ControlFile::decode(&bytes).ok()?;
         // Nothing after a pending truncation counts as durable.
         let durable_floor = control.durable.valid_up_to(&control.epochs);
-        Some(control.truncation.map_or(durable_floor, |cut| cut.to.min(durable_floor)))
+        Some(control.truncation.map_or(durable_floor, |pending| pending.to.min(durable_floor)))
     };
     let (Some(one), Some(other)) = (slot(0), slot(1)) else { return Vec::new() };
     let durable_floor = one.min(other);
@@ -117,7 +116,7 @@ fn durable_blocks(node: &Node) -> Vec<(CorruptBlock, u64)> {
         let bytes = node.disk.file_bytes(file).unwrap_or_default();
         let mut at = start;
         while let Some(page) = usize::try_from(at - start).ok().and_then(|from| bytes.get(from..)) {
-            let Ok(header) = BlockHeader::decode(page, LOG) else { break };
+            let Ok(header) = BlockHeader::decode(page, node.identity.log) else { break };
             if header.lsn != Lsn(at) || header.end() > durable_floor {
                 break;
             }

@@ -1,0 +1,68 @@
+//! What a cluster must reach after its last fault, beside the convergence of each shard.
+//!
+//! One coordinator serves, and all agents and instances know its epoch. Every process runs as its
+//! agent was ordered to run it, the orders match the catalog, and the cluster status reports no
+//! problem.
+
+use outrigger_cluster::agent::ProcessState;
+
+use super::{CATALOG_NODES, ClusterSim};
+
+impl ClusterSim {
+    pub(super) fn unconverged_coordinator_reason(&self) -> Option<String> {
+        let serving: Vec<_> =
+            CATALOG_NODES.filter_map(|node| Some((node, self.coordinator_epoch(node)?))).collect();
+        let [(coordinator, epoch)] = serving[..] else {
+            return Some(format!("{} coordinators serve", serving.len()));
+        };
+        for node in CATALOG_NODES.end..self.nodes.len() {
+            let known = self.core(node).map_or(0, |core| core.control().coordinator_epoch);
+            if known != epoch {
+                return Some(format!("n{node} knows coordinator epoch {known}, not {epoch}"));
+            }
+        }
+        let state =
+            self.control.instances[coordinator].runtime.as_ref()?.coordinator.cluster_state();
+        if !state.run_state.is_running() {
+            return Some(format!("the cluster is {:?}", state.run_state));
+        }
+        if let Some(shard) = state.shards.iter().find(|shard| shard.note != "ok") {
+            return Some(format!("shard {}: {}", shard.shard, shard.note));
+        }
+        let votes = state.vote_count();
+        if votes.voting < votes.voters {
+            return Some(votes.to_string());
+        }
+        if let Some(caveat) = state.caveats.first() {
+            return Some(caveat.text.clone());
+        }
+        for instance in &state.instances {
+            let (dbid, row) = (instance.dbid, &instance.row);
+            if !matches!(instance.process, Some(ProcessState::Running { .. })) {
+                return Some(format!("dbid {dbid} has the process state {:?}", instance.process));
+            }
+            if row.shard.0 >= 0 && instance.health_text != "up" {
+                return Some(format!("dbid {dbid} has the health {}", instance.health_text));
+            }
+            let node = self.node_of(row.instance)?;
+            let Some(agent) = &self.control.hosts[self.nodes[node].host].agent else {
+                return Some(format!("no agent runs on {}", row.host));
+            };
+            let known = agent.state().coordinator_epoch;
+            if known != epoch {
+                return Some(format!("{} knows coordinator epoch {known}, not {epoch}", row.host));
+            }
+            let order = agent.state().specs.get(&dbid)?;
+            if !order.desired_state.should_run() || (row.shard.0 >= 0 && order.run != row.run) {
+                return Some(format!(
+                    "dbid {dbid} has order {} ({:?})",
+                    order.run, order.desired_state
+                ));
+            }
+            if !self.is_up(node) {
+                return Some(format!("dbid {dbid} has no running process"));
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,229 @@
+//! The processes that agents start: those that run a replica, and those that rebuild one.
+//!
+//! A rebuilt replica starts with an empty log and streams everything. This module checks that an
+//! order to rebuild is executed once, unless the agent crashed meanwhile, and that it never hits a
+//! replica that is in sync.
+
+use std::collections::BTreeMap;
+
+use outrigger_cluster::agent::{ExitCause, Input, InstanceSpec};
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
+use outrigger_replica::core::Input as CoreInput;
+use outrigger_wal::{Lsn, Micros};
+
+use super::coordinator_links::CoordinatorLink;
+use super::coordinator_runtime::CoordinatorRuntime;
+use super::{Bug, CATALOG_NODES, ClusterSim};
+use crate::checker::Shadow;
+use crate::disk::{SimDisk, SimDiskOptions};
+use crate::world::{Exit, NodeState, OpenError, Store, instance};
+
+/// What a node has in a cluster, beside its replica.
+#[derive(Default)]
+pub(super) struct Instance {
+    pub(super) address: String,
+    /// Its log and control file exist.
+    is_created: bool,
+    /// A process is rebuilding it.
+    is_rebuilding: bool,
+    /// A rebuild is running or was interrupted.
+    pub(super) is_partly_rebuilt: bool,
+    /// By the run number of an order to rebuild it: the start of the agent that executed the order.
+    executed_rebuilds: BTreeMap<u64, u64>,
+    /// Since when a process has been reading its log.
+    pub(super) opening_since: Option<Micros>,
+    pub(super) incarnation: u64,
+    pub(super) pid: u32,
+    pub(super) coordinator_link: CoordinatorLink,
+    /// The state machines above the catalog's replica core.
+    pub(super) runtime: Option<CoordinatorRuntime>,
+    /// All threads are frozen except the one that answers heartbeats. It reports this liveness
+    /// counter.
+    pub(super) frozen_liveness: Option<u64>,
+    pub(super) disk_hangs_since: Option<Micros>,
+    /// The incarnation of a second process that answers under its identity.
+    pub(super) duplicate_incarnation: Option<u64>,
+    pub(super) had_duplicate: bool,
+}
+
+impl Instance {
+    pub(super) fn new(address: String, is_created: bool) -> Self {
+        Self { address, is_created, ..Self::default() }
+    }
+
+    /// Returns the liveness counter of its heartbeats at a given time.
+    pub(super) fn liveness_counter(&self, now: Micros) -> u64 {
+        self.frozen_liveness.unwrap_or(now.0 / 100_000 + 1)
+    }
+}
+
+pub(super) fn dbid(node: usize) -> Dbid {
+    Dbid(u16::try_from(node + 1).unwrap_or(u16::MAX))
+}
+
+/// Returns what an agent learns when a process exits.
+fn exit_input(node: usize, exit: Exit) -> Input {
+    let (cause, text) = match exit {
+        Exit::Killed | Exit::PowerCut => (ExitCause::Interrupted, "signal 9".to_owned()),
+        Exit::Completed => (ExitCause::Completed, "it exited normally".to_owned()),
+        Exit::MissingLog => (ExitCause::Failed, "exit status 2: it lacks log".to_owned()),
+        Exit::Failed(reason) => (ExitCause::Failed, format!("exit status 2: {reason}")),
+    };
+    Input::Exited { dbid: dbid(node), cause, text }
+}
+
+impl ClusterSim {
+    /// Starts a process on the order of its agent, and returns what the agent learns at once.
+    pub(super) fn start_process(&mut self, node: usize, order: &InstanceSpec) -> Input {
+        let fail = |reason| exit_input(node, Exit::Failed(reason));
+        if self.dead.contains(&node) {
+            return fail("it stays dead");
+        }
+        self.trace(|| format!("n{node} is started: {:?} run {}", order.desired_state, order.run));
+        if self.is_up(node) {
+            self.record_violation(format!("a second process of n{node} is started"));
+        }
+        let pid = u32::try_from(self.control.new_id()).unwrap_or(u32::MAX);
+        let started = &mut self.control.instances[node];
+        (started.incarnation, started.pid) = (self.rng.next_u64(), pid);
+        if matches!(order.desired_state, DesiredState::Rebuild(_)) {
+            if !self.start_rebuild(node, order.run) {
+                return fail("no primary grants a base backup");
+            }
+            return Input::RebuildProgress { dbid: dbid(node), done_bytes: 0, total_bytes: 0 };
+        }
+        if !std::mem::replace(&mut started.is_created, true) {
+            // The coordinator draws the log ids of data shards and sends them with its orders.
+            let identity = &mut self.nodes[node].identity;
+            (identity.log, identity.segment_bytes) = (order.log, order.segment_bytes);
+            self.replace_disk(node, self.is_in_sync(node));
+        }
+        if self.control.instances[node].is_partly_rebuilt {
+            return fail("it is only partly rebuilt");
+        }
+        self.control.instances[node].opening_since = Some(self.now);
+        let micros = if self.happens(100) { 200_000..1_500_000 } else { 3_000..80_000 };
+        let micros = self.rng.range(micros);
+        self.run_process(node, micros, Self::open_replica);
+        Input::Started { dbid: dbid(node), pid }
+    }
+
+    /// Lets a new process reach the end of its first task after a while, unless it exits before.
+    fn run_process(&mut self, node: usize, micros: u64, finish: fn(&mut Self, usize)) {
+        let started = &mut self.control.instances[node];
+        (started.duplicate_incarnation, started.had_duplicate) = (None, false);
+        self.nodes[node].state = NodeState::Up;
+        let process = self.process_id(node);
+        self.after(micros, move |world| {
+            if world.process_id(node) == process {
+                finish(world, node);
+            }
+        });
+    }
+
+    fn replace_disk(&mut self, node: usize, in_sync: bool) {
+        self.nodes[node].disk = SimDisk::new(SimDiskOptions::new(self.rng.next_u64()));
+        self.create_files(node, in_sync);
+    }
+
+    fn open_replica(&mut self, node: usize) {
+        // A rebuilt replica streams blocks that it may have sealed itself before the rebuild.
+        // Recovery then takes their watermarks for durable marks of the new log and refuses it. The
+        // production rebuild avoids this: it makes these blocks durable before the replica opens.
+        // Here the replica is rebuilt once more. A rolled-back replica streams its own blocks too,
+        // in production as well. An in-sync replica must never be refused.
+        let may_stream_own_blocks = !self.control.instances[node].executed_rebuilds.is_empty()
+            || self.nodes[node].shadow.rolled_back_from > Lsn::ZERO;
+        match self.open_log(node) {
+            Ok(()) => {}
+            Err(OpenError::Disk(_)) => self.exit(node, Exit::Failed("its disk failed")),
+            Err(OpenError::Corrupt(_)) => self.exit(node, Exit::Failed("its log is corrupt")),
+            Err(OpenError::Unrecoverable(_)) if may_stream_own_blocks && !self.is_in_sync(node) => {
+                self.stats.repeated_rebuilds += 1;
+                self.exit(node, Exit::Failed("its log is corrupt"));
+            }
+            Err(error) => self.record_violation(format!("node {node}: {error}")),
+        }
+    }
+
+    /// Returns `false` if no primary grants a base backup. It refuses while commits wait for this
+    /// replica, which then stays unchanged.
+    fn start_rebuild(&mut self, node: usize, run: u64) -> bool {
+        let agent = self.control.hosts[self.nodes[node].host].life;
+        if self.control.instances[node].executed_rebuilds.insert(run, agent) == Some(agent) {
+            self.record_violation(format!("the order {run} to rebuild n{node} is executed twice"));
+        }
+        let mut cores = self.shard_of(node).nodes.clone().filter_map(|other| self.core(other));
+        if !cores.any(|core| core.grant_backup(instance(node)).is_ok()) {
+            self.stats.refused_rebuilds += 1;
+            return false;
+        }
+        if self.is_in_sync(node) && !self.control.has_lost_catalog_records {
+            self.record_violation(format!("n{node} is rebuilt although it is in sync"));
+        }
+        self.stats.rebuilds += 1;
+        let rebuilt = &mut self.control.instances[node];
+        (rebuilt.is_rebuilding, rebuilt.is_partly_rebuilt) = (true, true);
+        let micros = self.rng.range(20_000..600_000);
+        self.run_process(node, micros, Self::finish_rebuild);
+        if self.happens(self.control.plan.faults.kill_rebuild) {
+            self.kill_later(node, micros / 2);
+        }
+        true
+    }
+
+    fn finish_rebuild(&mut self, node: usize) {
+        let is_catalog = CATALOG_NODES.contains(&node);
+        match if is_catalog { Store::for_catalog(self.plan.rules) } else { Ok(Store::for_rows()) } {
+            Ok(store) => self.nodes[node].store = store,
+            Err(error) => return self.record_violation(error),
+        }
+        self.nodes[node].shadow = Shadow::default();
+        self.replace_disk(node, false);
+        let rebuilt = &mut self.control.instances[node];
+        (rebuilt.is_rebuilding, rebuilt.is_partly_rebuilt) = (false, false);
+        self.exit(node, Exit::Completed);
+    }
+
+    pub(super) fn stop_process(&mut self, node: usize) {
+        self.trace(|| format!("n{node} is stopped"));
+        if self.core(node).is_some() {
+            self.deliver(node, CoreInput::Close);
+        } else {
+            self.kill(node);
+        }
+    }
+
+    /// Forgets what lived in a process that has exited, and notifies its agent.
+    pub(super) fn report_exit(&mut self, node: usize, exit: Exit) {
+        let exited = &mut self.control.instances[node];
+        self.stats.rebuild_crashes += u64::from(std::mem::take(&mut exited.is_rebuilding));
+        (exited.opening_since, exited.frozen_liveness, exited.runtime) = (None, None, None);
+        exited.coordinator_link = CoordinatorLink::default();
+        if exit != Exit::PowerCut {
+            let micros = self.rng.range(100..3_000);
+            self.after(micros, move |world| world.notify_agent(node, exit));
+        }
+    }
+
+    fn notify_agent(&mut self, node: usize, exit: Exit) {
+        let host = self.nodes[node].host;
+        // An agent that starts later finds the running processes itself.
+        let Some(agent) = &self.control.hosts[host].agent else { return };
+        if self.control.hosts[host].is_paused {
+            return self.after(100_000, move |world| world.notify_agent(node, exit));
+        }
+        if self.is_up(node) {
+            return;
+        }
+        if self.control.has_bug(Bug::RunAgain)
+            && exit == Exit::Killed
+            && let Some(order) = agent.state().specs.get(&dbid(node)).cloned()
+            && order.desired_state.should_run()
+        {
+            self.start_process(node, &order);
+        } else {
+            self.step_agent(host, exit_input(node, exit));
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Agents and replicas that are restored from disk snapshots.
+//!
+//! A snapshot is restored only if something is left that shows its age: another voter, a control
+//! file on the host, or a recorded durable floor. Without any of them no rule can prevent a loss.
+
+use bytes::Bytes;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::config::voters::{Acceptor, VoterFile};
+use outrigger_replica::control::ControlFile;
+use outrigger_wal::disk::DiskExt as _;
+
+use super::{CATALOG_NODES, ClusterSim};
+use crate::disk::FaultRates;
+use crate::world::{DiskSnapshot, instance};
+
+#[derive(Default)]
+pub(super) struct Snapshots {
+    agent: Option<AgentSnapshot>,
+    replica: Option<DiskSnapshot>,
+}
+
+struct AgentSnapshot {
+    host: usize,
+    state: Bytes,
+    vote: Acceptor,
+}
+
+impl Snapshots {
+    /// Drops the snapshot of an agent, because a voter that could show its age is lost.
+    pub(super) fn forget_agent(&mut self) {
+        self.agent = None;
+    }
+}
+
+impl ClusterSim {
+    pub(super) fn inject_snapshots(&mut self) {
+        if self.control.plan.has_restored_voter {
+            return self.advance_restored_voter();
+        }
+        if self.happens(self.control.plan.faults.snapshot) {
+            let (host, node) = (self.random_host(), self.random_data_node());
+            self.take_agent_snapshot(host);
+            // One replica goes back in a run: the other one then has the commits.
+            if self.control.snapshots.replica.is_none() && self.stats.rollbacks == 0 {
+                self.control.snapshots.replica = self.take_snapshot(node);
+            }
+            if self.can_agent_catch_up() {
+                self.restore_agent();
+            }
+        }
+        self.restore_replica();
+    }
+
+    /// Returns the highest epoch of a coordinator in the control files of a host's instances.
+    pub(super) fn instances_epoch(&self, host: usize) -> u64 {
+        let nodes = self.nodes[CATALOG_NODES.end..].iter().filter(|node| node.host == host);
+        let files = nodes.map(|node| {
+            // The read must not disturb the disk of a running process.
+            let disk = node.disk.duplicate(0);
+            disk.kill();
+            disk.set_faults(FaultRates::default());
+            ControlFile::read(&mut disk.reopen().blocking())
+        });
+        files.flatten().map(|(_, control)| control.coordinator_epoch).max().unwrap_or(0)
+    }
+
+    /// Plays a fixed scenario. The coordinator's host fails, and the standby takes over. Then the
+    /// standby is cut off, the third agent is restored, and the old coordinator returns.
+    fn advance_restored_voter(&mut self) {
+        let Some(snapshot) = &self.control.snapshots.agent else {
+            if self.serving_coordinator() == Some(0) && self.shards[1].commits > 0 {
+                self.take_agent_snapshot(2);
+                self.cut_host_power(0, 4_000_000);
+            }
+            return;
+        };
+        let epoch = self.shards[0].config.epoch.number;
+        let is_known = self.instances_epoch(2) == epoch && epoch > snapshot.vote.promised().number;
+        if is_known && self.serving_coordinator() == Some(1) && !self.control.hosts[0].is_up {
+            self.isolate(1, 8_000_000);
+            self.restore_agent();
+            self.control.plan.has_restored_voter = false;
+        }
+    }
+
+    fn take_agent_snapshot(&mut self, host: usize) {
+        let source = &self.control.hosts[host];
+        // An older snapshot would start its instances twice, which only a real disk's lock refuses.
+        let orders = source.agent.as_ref().map_or(0, |agent| agent.state().specs.len());
+        if self.control.snapshots.agent.is_none() && orders == self.nodes_on(host).len() {
+            let (state, vote) = (source.agent_state.clone(), self.vote_of(host).cloned());
+            self.control.snapshots.agent = vote.map(|vote| AgentSnapshot { host, state, vote });
+        }
+    }
+
+    /// Returns whether the snapshot lacks votes, and another voter that answers has all of them.
+    fn can_agent_catch_up(&self) -> bool {
+        let Some(AgentSnapshot { host, vote, .. }) = &self.control.snapshots.agent else {
+            return false;
+        };
+        let Some(now) = self.vote_of(*host) else { return false };
+        let is_current =
+            |it: &Acceptor| it.promised() == now.promised() && it.accepted() == now.accepted();
+        !is_current(vote) && self.answering_voters(*host, vote).iter().any(is_current)
+    }
+
+    fn restore_agent(&mut self) {
+        let Some(AgentSnapshot { host, state, vote }) = self.control.snapshots.agent.take() else {
+            return;
+        };
+        self.trace(|| format!("the agent of h{host} is restored from a snapshot"));
+        self.stats.restored_agents += 1;
+        self.kill_agent(host);
+        let slots = MemorySlots::default();
+        if let Err(error) = VoterFile::create(Box::new(slots.clone()), vote, self.plan.rules) {
+            return self.record_violation(error);
+        }
+        let known_epoch = self.instances_epoch(host);
+        let restored = &mut self.control.hosts[host];
+        (restored.agent_state, restored.voter_slots) = (state, slots);
+        restored.highest_obeyed_epoch = known_epoch;
+        // No fault may hide the other voters in between.
+        let rate = std::mem::take(&mut self.control.plan.faults.kill_agent_saving);
+        self.start_agent(host);
+        self.catch_up_voter(host);
+        self.control.plan.faults.kill_agent_saving = rate;
+    }
+
+    /// Plays a fixed scenario in a cluster that has converged. The coordinator dies, and its
+    /// standby is restored from a disk snapshot and activated. The voters must refuse that, and the
+    /// cluster must converge again when the coordinator returns.
+    pub(super) fn survive_restored_standby(&mut self) {
+        let Some(coordinator) = self.serving_coordinator() else { return };
+        let standby = 1 - coordinator;
+        let Some(snapshot) = self.take_snapshot(standby) else { return };
+        // The catalog records the progress of the shards, and the voters learn its commit LSN.
+        self.start_clients();
+        self.run_millis(4_000);
+        self.dead.insert(coordinator);
+        self.kill(coordinator);
+        self.roll_back(snapshot);
+        self.stats.restored_standbys += 1;
+        self.start_catalog_node(standby);
+        self.run_millis(1_000);
+        self.activate(standby, false);
+        self.run_millis(1_500);
+        self.dead.clear();
+        self.start_catalog_node(coordinator);
+        self.converge();
+    }
+
+    /// Rolls a replica back, if the catalog has recorded that it had more. Often all hosts lose
+    /// power first, so that nothing but that record knows it.
+    fn restore_replica(&mut self) {
+        let Some(DiskSnapshot { node, shadow, .. }) = &self.control.snapshots.replica else {
+            return;
+        };
+        let (node, shard, faults) = (*node, self.shard_of(*node), self.control.plan.faults);
+        let catalogs = self.nodes[CATALOG_NODES].iter().filter_map(|node| node.store.catalog());
+        let is_below_floor = catalogs
+            .filter_map(|catalog| {
+                catalog.read(|it| {
+                    Some(it.shards.get(&shard.id)?.register.durable_floor(instance(node)))
+                })
+            })
+            .any(|floor| floor.epoch == shadow.epoch && floor.lsn > shadow.durable);
+        // An accepted loss gives up the commits or the floors that this relies on.
+        let may_lose = faults.accept_loss > 0 || faults.force_activation > 0;
+        if may_lose || !is_below_floor || shard.config.in_sync_set().count() < 2 {
+            return;
+        }
+        let Some(snapshot) = self.control.snapshots.replica.take() else { return };
+        if self.faults.chance(500) {
+            self.cut_all_power();
+        }
+        self.roll_back(snapshot);
+        self.control.instances[node].disk_hangs_since = None;
+        self.stats.restored_replicas += 1;
+    }
+}

@@ -1,0 +1,155 @@
+//! How often each kind of event happened in a run, because a fault that never happens proves
+//! nothing.
+
+/// A control plane, with the faults that are drawn for it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Suite {
+    /// One shard under a scripted coordinator.
+    Shard,
+    /// One shard whose nodes vote on their configuration.
+    Group,
+    /// Hosts with agents, the production coordinator and its standby, and several shards.
+    Cluster,
+}
+
+/// One field of [`Stats`].
+#[derive(Clone, Copy, Debug)]
+pub struct Counter {
+    /// What is counted.
+    pub event: &'static str,
+    /// How often it happened.
+    pub count: u64,
+    /// The suites that fail if it happens too rarely.
+    pub required_by: &'static [Suite],
+}
+
+/// Defines [`Stats`] from one line per counter: its field, the suites that require it, its text.
+macro_rules! counters {
+    ($($field:ident [$($suite:ident)*] $event:literal;)*) => {
+        /// The event counters of one or more runs.
+        #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
+        pub struct Stats {
+            $(#[doc = $event] pub $field: u64,)*
+        }
+
+        impl Stats {
+            /// Adds the counters of another run.
+            pub const fn add(&mut self, other: &Self) {
+                $(self.$field += other.$field;)*
+            }
+
+            /// Lists all counters.
+            #[must_use]
+            pub fn counters(&self) -> Vec<Counter> {
+                vec![$(Counter {
+                    event: $event,
+                    count: self.$field,
+                    required_by: &[$(Suite::$suite),*],
+                }),*]
+            }
+        }
+    };
+}
+
+// The rows are those of the fault table in docs/failover.md.
+counters! {
+    commits [Shard Group] "commits";
+    in_doubt [] "writes in doubt";
+    refused [] "writes refused before they were sealed";
+    resent [Shard Group] "writes sent again";
+    settled [] "writes settled";
+
+    kills [] "kills";
+    power_cuts [Shard Group] "power cuts";
+    pauses [] "pauses";
+    crashes_while_opening [] "crashes while opening a log";
+    clock_faults [] "clocks that drift or jump";
+    connections_cut [] "connections cut";
+    partitions [] "partitions";
+    stalls [] "stalled directions of connections";
+    stale_frames [Shard] "frames of old connections";
+    refused_frames [] "frames refused";
+    rerouted [Shard] "streams that moved to another address";
+    slow_disks [] "slow disks";
+    disk_failures [] "replicas stopped by a disk error";
+    torn_tails [Shard] "torn tails";
+    corrupted_blocks [] "corrupted durable blocks";
+    control_bit_flips [] "bit flips in control file slots";
+    refused_logs [Shard] "corrupt logs refused";
+    repaired_logs [Shard] "corrupt logs repaired";
+    rollbacks [Group] "disks restored from a snapshot";
+
+    configs [] "recorded configurations";
+    promotions [Shard Group] "promotions";
+    restart_epochs [] "epochs after a restart of the primary";
+    primaries_lost [Shard Group] "primaries that stayed dead";
+    truncations [Shard Group] "truncations";
+    in_sync_joins [Shard] "replicas that joined the in-sync set";
+    in_sync_exits [Shard] "replicas that left the in-sync set";
+    exclusions [Shard] "excluded replicas";
+    switchovers_requested [] "switchovers requested";
+    switchovers_refused [] "switchovers refused";
+    step_downs [] "step-downs for a switchover";
+    switchovers [Shard] "switchovers";
+    forced_step_downs [Shard] "step-downs for a replica that lacks commits";
+    losses [Shard] "accepted losses";
+    coordinator_restarts [Shard] "restarts of the coordinator";
+    deposed_configs [Shard] "messages of a deposed coordinator";
+
+    takeovers [Group] "takeovers without an operator";
+    added_nodes [Group] "nodes added";
+    replaced_nodes [Group] "nodes replaced";
+    moved_nodes [Group] "nodes moved";
+    removed_nodes [Group] "nodes removed";
+
+    failovers [] "failovers";
+    rebuilds [] "rebuilds";
+    refused_rebuilds [] "rebuilds refused by the primary";
+    repeated_rebuilds [] "partly streamed replicas rebuilt again";
+    activations [] "activations of the standby";
+    refused_activations [] "activations refused";
+    forced_activations [] "activations by force";
+    lost_catalogs [] "catalogs that lost records";
+    killed_agents [] "agents killed";
+    paused_agents [] "agents paused";
+    late_orders [] "late orders to agents and instances";
+    refused_orders [] "orders refused by agents";
+    frozen_processes [] "frozen processes that still answer heartbeats";
+    hanging_disks [] "hanging disks";
+    disk_verdicts [] "verdicts on disks of mirrors";
+    stream_heartbeats [] "heartbeats over connections";
+    unresolved_dials [] "dials of an old name";
+    lost_voters [] "lost voter files";
+    new_voters [] "new voters";
+    caught_up_voters [] "voters that catch up at their start";
+    alarms [] "alarms";
+
+    stale_appends [Cluster] "row 42: a replaced primary appends a write";
+    late_promotions [Cluster] "row 43: a promotion arrives after a later one was recorded";
+    rival_coordinators [Cluster] "row 44: two coordinators run at once, or one was replaced";
+    refused_promotions [Cluster] "row 45: a promotion is refused because commits may be lost";
+    blocked_removals [Cluster] "row 46: no coordinator records the removal of a replica";
+    promotion_kills [Cluster] "row 47: a process is killed during a promotion";
+    diverged_logs [Cluster] "row 48: the log of an old primary is truncated";
+    truncation_crashes [Cluster] "row 49: a crash during the truncation of a log";
+    rebuild_crashes [Cluster] "row 50: a crash during the rebuild of a replica";
+    segment_crashes [Cluster] "row 51: a crash while segments are created, renamed or removed";
+    checkpoint_crashes [Cluster] "row 52: a crash while a checkpoint or control file is written";
+    longer_logs [Cluster] "row 53: a replica has a longer log than the next primary";
+    stale_coordinators [Cluster] "row 54: a coordinator lacks records, and that is noticed";
+    lone_starts [Cluster] "row 55: all replicas are down, and one returns";
+    duplicate_answers [Cluster] "row 56: two processes answer under one identity";
+    flaps [Cluster] "row 57: mirrors disconnect and reconnect under load";
+    stopped_hosts [Cluster] "row 58: a host is stopped normally and started again under load";
+    invalid_requests [Cluster] "row 59: an invalid request is refused";
+    blackouts [Cluster] "row 60: all hosts lose power at once";
+    restored_agents [Cluster] "row 61: an agent is restored from a snapshot that lacks votes";
+    voter_changes [Cluster] "row 62: the list of voters changes";
+    restored_replicas [Cluster] "row 63: a replica is restored from a snapshot that lacks log";
+    closed_channels [Cluster] "row 64: one channel to a host is closed, and the others work";
+    renamed_hosts [Cluster] "row 65: the name of a host changes";
+    dead_hosts [Cluster] "row 66: a host stays dead, and the others must commit";
+    restored_standbys [Cluster] "row 67: the standby is restored from a snapshot and activated";
+
+    events [] "events";
+}

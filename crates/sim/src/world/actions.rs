@@ -1,0 +1,208 @@
+//! Executes the actions of replica cores on the simulated disk, network and store.
+
+use outrigger_net::message::Message;
+use outrigger_replica::core::{Action, Event as CoreEvent, FailureCause, Input, LinkId};
+use outrigger_wal::disk::{Disk as _, DiskOp, FileId, OpId};
+use outrigger_wal::format::{Block, BlockHeader};
+use outrigger_wal::{Epoch, Lsn, RunningHash};
+
+use super::node::DiskActivity;
+use super::trace_format::format_action;
+use super::{ControlPlane, Exit, World};
+
+impl<C: ControlPlane> World<C> {
+    pub(super) fn perform(&mut self, node: usize, action: Action) {
+        self.trace(|| format!("n{node} -> {}", format_action(&action)));
+        match action {
+            Action::Io(op, io) => self.submit(node, op, io),
+            Action::Dial { link, peer, addresses, .. } => {
+                let Some(to) = self.node_of(peer) else { return };
+                let resolves = self.control.resolves(&addresses, to);
+                self.stats.unresolved_dials += u64::from(!resolves);
+                let round_trip = self.network.delay() + self.network.delay();
+                self.after_if_alive(round_trip, self.process_id(node), move |world| {
+                    let is_open = resolves && world.accept(node, link, to);
+                    let input = if is_open { Input::Connected(link) } else { Input::Closed(link) };
+                    world.deliver(node, input);
+                });
+            }
+            Action::Hangup(link) => self.hang_up(node, link),
+            Action::Send { link, envelope, message, body } => {
+                let is_welcome = matches!(message, Message::Welcome { .. });
+                if self.send(node, link, envelope, message, &body) && is_welcome {
+                    let answered = &mut self.nodes[node].shadow.answered_epoch;
+                    *answered = envelope.epoch.number.max(*answered);
+                }
+            }
+            Action::ReadConfig | Action::SwapConfig { .. } | Action::Report { .. } => {
+                C::request(self, node, action);
+            }
+            Action::SteppedDown { epoch, at } => {
+                self.check(node, |checker, _| checker.record_step_down(node, epoch, at));
+                C::request(self, node, action);
+            }
+            Action::SwitchoverFailed { .. } => self.stats.switchovers_refused += 1,
+            Action::Apply(blocks) => self.apply_blocks(node, &blocks),
+            Action::TruncateLog { at, hash } => self.truncate_log(node, at, hash),
+            Action::Event(event) => {
+                self.on_core_event(node, &event);
+                C::on_core_event(self, node, &event);
+            }
+            Action::Closed => self.exit(node, Exit::Completed),
+        }
+    }
+
+    fn submit(&mut self, node: usize, op: OpId, io: DiskOp) {
+        let (activity, submitter) = (disk_activity(&io), &mut self.nodes[node]);
+        if let DiskOp::Write { file: FileId::Segment(_), parts, .. } = &io {
+            let log = submitter.identity.log;
+            for header in parts.iter().filter_map(|part| BlockHeader::decode(part, log).ok()) {
+                submitter.shadow.add_boundary(header.lsn, header.hash_before);
+            }
+        }
+        if let (Some(activity), Some(process)) = (activity, &mut submitter.process) {
+            process.disk_activity.insert(op, activity);
+        }
+        submitter.disk.submit(op, io);
+        let per_mille = self.plan.faults.kill_segment_change;
+        if per_mille > 0 && activity == Some(DiskActivity::SegmentFiles) && self.happens(per_mille)
+        {
+            let micros = self.faults.range(0..150);
+            self.kill_later(node, micros);
+        }
+    }
+
+    /// Opens a dialled connection if the peer runs and can be reached.
+    fn accept(&mut self, from: usize, link: LinkId, to: usize) -> bool {
+        let passes = self.can_connect(from, to);
+        let Some(peer) = self.nodes[to].process.as_mut().filter(|_| passes) else { return false };
+        let incoming = peer.incoming_link();
+        self.connect(from, link, to, incoming);
+        true
+    }
+
+    fn apply_blocks(&mut self, node: usize, blocks: &[Block]) {
+        let (Some(core), Some(last)) = (self.core(node), blocks.last()) else { return };
+        let (id, commit, end) = (self.process_id(node), core.commit(), last.end());
+        let is_checked = !self.nodes[node].shadow.holds_lost_commits;
+        for block in blocks.iter().filter(|_| is_checked) {
+            let (end, hash) = (block.end(), block.hash_after());
+            self.check(node, |checker, _| checker.check_apply(node, end, hash, commit));
+        }
+        match self.nodes[node].store.receive(blocks) {
+            Ok(_) if !is_checked => {}
+            Ok(records) => self.check(node, |checker, _| checker.record_applied(node, &records)),
+            Err(error) => self.record_violation(format!("node {node}: {error}")),
+        }
+        let micros = self.rng.range(50..2_000);
+        self.after_if_alive(micros, id, move |world| world.finish_applying(node, end));
+        let Some(process) = &mut self.nodes[node].process else { return };
+        if !std::mem::replace(&mut process.is_checkpointing, true) {
+            let micros = self.rng.range(10_000..1_500_000);
+            self.after_if_alive(micros, id, move |world| {
+                let micros = world.rng.range(1_000..20_000);
+                world.after_if_alive(micros, id, move |world| world.finish_checkpoint(node));
+            });
+        }
+    }
+
+    fn finish_applying(&mut self, node: usize, to: Lsn) {
+        // A replica with lost commits still shows records that were accepted as lost.
+        let is_checked = !self.nodes[node].shadow.holds_lost_commits;
+        match self.nodes[node].store.apply(to) {
+            Ok(_) if !is_checked => {}
+            Ok(effects) => self.check(node, |checker, _| checker.record_effects(node, &effects)),
+            Err(error) => return self.record_violation(format!("node {node}: {error}")),
+        }
+        C::on_applied(self, node);
+        self.deliver(node, Input::Applied(to));
+        if is_checked && self.is_serving(node) {
+            let node = &self.nodes[node];
+            self.shards[node.shard].checker.record_visible(node.store.applied());
+        }
+        self.answer_applied(node);
+    }
+
+    fn finish_checkpoint(&mut self, node: usize) {
+        if let Some(process) = &mut self.nodes[node].process {
+            process.is_checkpointing = false;
+        }
+        match self.nodes[node].store.write_checkpoint() {
+            Ok(to) => self.deliver(node, Input::Checkpointed(to)),
+            Err(error) => self.record_violation(format!("node {node}: {error}")),
+        }
+    }
+
+    fn truncate_log(&mut self, node: usize, at: Lsn, hash: Option<RunningHash>) {
+        let applied = self.nodes[node].store.applied();
+        self.check(node, |it, shadow| it.check_truncation(node, at, shadow.commit, applied));
+        self.plan_disk_crash(node, self.plan.faults.crash_truncate);
+        let Some(truncated) = self.nodes[node].truncate_log(at, hash) else { return };
+        self.record_verdict(truncated.verdict.map_err(|error| format!("node {node}: {error}")));
+        if self.has_disk_crashed(node) {
+            self.stats.truncation_crashes += 1;
+            // The control file contains the pending truncation, so only bytes before it count as
+            // durable.
+            self.nodes[node].shadow.truncate(at);
+            return self.exit(node, Exit::Killed);
+        }
+        let input = Input::LogTruncated(Box::new(truncated.log));
+        let micros = self.rng.range(100..30_000);
+        self.after_if_alive(micros, self.process_id(node), move |world| world.deliver(node, input));
+        for (op, result) in truncated.completions {
+            self.deliver(node, Input::Io(op, result));
+        }
+    }
+
+    fn on_core_event(&mut self, node: usize, event: &CoreEvent) {
+        match *event {
+            CoreEvent::SteppedDown { sealed, .. } => self.fail_pending_writes(node, sealed),
+            CoreEvent::SwitchedOver { epoch, at, to } => {
+                self.stats.step_downs += 1;
+                self.note_step_down(node, epoch);
+                let Some(to) = self.node_of(to) else { return };
+                let (old, new) = (&self.nodes[node].shadow, &self.nodes[to].shadow);
+                let verdict = self.shard_of(node).checker.check_switchover(epoch, at, old, new);
+                self.record_verdict(verdict);
+            }
+            CoreEvent::ForcedStepDown { epoch, .. } => {
+                self.stats.forced_step_downs += 1;
+                self.note_step_down(node, epoch);
+            }
+            CoreEvent::Serving { .. } => {
+                let applied = self.nodes[node].store.applied();
+                self.check(node, |checker, _| checker.check_visible(node, applied));
+            }
+            CoreEvent::Rerouted { .. } => self.stats.rerouted += 1,
+            CoreEvent::Failed { cause, .. } => {
+                self.stats.disk_failures += 1;
+                let is_missing = cause == FailureCause::MissingLog;
+                let exit =
+                    if is_missing { Exit::MissingLog } else { Exit::Failed("its disk failed") };
+                self.exit(node, exit);
+            }
+            CoreEvent::ForeignNonce { ours, theirs } => self.record_violation(format!(
+                "node {node}: one epoch number with two nonces, {ours:?} and {theirs:?}"
+            )),
+            _ => {}
+        }
+    }
+
+    fn note_step_down(&mut self, node: usize, epoch: Epoch) {
+        let stepped_down = &mut self.nodes[node].shadow.stepped_down_epoch;
+        *stepped_down = epoch.number.max(*stepped_down);
+    }
+}
+
+const fn disk_activity(io: &DiskOp) -> Option<DiskActivity> {
+    match io {
+        DiskOp::Write { file: FileId::Control(_) | FileId::ControlNew, .. }
+        | DiskOp::Sync(FileId::Control(_) | FileId::ControlNew)
+        | DiskOp::Create(FileId::Control(_) | FileId::ControlNew)
+        | DiskOp::Rename(FileId::ControlNew, _) => Some(DiskActivity::ControlFile),
+        DiskOp::Create(_) | DiskOp::Rename(_, _) | DiskOp::Remove(_) | DiskOp::Zero { .. } => {
+            Some(DiskActivity::SegmentFiles)
+        }
+        _ => None,
+    }
+}

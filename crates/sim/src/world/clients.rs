@@ -1,0 +1,288 @@
+//! Simulated clients, and the way of their writes: committed, applied, answered, in doubt, or sent
+//! again.
+//!
+//! A write is answered when the node that committed it has applied it. The answer is the status
+//! that the store has for its name. After an interruption the client asks for the status, sends the
+//! write again, or settles its name, at whichever node serves then. Some answered writes are sent
+//! again too. The checker verifies the answers.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use outrigger_kv::store::{ClientId, Op, Write, WriteStatus};
+use outrigger_replica::core::{Input, Role};
+use outrigger_wal::{Epoch, Lsn};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::node::Process;
+use super::{ControlPlane, World};
+use crate::effects::WriteId;
+use crate::rng::Rng;
+
+/// The number of rows that clients write.
+const ROWS: u64 = 40;
+
+#[derive(Clone, Debug)]
+struct ClientRecord {
+    write_id: WriteId,
+    body: Bytes,
+}
+
+/// The records that a client appends as one batch.
+#[derive(Clone, Debug)]
+struct Request {
+    records: Vec<ClientRecord>,
+    /// The request was sent before, so the log may already contain it or the session table may have
+    /// forgotten it.
+    is_resend: bool,
+    /// The client abandons the writes: names without effect can no longer take effect.
+    is_settle: bool,
+}
+
+impl Request {
+    const fn new(records: Vec<ClientRecord>) -> Self {
+        Self { records, is_resend: false, is_settle: false }
+    }
+
+    fn bodies(&self) -> Vec<Bytes> {
+        let body = |record: &ClientRecord| {
+            if self.is_settle { encode(record.write_id, Op::Settle) } else { record.body.clone() }
+        };
+        self.records.iter().map(body).collect()
+    }
+}
+
+fn encode(write: WriteId, op: Op) -> Bytes {
+    let (client, sequence) = (ClientId(u128::from(write.client)), write.sequence);
+    Write { client, sequence, op }.encode().unwrap_or_default()
+}
+
+/// An appended request without an answer.
+pub(super) struct PendingWrite {
+    client: usize,
+    start: Lsn,
+    end: Lsn,
+    epoch: Epoch,
+    /// The digest of its first record.
+    digest: u64,
+    request: Request,
+}
+
+pub(crate) struct Client {
+    last_write: WriteId,
+    pub(super) in_flight: usize,
+    /// The node that the client believes to be the primary of its shard.
+    target: usize,
+    rng: Rng,
+    /// Requests whose commit status is unknown.
+    in_doubt: VecDeque<Request>,
+}
+
+impl Client {
+    /// Returns the next request: one record, or a batch.
+    fn next_request(&mut self) -> Request {
+        let count = if self.rng.chance(100) { self.rng.range(2..6) } else { 1 };
+        Request::new((0..count).map(|_| self.random_record()).collect())
+    }
+
+    fn random_record(&mut self) -> ClientRecord {
+        let bytes = match self.rng.below(1000) {
+            0..5 => self.rng.range(64 << 10..200 << 10),
+            5..50 => self.rng.range(2 << 10..64 << 10),
+            50..100 => 0,
+            _ => self.rng.range(0..2 << 10),
+        };
+        self.put(usize::try_from(bytes).unwrap_or(0))
+    }
+
+    fn put(&mut self, bytes: usize) -> ClientRecord {
+        self.last_write.sequence += 1;
+        let write_id = self.last_write;
+        let key = Bytes::copy_from_slice(&self.rng.below(ROWS).to_be_bytes());
+        // Each value is unique to one write.
+        let mut value = [write_id.client.to_le_bytes(), write_id.sequence.to_le_bytes()].concat();
+        value.extend(&self.rng.next_u64().to_le_bytes().repeat(bytes.div_ceil(8))[..bytes]);
+        ClientRecord { write_id, body: encode(write_id, Op::Put { key, value: value.into() }) }
+    }
+}
+
+impl<C: ControlPlane> World<C> {
+    /// Adds the clients of a shard. They write nothing until they are started.
+    pub(crate) fn add_clients(&mut self, shard: usize) {
+        for _ in 0..self.plan.clients {
+            let number = self.clients.len() as u64;
+            self.clients.push(Client {
+                last_write: WriteId { client: number + 1, sequence: 0 },
+                in_flight: 0,
+                target: self.shards[shard].nodes.start,
+                rng: Rng::new(self.rng.fork("clients").next_u64() ^ number),
+                in_doubt: VecDeque::new(),
+            });
+        }
+    }
+
+    pub(crate) fn start_clients(&mut self) {
+        self.are_clients_stopped = false;
+        for client in 0..self.clients.len() {
+            self.after(10_000, move |world| world.run_client(client));
+        }
+    }
+
+    /// Appends a record of `bytes` bytes at a node on behalf of the first client. Returns `false`
+    /// if the node refuses it.
+    pub fn append(&mut self, node: usize, bytes: usize) -> bool {
+        let Some(client) = self.clients.first_mut() else { return false };
+        let request = Request::new(vec![client.put(bytes)]);
+        self.append_request(0, node, request).is_ok()
+    }
+
+    /// Lets a client write, resolve a write in doubt, or wait.
+    fn run_client(&mut self, number: usize) {
+        if self.are_clients_stopped {
+            return;
+        }
+        let micros = self.clients[number].rng.range(self.plan.think_micros.clone());
+        self.after(micros, move |world| world.run_client(number));
+        let client = &mut self.clients[number];
+        // Now and then a client does not wait for its writes, so that a primary that was cut off
+        // and replaced still gets some. The store remembers only 64 records of a client.
+        if client.in_flight >= 24 || client.in_flight >= 7 && !client.rng.chance(50) {
+            return;
+        }
+        let target = client.target;
+        let in_doubt = if client.rng.chance(400) { client.in_doubt.pop_front() } else { None };
+        let request = match in_doubt {
+            None => Some(client.next_request()),
+            Some(in_doubt) => self.resolve_in_doubt(number, in_doubt),
+        };
+        if let Some(Err(request)) = request.map(|it| self.append_request(number, target, it)) {
+            let (nodes, client) = (self.shard_of(target).nodes.clone(), &mut self.clients[number]);
+            if request.is_resend {
+                client.in_doubt.push_back(request);
+            }
+            client.target = nodes.start + client.rng.index(nodes.len());
+        }
+    }
+
+    /// Returns the next request for a write in doubt, or `None` if its status is known.
+    fn resolve_in_doubt(&mut self, client: usize, in_doubt: Request) -> Option<Request> {
+        let target = self.clients[client].target;
+        if self.clients[client].rng.chance(600) && self.is_serving(target) {
+            let status = self.check_write_status(target, &in_doubt);
+            if status != WriteStatus::Unknown && !self.clients[client].rng.chance(150) {
+                return None;
+            }
+        }
+        let is_settle = self.clients[client].rng.chance(200);
+        Some(Request { is_resend: true, is_settle, ..in_doubt })
+    }
+
+    /// Appends the records of a client at a node. Returns the request if the node refuses it.
+    fn append_request(
+        &mut self,
+        client: usize,
+        node: usize,
+        request: Request,
+    ) -> Result<(), Request> {
+        let (runs, recorded) = (!self.is_paused(node), self.shard_of(node).config.epoch);
+        let Some(process) = self.nodes[node].process.as_mut().filter(|_| runs) else {
+            return Err(request);
+        };
+        let bodies = request.bodies();
+        let batch: Vec<&[u8]> = bodies.iter().map(Bytes::as_ref).collect();
+        let Ok(appended) = process.core.appender().append_batch(&batch) else {
+            return Err(request);
+        };
+        let (start, end, epoch) = (appended.start, appended.end, process.core.epoch());
+        self.stats.settled += u64::from(request.is_settle);
+        self.stats.resent += u64::from(request.is_resend && !request.is_settle);
+        self.stats.stale_appends += u64::from(recorded.number > epoch.number);
+        let digest = bodies.first().map_or(0, |body| xxh3_64(body));
+        process.writes.push_back(PendingWrite { client, start, end, epoch, digest, request });
+        self.clients[client].in_flight += 1;
+        self.deliver(node, Input::Tick);
+        Ok(())
+    }
+
+    /// Moves committed writes to the queue of writes that are not applied yet.
+    pub(super) fn acknowledge_committed(&mut self, node: usize) {
+        while let Some(Process { core, writes, committed, .. }) = &mut self.nodes[node].process
+            && let Some(&PendingWrite { start, end, epoch, digest, .. }) = writes.front()
+            && core.role() == Role::Primary
+            && core.epoch() == epoch
+            && core.commit() >= end
+        {
+            committed.extend(writes.pop_front());
+            self.stats.commits += 1;
+            self.shards[self.nodes[node].shard].commits += 1;
+            self.check(node, |it, shadow| it.record_acknowledged(node, shadow, start, end, digest));
+        }
+    }
+
+    /// Answers the writes that are committed and applied.
+    pub(super) fn answer_applied(&mut self, node: usize) {
+        let applied = self.nodes[node].store.applied();
+        let loss = self.shard_of(node).config.accepted_loss;
+        while let Some(Process { committed, .. }) = &mut self.nodes[node].process
+            && committed.front().is_some_and(|write| write.end <= applied)
+            && let Some(PendingWrite { client, end, epoch, request, .. }) = committed.pop_front()
+        {
+            self.clients[client].in_flight -= 1;
+            // The write was committed before its primary stepped down, and then accepted as lost.
+            if loss.is_some_and(|loss| epoch.number < loss.epoch && end > loss.end) {
+                continue;
+            }
+            let status = self.check_write_status(node, &request);
+            let took_effect = matches!(status, WriteStatus::Applied { .. });
+            // A write that was sent only once must have taken effect. For every other one the
+            // status must be known by now.
+            if status == WriteStatus::Unknown || !request.is_resend && !took_effect {
+                self.record_violation(format!(
+                    "node {node} reports {status:?} for write {:?}, which it committed (sent \
+                     before: {}, settles: {})",
+                    request.records.last().map(|record| record.write_id),
+                    request.is_resend,
+                    request.is_settle
+                ));
+            }
+            if request.is_resend && self.clients[client].rng.chance(100) {
+                self.clients[client].in_doubt.push_back(request);
+            }
+        }
+    }
+
+    /// Checks the status of all writes in a request and returns that of the last one.
+    fn check_write_status(&mut self, node: usize, request: &Request) -> WriteStatus {
+        let mut status = WriteStatus::Unknown;
+        for &ClientRecord { write_id, .. } in &request.records {
+            status = self.nodes[node].store.write_status(write_id);
+            self.check(node, |it, shadow| it.check_write_status(node, shadow, write_id, status));
+        }
+        status
+    }
+
+    /// At the end of an epoch, writes that were not sealed are refused and the others are in doubt.
+    pub(super) fn fail_pending_writes(&mut self, node: usize, sealed: Lsn) {
+        let Some(process) = &mut self.nodes[node].process else { return };
+        for write in std::mem::take(&mut process.writes) {
+            self.stats.refused += u64::from(write.start >= sealed);
+            self.stats.in_doubt += u64::from(write.start < sealed);
+            self.retry_later(write);
+        }
+    }
+
+    /// A process that exits answers no request, not even a committed one.
+    pub(super) fn fail_all_writes(&mut self, node: usize) {
+        self.fail_pending_writes(node, Lsn(u64::MAX));
+        let Some(process) = &mut self.nodes[node].process else { return };
+        for write in std::mem::take(&mut process.committed) {
+            self.retry_later(write);
+        }
+    }
+
+    fn retry_later(&mut self, write: PendingWrite) {
+        let client = &mut self.clients[write.client];
+        client.in_flight -= 1;
+        client.in_doubt.push_back(Request { is_resend: true, is_settle: false, ..write.request });
+    }
+}

@@ -1,0 +1,294 @@
+//! A simulated instance: a disk and a store that survive crashes, and a process that does not.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use outrigger_replica::control::{ControlError, ControlFile, Identity};
+use outrigger_replica::core::{LinkId, ReplicaCore};
+use outrigger_replica::log_recovery::recover_log;
+use outrigger_replica::rules::Rules;
+use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOutput, OpId};
+use outrigger_wal::recover::{RecoverOptions, RecoveredLog, recover};
+use outrigger_wal::{
+    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RunningHash, ShardId, create,
+};
+
+use super::clients::PendingWrite;
+use super::plan::Plan;
+use super::store::Store;
+use crate::checker::{Shadow, Verdict};
+use crate::clock::NodeClock;
+use crate::disk::{SimDisk, SimDiskOptions};
+
+pub(crate) const CLUSTER: ClusterId = ClusterId(0xC1);
+/// The shard of a world that has only one.
+pub(crate) const SHARD: ShardId = ShardId(0);
+pub(crate) const LOG: LogId = LogId(0x106);
+pub(crate) const SEGMENT_BYTES: u64 = 1 << 20;
+
+/// The ids of operations from synchronous callers start here.
+const BLOCKING_OPS: u64 = u64::MAX / 2;
+
+/// A completed disk operation.
+type Completion = (OpId, Result<DiskOutput, DiskError>);
+
+pub(crate) const fn instance(node: usize) -> InstanceId {
+    InstanceId(node as u128 + 1)
+}
+
+/// Names one process of a node, so that events for it do not reach its successor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ProcessId {
+    pub(crate) node: usize,
+    pub(crate) life: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum NodeState {
+    /// Its process runs, although it may not have opened its log yet.
+    Up,
+    /// Its process has exited and can start again.
+    Down,
+    /// It found corruption and refuses to start.
+    Corrupt,
+    /// It was not added to its group yet, or it is gone for good.
+    Absent,
+}
+
+/// Disk operations whose interruption has its own row in the fault table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum DiskActivity {
+    /// A segment is created, renamed or removed.
+    SegmentFiles,
+    ControlFile,
+}
+
+/// A process that has opened its log.
+pub(crate) struct Process {
+    pub(crate) core: ReplicaCore,
+    /// When the scheduled events for the deadline of the core and for its disk are due.
+    pub(super) deadline_at: Option<Micros>,
+    pub(super) disk_at: Option<Micros>,
+    pub(super) disk_activity: BTreeMap<OpId, DiskActivity>,
+    pub(super) is_checkpointing: bool,
+    last_incoming: u64,
+    /// Writes that are not committed yet.
+    pub(super) writes: VecDeque<PendingWrite>,
+    /// Committed writes that are not applied yet.
+    pub(super) committed: VecDeque<PendingWrite>,
+}
+
+impl Process {
+    pub(super) const fn new(core: ReplicaCore) -> Self {
+        Self {
+            core,
+            deadline_at: None,
+            disk_at: None,
+            disk_activity: BTreeMap::new(),
+            is_checkpointing: false,
+            last_incoming: 0,
+            writes: VecDeque::new(),
+            committed: VecDeque::new(),
+        }
+    }
+
+    pub(super) const fn incoming_link(&mut self) -> LinkId {
+        self.last_incoming += 2;
+        LinkId(self.last_incoming)
+    }
+}
+
+pub(crate) struct Node {
+    pub(crate) identity: Identity,
+    pub(crate) shard: usize,
+    pub(crate) host: usize,
+    pub(crate) disk: SimDisk,
+    pub(crate) clock: NodeClock,
+    pub(crate) store: Store,
+    pub(crate) shadow: Shadow,
+    /// Counts the exits of its process.
+    pub(super) life: u64,
+    pub(crate) state: NodeState,
+    pub(crate) process: Option<Process>,
+    pub(super) is_start_scheduled: bool,
+}
+
+/// An earlier state of a node's disk and store, with the checker's record of it.
+pub(crate) struct DiskSnapshot {
+    pub(crate) node: usize,
+    pub(super) disk: SimDisk,
+    pub(super) store: Store,
+    pub(crate) shadow: Shadow,
+}
+
+/// Why a process did not open its log.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    /// The disk failed or crashed. The node can try again.
+    #[error("{0}")]
+    Disk(DiskError),
+    /// The node has found corruption that an injected fault explains.
+    #[error("{0}")]
+    Corrupt(String),
+    /// Recovery refuses a log that no injected fault has damaged.
+    #[error("recovery failed: {0}")]
+    Unrecoverable(Box<Error>),
+    /// Recovery broke a guarantee.
+    #[error("{0}")]
+    Violation(String),
+}
+
+/// The result of a truncation.
+pub(super) struct Truncated {
+    pub(super) log: Result<RecoveredLog, Error>,
+    /// The operations of the core that completed meanwhile, such as those of the control file.
+    pub(super) completions: Vec<Completion>,
+    pub(super) verdict: Verdict,
+}
+
+impl Node {
+    pub(super) fn new(identity: Identity, shard: usize, host: usize, disk_seed: u64) -> Self {
+        Self {
+            identity,
+            shard,
+            host,
+            disk: SimDisk::new(SimDiskOptions::new(disk_seed)),
+            clock: NodeClock::default(),
+            store: Store::for_rows(),
+            shadow: Shadow::default(),
+            life: 0,
+            state: NodeState::Down,
+            process: None,
+            is_start_scheduled: false,
+        }
+    }
+
+    pub(super) fn create_files(&mut self, in_sync: bool) -> Verdict {
+        let disk = &mut self.disk;
+        disk.set_immediate(true);
+        let Identity { shard, log, segment_bytes, .. } = self.identity;
+        create(disk, &CreateOptions { log, shard, segment_bytes })
+            .map_err(|error| error.to_string())?;
+        let control = ControlFile { identity: self.identity, in_sync, ..ControlFile::default() };
+        control.create(&mut disk.blocking()).map_err(|error| error.to_string())?;
+        self.disk.set_immediate(false);
+        Ok(())
+    }
+
+    /// Recovers the log. Returns the core of the new process, and whether a torn tail was truncated.
+    pub(super) fn open(
+        &mut self,
+        now: Micros,
+        seed: u64,
+        plan: &Plan,
+    ) -> Result<(ReplicaCore, bool), OpenError> {
+        self.disk = self.disk.reopen();
+        self.disk.set_immediate(true);
+        let opened = self.read_and_recover(plan.rules);
+        self.disk.set_immediate(false);
+        let (control, recovered) = opened?;
+        self.check_recovered(&control.1, &recovered).map_err(OpenError::Violation)?;
+        let (applied, persisted) = (self.store.checkpoint(), control.1.commit.lsn);
+        let (now, has_torn_tail) = (self.clock.node_now(now), recovered.torn_tail.is_some());
+        let options = plan.core.clone();
+        let core = ReplicaCore::new(recovered, control, applied, seed, plan.rules, options, now);
+        if core.commit() < persisted.min(core.log().end()) {
+            return Err(OpenError::Violation(format!(
+                "the commit LSN was {persisted}, but is {} after a restart",
+                core.commit()
+            )));
+        }
+        Ok((core, has_torn_tail))
+    }
+
+    fn read_and_recover(
+        &mut self,
+        rules: Rules,
+    ) -> Result<((u64, ControlFile), RecoveredLog), OpenError> {
+        let may_refuse = self.shadow.corrupt_block.is_some() || self.shadow.had_disk_errors;
+        let mut control =
+            ControlFile::open(&mut self.disk.blocking()).map_err(|error| match error {
+                ControlError::Io(fault) => OpenError::Disk(fault),
+                other if may_refuse => OpenError::Corrupt(other.to_string()),
+                other => OpenError::Violation(other.to_string()),
+            })?;
+        match recover_log(&mut self.disk, &mut control.1, self.store.checkpoint(), rules, None) {
+            Ok(Some(recovered)) => Ok((control, recovered)),
+            Ok(None) => Err(OpenError::Violation("the directory contains no log".to_owned())),
+            Err(Error::Io(fault)) => Err(OpenError::Disk(fault)),
+            Err(error) if may_refuse => Err(OpenError::Corrupt(error.to_string())),
+            Err(error) => Err(OpenError::Unrecoverable(Box::new(error))),
+        }
+    }
+
+    /// Checks the recovered state against the checker's record.
+    fn check_recovered(&mut self, control: &ControlFile, recovered: &RecoveredLog) -> Verdict {
+        let shadow = &mut self.shadow;
+        if control.accepted_epoch().number < shadow.answered_epoch {
+            return Err(format!(
+                "the replica answered in epoch {}, but its control file has {} after a restart",
+                shadow.answered_epoch,
+                control.accepted_epoch()
+            ));
+        }
+        if control.stepped_down_epoch.number < shadow.stepped_down_epoch {
+            return Err(format!(
+                "the replica stepped down in epoch {}, but its control file has {} after a restart",
+                shadow.stepped_down_epoch, control.stepped_down_epoch
+            ));
+        }
+        let durable = control.durable;
+        let durable_floor =
+            durable.valid_up_to(&control.epochs).min(durable.valid_up_to(&recovered.epochs));
+        shadow.check_recovered(
+            recovered,
+            control.truncation.map(|pending| pending.to),
+            durable_floor,
+        )
+    }
+
+    /// Truncates the log of the running process and opens it again.
+    pub(super) fn truncate_log(&mut self, at: Lsn, hash: Option<RunningHash>) -> Option<Truncated> {
+        let core = &self.process.as_ref()?.core;
+        let options = RecoverOptions {
+            truncate_at: Some(at),
+            truncate_hash: hash,
+            ..core.control().recover_options(core.checkpointed())
+        };
+        self.disk.set_immediate(true);
+        let mut exclusive = ExclusiveDisk { disk: &mut self.disk, other_completions: Vec::new() };
+        let log = recover(&mut exclusive, &options).and_then(|found| {
+            found.ok_or_else(|| Error::NoLog { folder: "the simulated disk".to_owned() })
+        });
+        let completions = exclusive.other_completions;
+        self.disk.set_immediate(false);
+        let verdict = log.as_ref().map_or(Ok(()), |recovered| {
+            let durable_floor = core.control().durable.valid_up_to(&recovered.epochs);
+            self.shadow.check_recovered(recovered, Some(at), durable_floor)
+        });
+        Some(Truncated { log, completions, verdict })
+    }
+}
+
+/// Collects the completions of other operations while one caller uses the disk synchronously.
+struct ExclusiveDisk<'a> {
+    disk: &'a mut SimDisk,
+    other_completions: Vec<Completion>,
+}
+
+impl Disk for ExclusiveDisk<'_> {
+    fn submit(&mut self, op: OpId, io: outrigger_wal::disk::DiskOp) {
+        self.disk.submit(op, io);
+    }
+
+    fn reap(&mut self, wait: Option<Micros>, done: &mut Vec<Completion>) {
+        let mut all = Vec::new();
+        self.disk.reap(wait, &mut all);
+        for (op, result) in all {
+            if op.0 >= BLOCKING_OPS {
+                done.push((op, result));
+            } else {
+                self.other_completions.push((op, result));
+            }
+        }
+    }
+}

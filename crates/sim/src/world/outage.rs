@@ -1,0 +1,116 @@
+//! The phase between the faults and the return of all nodes: a minority stays dead, disks may be
+//! slow, and the rest must commit.
+//!
+//! Once every node is back, a primary needs no change of its configuration. So only this phase
+//! shows a primary, or a coordinator, that cannot record one.
+
+use outrigger_net::shard_config::ShardConfig;
+use outrigger_wal::Lsn;
+
+use super::node::NodeState;
+use super::{ControlPlane, World};
+use crate::disk::Latency;
+
+/// The time limit for each step of the outage, in simulated microseconds.
+const PROGRESS_MICROS: u64 = 60_000_000;
+
+impl<C: ControlPlane> World<C> {
+    /// Ends the faults of a single shard except for some dead nodes, and demands commits. Then kills
+    /// one more mirror and demands commits again. `has_quorum` tells whether the control plane
+    /// works without the dead nodes.
+    pub(crate) fn survive_dead_nodes(
+        &mut self,
+        primary: Option<usize>,
+        has_quorum: fn(&Self) -> bool,
+    ) {
+        self.healed = true;
+        if let Some(primary) = primary.filter(|_| self.faults.chance(700)) {
+            self.stats.primaries_lost += u64::from(self.kill_for_good(primary, has_quorum));
+        }
+        let other = self.random_node();
+        if self.dead.is_empty() || self.faults.chance(300) {
+            self.kill_for_good(other, has_quorum);
+        }
+        self.heal();
+        if self.faults.chance(300) {
+            let (node, sync_micros) = (self.random_node(), 100..self.faults.range(1_000..60_000));
+            self.nodes[node].disk.set_latency(Latency { sync_micros, ..Latency::default() });
+            let save_micros = self.faults.range(100_000..2_500_000);
+            self.slow_down_voter(node, save_micros, 2 * PROGRESS_MICROS);
+        }
+        self.demand_progress();
+        let mirror = self.pick_node(Self::is_in_sync_mirror);
+        if mirror.is_some_and(|mirror| self.kill_for_good(mirror, has_quorum)) {
+            self.demand_progress();
+        }
+        self.dead.clear();
+    }
+
+    /// Keeps a node down, unless no complete replica or no quorum would be left. Returns whether it
+    /// did.
+    fn kill_for_good(&mut self, node: usize, has_quorum: fn(&Self) -> bool) -> bool {
+        if self.nodes[node].state == NodeState::Absent || !self.dead.insert(node) {
+            return false;
+        }
+        if !C::must_progress(self, 0) || !has_quorum(self) {
+            self.dead.remove(&node);
+            return false;
+        }
+        self.trace(|| format!("n{node} stays dead"));
+        if self.faults.chance(700) {
+            self.kill(node);
+        } else {
+            self.cut_power(node);
+        }
+        true
+    }
+
+    /// Runs until every shard has failed over and then committed a write, as far as it must.
+    pub(crate) fn demand_progress(&mut self) {
+        let deadline = self.now.plus(PROGRESS_MICROS);
+        // By shard: the number of its commits when its failover was seen to be finished.
+        let mut commits_before = vec![None; self.shards.len()];
+        while self.violation.is_none() {
+            self.run_millis(self.plan.tick_micros / 1_000);
+            let mut stuck = None;
+            for (shard, before) in commits_before.iter_mut().enumerate().rev() {
+                let (failover, commits) =
+                    (self.unfinished_failover(shard), self.shards[shard].commits);
+                *before = failover.is_none().then(|| before.unwrap_or(commits));
+                let is_idle = self.holds_rows(shard) && *before == Some(commits);
+                let reason = failover.or(is_idle.then_some("no new write is committed"));
+                if let Some(reason) = reason.filter(|_| C::must_progress(self, shard)) {
+                    stuck = Some((self.shards[shard].id, reason));
+                }
+            }
+            let Some((shard, reason)) = stuck else { return };
+            if self.now >= deadline {
+                let dead = &self.dead;
+                self.record_violation(format!(
+                    "shard {shard} makes no progress while nodes {dead:?} stay dead: {reason}"
+                ));
+            }
+        }
+    }
+
+    fn unfinished_failover(&self, shard: usize) -> Option<&'static str> {
+        let Some(primary) = self.primary(shard).filter(|primary| self.is_serving(*primary)) else {
+            return Some("the recorded primary does not serve");
+        };
+        if self.dead.iter().any(|node| self.nodes[*node].shard == shard && self.is_in_sync(*node)) {
+            return Some("a dead replica is still in sync");
+        }
+        (!C::can_record(self, primary)).then_some("the primary cannot record changes in its epoch")
+    }
+
+    /// Returns whether the in-sync set has a replica that can start and holds all commits.
+    pub(crate) fn has_live_replica(&self, config: &ShardConfig) -> bool {
+        config.in_sync_set().filter_map(|instance| self.node_of(instance)).any(|number| {
+            let node = &self.nodes[number];
+            matches!(node.state, NodeState::Up | NodeState::Down)
+                && node.shadow.corrupt_block.is_none()
+                && node.shadow.rolled_back_from == Lsn::ZERO
+                && !self.dead.contains(&number)
+        })
+    }
+}

@@ -1,0 +1,158 @@
+//! The passing of simulated time, and the convergence that ends every run.
+//!
+//! A shard has converged when its recorded primary serves and its replicas are in sync. Their logs
+//! end at one LSN with one hash, and everything is committed and applied. The stores are equal and
+//! hold what was acknowledged and took effect. New writes commit.
+
+use outrigger_wal::Micros;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{ControlPlane, World};
+use crate::stats::Stats;
+
+const MAX_EVENTS: u64 = 8_000_000;
+
+/// The result of a run.
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    /// The seed that repeats it.
+    pub seed: u64,
+    /// What happened in it.
+    pub stats: Stats,
+    /// A hash of all events, including those of the disks. It is equal for two runs of one plan.
+    pub trace_hash: u64,
+    /// The first violated property.
+    pub violation: Option<String>,
+}
+
+impl<C: ControlPlane> World<C> {
+    /// Returns whether a test decides about all writes, faults and restarts.
+    pub(crate) const fn is_scripted(&self) -> bool {
+        self.plan.fault_micros == 0
+    }
+
+    /// Runs the first phase of a run, with clients and faults. The faults begin after a delay.
+    pub(crate) fn run_with_faults(&mut self, delay_micros: u64) {
+        self.start_clients();
+        self.after(delay_micros, Self::inject_faults);
+        self.run_until(self.now.plus(self.plan.fault_micros));
+    }
+
+    pub(crate) fn finish(mut self) -> Outcome {
+        (0..self.nodes.len()).for_each(|node| self.collect_counters(node));
+        let disks = self.nodes.iter().map(|node| node.disk.trace_hash().to_le_bytes());
+        let trace_hash = disks.fold(self.hash, |hash, disk| xxh3_64_with_seed(&disk, hash));
+        Outcome { seed: self.plan.seed, stats: self.stats, trace_hash, violation: self.violation }
+    }
+
+    /// Runs the next event if it is due by `until` and no property is violated. Returns whether it
+    /// did.
+    fn run_next_event(&mut self, until: Micros) -> bool {
+        let next = self.queue.first_entry().filter(|next| next.key().0 <= until);
+        let Some(next) = next.filter(|_| self.violation.is_none()) else { return false };
+        let ((time, _), event) = next.remove_entry();
+        self.now = self.now.max(time);
+        self.stats.events += 1;
+        event(self);
+        if self.stats.events > MAX_EVENTS {
+            self.record_violation("the run has too many events and does not end");
+        }
+        true
+    }
+
+    /// Runs all events up to a simulated time.
+    pub fn run_until(&mut self, until: Micros) {
+        while self.run_next_event(until) {}
+        self.now = self.now.max(until);
+    }
+
+    /// Runs for this many simulated milliseconds.
+    pub fn run_millis(&mut self, millis: u64) {
+        self.run_until(self.now.plus(millis * 1000));
+    }
+
+    /// Runs while the condition holds, at most for this time. Returns `false` if it still holds
+    /// then, or if a property is violated.
+    pub fn run_while(&mut self, millis: u64, mut condition: impl FnMut(&Self) -> bool) -> bool {
+        let until = self.now.plus(millis * 1000);
+        while condition(self) {
+            if !self.run_next_event(until) {
+                return false;
+            }
+        }
+        self.violation.is_none()
+    }
+
+    /// Runs until all shards and their control plane have converged.
+    pub fn converge(&mut self) {
+        let began = self.now;
+        let before: Vec<u64> = self.shards.iter().map(|shard| shard.commits).collect();
+        while self.violation.is_none() {
+            self.run_millis(250);
+            if !C::must_converge(self) {
+                return;
+            }
+            let has_written = |shard: usize| {
+                !self.holds_rows(shard) || self.shards[shard].commits > before[shard] + 2
+            };
+            if self.now.since(began) >= 1_000_000 && (0..self.shards.len()).all(has_written) {
+                self.are_clients_stopped = true;
+            }
+            let is_idle =
+                self.are_clients_stopped && self.clients.iter().all(|it| it.in_flight == 0);
+            let is_late = self.now.since(began) >= C::CONVERGE_MICROS;
+            if !is_idle && !is_late {
+                continue;
+            }
+            let reason = (0..self.shards.len())
+                .find_map(|shard| self.unconverged_reason(shard))
+                .or_else(|| C::unconverged_reason(self))
+                .or_else(|| (!is_idle).then(|| "new writes are not committed".to_owned()));
+            match reason {
+                None => return,
+                Some(reason) if is_late => {
+                    self.record_violation(format!("no convergence: {reason}"))
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    fn unconverged_reason(&self, shard: usize) -> Option<String> {
+        let primary = self.primary(shard).filter(|primary| self.is_serving(*primary));
+        let shard = &self.shards[shard];
+        let Some(primary) = primary else {
+            return Some(format!("the primary of shard {} is not serving", shard.id));
+        };
+        let (log, store) = (self.core(primary)?.log(), &self.nodes[primary].store);
+        let (end, version) = (log.end(), shard.config.version);
+        for node in shard.nodes.clone().filter(|node| !C::may_lag(self, *node)) {
+            let Some(core) = self.core(node) else { return Some(format!("n{node} is down")) };
+            if !self.is_in_sync(node) {
+                return Some(format!("n{node} is not in sync ({:?})", core.role()));
+            }
+            if core.config().map(|known| known.version) != Some(version) {
+                return Some(format!("n{node} does not know configuration {}", version.0));
+            }
+            if (core.log().end(), core.log().hash()) != (end, log.hash()) {
+                return Some(format!("the log of n{node} ends at {}, not {end}", core.log().end()));
+            }
+            let (commit, applied) = (core.commit(), self.nodes[node].store.applied());
+            if commit != end || applied != end {
+                return Some(format!("n{node} committed {commit}, applied {applied} of {end}"));
+            }
+            if node != primary && !self.nodes[node].store.equals(store) {
+                return Some(format!("the store of n{node} differs"));
+            }
+        }
+        let mut acked = shard.checker.acked().iter();
+        if let Some((at, _)) = acked.find(|(at, digest)| store.records.get(at) != Some(digest)) {
+            return Some(format!("n{primary} lacks the write acknowledged at {at}"));
+        }
+        if shard.checker.committed_end() != end {
+            return Some(format!("{end} of shard {} is not committed", shard.id));
+        }
+        let differs = store.rows() != Ok(shard.checker.rows());
+        differs.then(|| format!("the rows of n{primary} differ from the writes that took effect"))
+    }
+}

@@ -1,0 +1,180 @@
+//! A shard as the checker sees it: its nodes, and the configurations that were really recorded,
+//! whatever its replicas believe.
+
+use std::ops::Range;
+
+use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_replica::control::Identity;
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
+
+use super::node::{CLUSTER, LOG, Node, SEGMENT_BYTES, instance};
+use super::trace_format::format_config;
+use super::{ControlPlane, World};
+use crate::checker::{Checker, Shadow, Verdict};
+
+pub(crate) struct Shard {
+    pub(crate) id: ShardId,
+    pub(crate) nodes: Range<usize>,
+    pub(crate) checker: Checker,
+    /// The recorded configuration. It has no replicas until the first one is recorded.
+    pub(crate) config: ShardConfig,
+    /// All configurations that were ever recorded, oldest first.
+    pub(crate) history: Vec<RecordedConfig>,
+    /// The number of acknowledged writes.
+    pub(crate) commits: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct RecordedConfig {
+    pub(crate) coordinator_epoch: u64,
+    pub(crate) config: ShardConfig,
+}
+
+/// Returns the key by which the configurations of one shard are ordered.
+pub(crate) const fn config_order(config: &ShardConfig) -> (u64, ConfigVersion) {
+    (config.epoch.number, config.version)
+}
+
+/// Returns a configuration in which the first `replicas` nodes are in sync and node 0 is primary.
+pub(crate) fn first_config(
+    replicas: usize,
+    addresses: impl Fn(usize) -> Vec<String>,
+) -> ShardConfig {
+    let replicas = (0..replicas).map(|node| ReplicaInfo {
+        instance: instance(node),
+        addresses: addresses(node),
+        in_sync: true,
+        excluded: false,
+        durable: DurableMark::NONE,
+    });
+    ShardConfig {
+        version: ConfigVersion(1),
+        epoch: Epoch::NONE,
+        primary: instance(0),
+        replicas: replicas.collect(),
+        commit_rule: CommitRule::AllInSync,
+        accepted_loss: None,
+    }
+}
+
+impl<C: ControlPlane> World<C> {
+    /// Adds a shard with one node on each of these hosts. The nodes have no files yet.
+    pub(crate) fn add_shard(&mut self, id: ShardId, hosts: impl IntoIterator<Item = usize>) {
+        let first = self.nodes.len();
+        for (node, host) in (first..).zip(hosts) {
+            let identity = Identity {
+                cluster: CLUSTER,
+                shard: id,
+                instance: instance(node),
+                log: LOG,
+                segment_bytes: SEGMENT_BYTES,
+            };
+            let disk_seed = self.rng.fork("disk").next_u64() ^ (node as u64 + 1);
+            self.nodes.push(Node::new(identity, self.shards.len(), host, disk_seed));
+        }
+        let (version, primary) = (ConfigVersion(0), InstanceId::default());
+        self.shards.push(Shard {
+            id,
+            nodes: first..self.nodes.len(),
+            checker: Checker::default(),
+            config: ShardConfig { version, primary, ..first_config(0, |_| Vec::new()) },
+            history: Vec::new(),
+            commits: 0,
+        });
+    }
+
+    /// Records the first configuration of shard 0, and creates the files of all its nodes.
+    pub(crate) fn create_first_shard(&mut self, coordinator_epoch: u64, config: ShardConfig) {
+        self.record_config(0, coordinator_epoch, config);
+        for node in self.shards[0].nodes.clone() {
+            self.create_files(node, self.is_in_sync(node));
+        }
+    }
+
+    pub(crate) fn shard_of(&self, node: usize) -> &Shard {
+        &self.shards[self.nodes[node].shard]
+    }
+
+    pub(crate) fn node_of(&self, id: InstanceId) -> Option<usize> {
+        (0..self.nodes.len()).find(|node| instance(*node) == id)
+    }
+
+    /// Returns the recorded primary of a shard.
+    pub(crate) fn primary(&self, shard: usize) -> Option<usize> {
+        self.node_of(self.shards[shard].config.primary)
+    }
+
+    /// Returns whether clients write to a shard. The only one without rows is a cluster's catalog.
+    pub(crate) fn holds_rows(&self, shard: usize) -> bool {
+        self.nodes[self.shards[shard].nodes.start].store.catalog().is_none()
+    }
+
+    /// Returns whether a node is in the recorded in-sync set.
+    #[must_use]
+    pub fn is_in_sync(&self, node: usize) -> bool {
+        self.shard_of(node).config.is_in_sync(instance(node))
+    }
+
+    pub(crate) fn is_in_sync_mirror(&self, node: usize) -> bool {
+        self.is_in_sync(node) && self.shard_of(node).config.primary != instance(node)
+    }
+
+    /// Passes a node's shadow to the checker of its shard, and records the verdict.
+    pub(crate) fn check(
+        &mut self,
+        node: usize,
+        check: impl FnOnce(&mut Checker, &Shadow) -> Verdict,
+    ) {
+        let node = &self.nodes[node];
+        let verdict = check(&mut self.shards[node.shard].checker, &node.shadow);
+        self.record_verdict(verdict);
+    }
+
+    /// Notes that the control plane has recorded a configuration.
+    pub(crate) fn record_config(
+        &mut self,
+        shard: usize,
+        coordinator_epoch: u64,
+        config: ShardConfig,
+    ) {
+        self.trace(|| {
+            format!("shard {} records {}", self.shards[shard].id, format_config(&config))
+        });
+        self.mix_into_hash(shard, config.version.0);
+        self.stats.configs += 1;
+        let before = std::mem::replace(&mut self.shards[shard].config, config.clone());
+        for replica in config.replicas.iter().filter(|_| !before.replicas.is_empty()) {
+            let was_in_sync = before.is_in_sync(replica.instance);
+            self.stats.in_sync_exits += u64::from(!replica.in_sync && was_in_sync);
+            if let Some(node) = self.node_of(replica.instance)
+                && replica.in_sync
+                && !was_in_sync
+            {
+                self.stats.in_sync_joins += 1;
+                // A replica cannot truncate its commits, so one that rejoins has no lost ones.
+                self.nodes[node].shadow.holds_lost_commits = false;
+            }
+        }
+        // Whether a forced activation loses records of the catalog is decided where it happens.
+        if let Some(loss) = config.accepted_loss
+            && config.accepted_loss != before.accepted_loss
+            && self.holds_rows(shard)
+            && let Some(node) = self.node_of(loss.instance)
+        {
+            self.stats.losses += 1;
+            self.shards[shard].checker.announce_loss(loss.epoch, before.epoch);
+            self.record_loss(node, loss.end);
+        }
+        self.shards[shard].history.push(RecordedConfig { coordinator_epoch, config });
+    }
+
+    /// Notes that only the log of `node`, up to `end`, still counts as committed (S10).
+    pub(crate) fn record_loss(&mut self, node: usize, end: Lsn) {
+        let shard = &mut self.shards[self.nodes[node].shard];
+        shard.checker.record_loss(end, &self.nodes[node].shadow);
+        for other in shard.nodes.clone().filter(|other| *other != node) {
+            self.nodes[other].shadow.holds_lost_commits = true;
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Frames that arrive after their connection has closed, when their process has already connected
+//! again.
+//!
+//! Each direction keeps its order, without gaps or duplicates, and nothing follows a lost frame.
+//! The frames arrive on their own connection or on the newest one between the two nodes. `network`
+//! delivers the frames of open connections.
+
+use std::collections::VecDeque;
+
+use outrigger_net::message::Message;
+
+use super::network::Packet;
+use super::{ControlPlane, World};
+
+/// The undelivered frames of one direction of a closed connection.
+#[derive(Debug, Default)]
+pub(super) struct StaleFrames {
+    packets: VecDeque<Packet>,
+    delivery: StaleDelivery,
+    /// The frames arrive on the newest connection instead of their own.
+    on_newest_connection: bool,
+}
+
+/// When the remaining frames of a direction are delivered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum StaleDelivery {
+    /// The connection is open, or all frames were delivered.
+    #[default]
+    NotNeeded,
+    Never,
+    /// After this many reconnections of the two nodes.
+    AfterReconnects(u64),
+    /// An event will deliver the next frame.
+    Scheduled,
+    /// All frames so far were delivered. Further ones follow at once.
+    Drained,
+}
+
+impl<C: ControlPlane> World<C> {
+    /// Stores a frame that its connection can no longer deliver.
+    pub(super) fn keep_stale(&mut self, direction: usize, packet: Packet) {
+        let mut stale = std::mem::take(&mut self.network.directions[direction].stale);
+        if stale.delivery == StaleDelivery::NotNeeded {
+            let rng = &mut self.network.rng;
+            stale.on_newest_connection = rng.chance(300);
+            stale.delivery = if !rng.chance(self.network.conditions.late_per_mille) {
+                StaleDelivery::Never
+            } else if rng.chance(700) {
+                self.network.awaiting_reconnect.push(direction);
+                StaleDelivery::AfterReconnects(1 + u64::from(rng.chance(300)))
+            } else {
+                let micros = rng.range(1_000..2_500_000);
+                self.schedule_stale(direction, micros)
+            };
+        }
+        // A second `Hello` would start another connection.
+        if stale.delivery != StaleDelivery::Never
+            && !matches!(packet.message, Message::Hello { .. })
+        {
+            stale.packets.push_back(packet);
+            if stale.delivery == StaleDelivery::Drained {
+                let micros = self.network.delay();
+                stale.delivery = self.schedule_stale(direction, micros);
+            }
+        }
+        self.network.directions[direction].stale = stale;
+    }
+
+    fn schedule_stale(&mut self, direction: usize, micros: u64) -> StaleDelivery {
+        self.after(micros, move |world| world.deliver_stale(direction));
+        StaleDelivery::Scheduled
+    }
+
+    /// Schedules the frames that were waiting for these two nodes to reconnect.
+    pub(super) fn release_stale_frames(&mut self, one: usize, other: usize) {
+        for direction in std::mem::take(&mut self.network.awaiting_reconnect) {
+            let is_theirs = [(one, other), (other, one)].contains(&self.network.nodes(direction));
+            let delivery = match self.network.directions[direction].stale.delivery {
+                StaleDelivery::AfterReconnects(1) if is_theirs => {
+                    // The delay can fall into the handshake, the stream, or the time after the
+                    // replica is in sync again.
+                    let longest = 1 << self.network.rng.range(7..20);
+                    let micros = self.network.rng.below(longest);
+                    self.schedule_stale(direction, micros)
+                }
+                StaleDelivery::AfterReconnects(times) => {
+                    self.network.awaiting_reconnect.push(direction);
+                    StaleDelivery::AfterReconnects(times - u64::from(is_theirs))
+                }
+                other => other,
+            };
+            self.network.directions[direction].stale.delivery = delivery;
+        }
+    }
+
+    fn deliver_stale(&mut self, direction: usize) {
+        let stale = &mut self.network.directions[direction].stale;
+        let (packet, on_newest) = (stale.packets.pop_front(), stale.on_newest_connection);
+        let delivery = if stale.packets.is_empty() {
+            StaleDelivery::Drained
+        } else {
+            let micros = self.network.delay();
+            self.schedule_stale(direction, micros)
+        };
+        self.network.directions[direction].stale.delivery = delivery;
+        let (own, (from, to)) = (self.network.receiver(direction), self.network.nodes(direction));
+        let end = if on_newest { self.network.newest_connection(from, to) } else { Some(own) };
+        if let (Some(end), Some(packet)) = (end, packet)
+            && self.is_alive(end.process)
+            && end.is_control_link() == own.is_control_link()
+        {
+            self.stats.stale_frames += 1;
+            self.trace(|| format!("n{to} receives a stale {:?}", packet.message));
+            self.receive(end, Some(packet));
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! The state of a replica: the production key-value store or the production catalog, in memory. A
+//! crash takes it back to the last checkpoint.
+//!
+//! It also records which record was applied at which LSN, and whether the record took effect. The
+//! checker decides whether that was correct.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use outrigger_cluster::catalog::{self, Catalog};
+use outrigger_kv::store::{
+    ClientId, MemoryStore, Op, Rows, SCAN_BYTES, SessionLimits, Write, WriteStatus,
+};
+use outrigger_net::rpc::Encoding;
+use outrigger_replica::config::dual_slot_file::MemorySlots;
+use outrigger_replica::rules::Rules;
+use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::{Block, Record, RecordFlag};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::effects::{AppliedRecord, WriteEffect, WriteId};
+
+pub(crate) struct Store {
+    state: State,
+    /// The end of the blocks that the store has received.
+    received_end: Lsn,
+    unapplied: Vec<Record>,
+    /// The digest of each applied record.
+    pub(super) records: BTreeMap<Lsn, u64>,
+    user_state: Option<UserStates>,
+}
+
+enum State {
+    Rows(Box<MemoryStore>),
+    Catalog { catalog: Arc<Catalog>, slots: MemorySlots, rules: Rules },
+}
+
+impl State {
+    fn open_catalog(slots: MemorySlots, rules: Rules) -> Result<Self, String> {
+        let catalog =
+            Catalog::open(Box::new(slots.clone()), rules).map_err(|error| error.to_string())?;
+        Ok(Self::Catalog { catalog: Arc::new(catalog), slots, rules })
+    }
+
+    fn as_store(&self) -> &dyn StateStore {
+        match self {
+            Self::Rows(rows) => &**rows,
+            Self::Catalog { catalog, .. } => &**catalog,
+        }
+    }
+}
+
+/// The state of an embedder, which follows the same writes as the rows.
+pub(crate) trait UserState: Send {
+    /// Applies the command of a write. Fails if the command broke a property.
+    fn apply(&mut self, lsn: Lsn, write: WriteId) -> Result<(), String>;
+
+    /// Checks the state after everything up to `applied`.
+    fn finish(&self, applied: Lsn) -> Result<(), String>;
+
+    fn duplicate(&self) -> Box<dyn UserState>;
+}
+
+struct UserStates {
+    current: Box<dyn UserState>,
+    checkpointed: Box<dyn UserState>,
+}
+
+impl UserStates {
+    fn new(state: &dyn UserState) -> Self {
+        Self { current: state.duplicate(), checkpointed: state.duplicate() }
+    }
+}
+
+impl Store {
+    pub(crate) fn for_rows() -> Self {
+        Self::new(State::Rows(Box::new(MemoryStore::new(SessionLimits::default()))))
+    }
+
+    pub(crate) fn for_catalog(rules: Rules) -> Result<Self, String> {
+        State::open_catalog(MemorySlots::default(), rules).map(Self::new)
+    }
+
+    fn new(state: State) -> Self {
+        let (received_end, records) = (state.as_store().applied(), BTreeMap::new());
+        Self { state, received_end, unapplied: Vec::new(), records, user_state: None }
+    }
+
+    /// Returns the state after a crash: the last checkpoint.
+    pub(super) fn after_crash(&self) -> Result<Self, String> {
+        let mut store = Self::new(match &self.state {
+            State::Rows(rows) => State::Rows(Box::new(rows.after_crash())),
+            State::Catalog { slots, rules, .. } => State::open_catalog(slots.clone(), *rules)?,
+        });
+        store.records.extend(self.records.range(..store.received_end));
+        store.user_state = self.user_state.as_ref().map(|it| UserStates::new(&*it.checkpointed));
+        Ok(store)
+    }
+
+    #[cfg(feature = "state-machine")]
+    pub(crate) fn set_user_state(&mut self, state: &dyn UserState) {
+        self.user_state = Some(UserStates::new(state));
+    }
+
+    /// Receives blocks and returns their new records. Fails if a block does not follow the previous
+    /// one.
+    pub(crate) fn receive(&mut self, blocks: &[Block]) -> Result<Vec<AppliedRecord>, String> {
+        let mut new = Vec::new();
+        for block in blocks {
+            if block.end() <= self.received_end {
+                continue;
+            }
+            if block.lsn() != self.received_end {
+                return Err(format!(
+                    "the store received a block at {}, but expects one at {}",
+                    block.lsn(),
+                    self.received_end
+                ));
+            }
+            self.received_end = block.end();
+            let records = block.records().map_err(|error| error.to_string())?;
+            for record in records {
+                let record = record.map_err(|error| error.to_string())?;
+                if record.flag == RecordFlag::Void {
+                    continue;
+                }
+                new.push(AppliedRecord { lsn: record.lsn, digest: xxh3_64(&record.body) });
+                self.unapplied.push(record);
+            }
+        }
+        Ok(new)
+    }
+
+    /// Applies all records up to `to`, and returns their effects on the rows.
+    pub(super) fn apply(&mut self, to: Lsn) -> Result<Vec<WriteEffect>, String> {
+        let due = self.unapplied.partition_point(|record| record.lsn < to);
+        let run: Vec<Record> = self.unapplied.drain(..due).collect();
+        self.records.extend(run.iter().map(|record| (record.lsn, xxh3_64(&record.body))));
+        let mut effects = Vec::new();
+        match &self.state {
+            State::Rows(rows) => {
+                for batch in run.split_inclusive(|record| record.flag == RecordFlag::Record) {
+                    effects.extend(apply_batch(rows, batch)?);
+                }
+            }
+            State::Catalog { catalog, .. } => {
+                for record in &run {
+                    catalog::Record::decode(&record.body).map_err(|error| error.to_string())?;
+                }
+                catalog.apply(&run).map_err(|error| error.to_string())?;
+            }
+        }
+        self.state.as_store().advance(to);
+        if let Some(UserStates { current, .. }) = &mut self.user_state {
+            for write in effects.iter().filter(|write| write.effect.is_some()) {
+                current.apply(write.lsn, write.write_id)?;
+            }
+            current.finish(self.state.as_store().applied())?;
+        }
+        Ok(effects)
+    }
+
+    /// Writes a checkpoint and returns its LSN.
+    pub(super) fn write_checkpoint(&mut self) -> Result<Lsn, String> {
+        if let Some(UserStates { current, checkpointed }) = &mut self.user_state {
+            *checkpointed = current.duplicate();
+        }
+        self.state.as_store().checkpoint().map_err(|error| error.to_string())
+    }
+
+    pub(crate) fn applied(&self) -> Lsn {
+        self.state.as_store().applied()
+    }
+
+    pub(super) fn checkpoint(&self) -> Lsn {
+        self.state.as_store().checkpointed()
+    }
+
+    pub(crate) const fn catalog(&self) -> Option<&Arc<Catalog>> {
+        match &self.state {
+            State::Rows(_) => None,
+            State::Catalog { catalog, .. } => Some(catalog),
+        }
+    }
+
+    /// Returns the status of a write, as far as this replica knows.
+    pub(super) fn write_status(&self, write: WriteId) -> WriteStatus {
+        let State::Rows(rows) = &self.state else { return WriteStatus::Unknown };
+        rows.write_status(ClientId(u128::from(write.client)), write.sequence)
+    }
+
+    /// Returns whether both stores have applied the same records with the same result.
+    pub(super) fn equals(&self, other: &Self) -> bool {
+        let hash = |store: &Self| store.state.as_store().hash(&KeyRange::all()).ok();
+        self.records == other.records
+            && match (self.catalog(), other.catalog()) {
+                (Some(one), Some(two)) => one.read(|one| two.read(|two| one == two)),
+                _ => hash(self) == hash(other),
+            }
+    }
+
+    /// Returns the digest of each row's value.
+    pub(super) fn rows(&self) -> Result<BTreeMap<Bytes, u64>, String> {
+        let (mut digests, mut from) = (BTreeMap::new(), Vec::new());
+        let State::Rows(rows) = &self.state else { return Ok(digests) };
+        loop {
+            let page = rows.scan(&from, SCAN_BYTES).map_err(|error| error.to_string())?;
+            let Some((last, _)) = page.last() else { return Ok(digests) };
+            from = [last, &[0][..]].concat();
+            digests.extend(page.iter().map(|(key, value)| (key.clone(), xxh3_64(value))));
+        }
+    }
+}
+
+/// Applies one batch. Whether it took effect follows from the row of its last record, because each
+/// value is unique to one write. The store's own answer would not do: it may have forgotten an old
+/// name.
+fn apply_batch(rows: &MemoryStore, batch: &[Record]) -> Result<Vec<WriteEffect>, String> {
+    let writes: Result<Vec<_>, _> = batch.iter().map(|it| Write::decode(&it.body)).collect();
+    let writes = writes.map_err(|error| error.to_string())?;
+    let last = writes.iter().rev().find_map(|write| match &write.op {
+        Op::Put { key, value } => Some((key, value)),
+        _ => None,
+    });
+    let is_there =
+        || last.is_some_and(|(key, value)| rows.get(key).ok().flatten().as_ref() == Some(value));
+    let was_there = is_there();
+    rows.apply(batch).map_err(|error| error.to_string())?;
+    let took_effect = !was_there && is_there();
+    let effects = batch.iter().zip(&writes).map(|(record, write)| {
+        let effect = match &write.op {
+            Op::Put { key, value } if took_effect => Some((key.clone(), xxh3_64(value))),
+            _ => None,
+        };
+        let client = u64::try_from(write.client.0).unwrap_or(u64::MAX);
+        let write_id = WriteId { client, sequence: write.sequence };
+        WriteEffect { lsn: record.lsn, write_id, effect }
+    });
+    Ok(effects.collect())
+}

@@ -1,0 +1,159 @@
+//! The way of a request from a quorum client to a voter and back, for the control planes that vote.
+//!
+//! Requests and replies are lost, duplicated and delayed. A vote is durable as soon as it is given,
+//! but its voter answers nobody for as long as the save would take.
+
+use std::ops::Range;
+
+use outrigger_replica::config::register::{DurableReport, Initiator};
+use outrigger_replica::config::voters::{Input, PaxosRequest, Voter, VoterReply, VoterRequest};
+use outrigger_replica::core::Action;
+use outrigger_wal::Micros;
+
+use super::node::{ProcessId, instance};
+use super::{ControlPlane, World};
+
+const HEALTHY_SAVE_MICROS: Range<u64> = 200..10_000;
+/// Time after which a voter that does not answer counts as unreachable.
+const VOTE_TIMEOUT_MICROS: u64 = 1_500_000;
+
+/// A control plane with quorum clients in some processes, and a voter on some hosts.
+pub(crate) trait Voters: ControlPlane {
+    /// Whether a quorum client calls the voter of its own host directly, without a timeout.
+    const HAS_OWN_VOTER: bool;
+
+    fn step_quorum(world: &mut World<Self>, node: usize, input: Input);
+
+    /// Returns what a request from the host `from` finds at the voter of `host`.
+    fn availability(world: &World<Self>, from: usize, host: usize) -> Availability;
+
+    fn voter(&mut self, host: usize) -> Option<&mut Voter>;
+
+    /// Adds what the process around the voter knows.
+    fn complete_reply(&self, _host: usize, _reply: &mut VoterReply) {}
+}
+
+pub(crate) enum Availability {
+    Ready,
+    /// The request waits.
+    Busy,
+    /// The connection is refused at once.
+    Down,
+    /// The request times out.
+    Unreachable,
+}
+
+/// The speed of the disk below the voter of a host.
+#[derive(Clone, Default)]
+pub(super) struct VoteDisk {
+    slow_save_micros: u64,
+    pub(super) slow_until: Micros,
+    saving_until: Micros,
+}
+
+struct SentRequest {
+    from: ProcessId,
+    host: usize,
+    timeout: Micros,
+    request: VoterRequest,
+}
+
+/// Translates the request of a replica core for the quorum client in its process.
+pub(crate) fn quorum_input(node: usize, request: Action) -> Option<Input> {
+    let instance = instance(node);
+    Some(match request {
+        Action::ReadConfig => Input::Read,
+        Action::SwapConfig { expected, new } => {
+            Input::Swap { seen: expected, new, by: Initiator::Instance(instance) }
+        }
+        Action::Report { epoch, durable, .. } => {
+            Input::Report(DurableReport { instance, epoch: epoch.number, durable })
+        }
+        Action::SteppedDown { .. } => Input::PrimarySteppedDown,
+        _ => return None,
+    })
+}
+
+impl<C: ControlPlane> World<C> {
+    /// Lets each save of a host's voter take `save_micros`, for the next `duration_micros`.
+    pub(crate) fn slow_down_voter(&mut self, host: usize, save_micros: u64, duration_micros: u64) {
+        let disk = &mut self.vote_disks[host];
+        (disk.slow_save_micros, disk.slow_until) = (save_micros, self.now.plus(duration_micros));
+    }
+}
+
+impl<C: Voters> World<C> {
+    /// Tells the quorum client of a node how long its replica has not heard its primary.
+    pub(crate) fn report_primary_silence(&mut self, node: usize) {
+        let Some(core) = self.core(node) else { return };
+        let now = self.nodes[node].clock.node_now(self.now);
+        let millis = core.primary_heard_at().map_or(u64::MAX, |at| now.since(at) / 1_000);
+        let has_other = core.config().is_some_and(|config| config.primary != instance(node));
+        let silence = has_other.then(|| u32::try_from(millis).unwrap_or(u32::MAX));
+        C::step_quorum(self, node, Input::PrimarySilence(silence));
+    }
+
+    pub(crate) fn send_to_quorum(&mut self, micros: u64, process: ProcessId, input: Input) {
+        let node = process.node;
+        self.after_if_alive(micros, process, move |world| {
+            world.run_in(node, move |world| C::step_quorum(world, node, input));
+        });
+    }
+
+    pub(crate) fn send_to_voter(&mut self, node: usize, host: usize, request: &VoterRequest) {
+        for micros in self.network.datagram_arrivals() {
+            let (from, timeout) = (self.process_id(node), micros + VOTE_TIMEOUT_MICROS);
+            let sent = SentRequest {
+                from,
+                host,
+                timeout: self.now.plus(timeout),
+                request: request.clone(),
+            };
+            self.after(micros, move |world| world.vote(sent));
+        }
+    }
+
+    fn vote(&mut self, sent: SentRequest) {
+        let SentRequest { from, host, timeout, ref request } = sent;
+        let (now, from_host) = (self.now, self.nodes[from.node].host);
+        let unreachable = Input::Unreachable(request.voter);
+        let saving_until = self.vote_disks[host].saving_until;
+        match C::availability(self, from_host, host) {
+            Availability::Unreachable => {
+                let micros = self.network.rng.range(300_000..VOTE_TIMEOUT_MICROS);
+                return self.send_to_quorum(micros, from, unreachable);
+            }
+            Availability::Down => return self.send_to_quorum(1_000, from, unreachable),
+            Availability::Busy => return self.after(50_000, move |world| world.vote(sent)),
+            Availability::Ready if now < saving_until => {
+                return self.at(saving_until, move |world| world.vote(sent));
+            }
+            Availability::Ready => {}
+        }
+        let (disk, Some(voter)) = (&mut self.vote_disks[host], self.control.voter(host)) else {
+            return;
+        };
+        let handled = voter.handle(now, request, || {
+            let healthy_micros = self.rng.range(HEALTHY_SAVE_MICROS);
+            let micros = if now < disk.slow_until { disk.slow_save_micros } else { healthy_micros };
+            disk.saving_until = now.plus(micros);
+            disk.saving_until
+        });
+        let finished = disk.saving_until.max(now);
+        let mut reply = match handled {
+            Ok(reply) => reply,
+            Err(error) => return self.record_violation(format!("the voter of h{host}: {error}")),
+        };
+        self.control.complete_reply(host, &mut reply);
+        if !matches!(request.request, PaxosRequest::Read | PaxosRequest::Watch { .. }) {
+            self.trace(|| format!("h{host} votes: {:?} -> {:?}", request.request, reply.reply));
+        }
+        let is_late = timeout < finished && !(C::HAS_OWN_VOTER && host == from_host);
+        if is_late || self.is_blocked(host, from_host) {
+            return self.send_to_quorum(timeout.since(now), from, unreachable);
+        }
+        for micros in self.network.datagram_arrivals() {
+            self.send_to_quorum(finished.since(now) + micros, from, Input::Reply(reply.clone()));
+        }
+    }
+}
