@@ -10,7 +10,7 @@
 //!   are durable on the replica that takes over. The step-down survives a restart.
 //! - The commit LSN of a process never moves back. After a restart a replica may know a lower
 //!   commit LSN, but never a lower one than its control file. Only local reads can fall back then.
-//!   A serving replica shows at least what any serving replica has shown before.
+//!   A new primary shows at least what any serving replica has shown before.
 //! - A flipped bit in a block that was recorded as durable is detected: the block is neither
 //!   accepted nor truncated.
 //! - A named write takes effect at most once, however often it is sent, and identically on every
@@ -440,8 +440,10 @@ impl Checker {
     }
 
     /// Checks that a replica that begins to serve shows at least what readers have seen before.
-    pub(crate) fn check_visible(&self, node: usize, applied: Lsn) -> Verdict {
-        if applied < self.visible_end {
+    /// A primary that was paused may begin after a later epoch has committed. Its local reads are
+    /// then as stale as those of any primary that does not know yet that it is deposed.
+    pub(crate) fn check_visible(&self, node: usize, epoch: Epoch, applied: Lsn) -> Verdict {
+        if applied < self.visible_end && epoch.number >= self.last_epoch {
             return Err(format!(
                 "node {node} serves with {applied} applied, but readers have seen {}",
                 self.visible_end

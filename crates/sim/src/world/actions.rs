@@ -169,9 +169,9 @@ impl<C: ControlPlane> World<C> {
                 self.stats.forced_step_downs += 1;
                 self.note_step_down(node, epoch);
             }
-            CoreEvent::Serving { .. } => {
+            CoreEvent::Serving { epoch } => {
                 let applied = self.nodes[node].store.applied();
-                self.check(node, |checker, _| checker.check_visible(node, applied));
+                self.check(node, |checker, _| checker.check_visible(node, epoch, applied));
             }
             CoreEvent::Rerouted { .. } => self.stats.rerouted += 1,
             CoreEvent::Failed { cause, .. } => {
