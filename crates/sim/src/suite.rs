@@ -59,10 +59,13 @@ impl Runner {
         }
     }
 
-    /// Runs seeds until `stop_after` of them have failed.
+    /// Runs seeds until `stop_after` of them have failed. With a seeded defect, the seeds in which
+    /// it cannot show are skipped.
     pub fn run_seeds(&self, seeds: impl IntoIterator<Item = u64>, stop_after: usize) -> Summary {
         let mut summary = Summary::default();
-        for outcome in seeds.into_iter().map(|seed| self.run_seed(seed)) {
+        let is_useful =
+            |seed: &u64| self.bug.is_none_or(|bug| bug.may_show_in(&ClusterPlan::swarm(*seed)));
+        for outcome in seeds.into_iter().filter(is_useful).map(|seed| self.run_seed(seed)) {
             summary.seeds += 1;
             summary.stats.add(&outcome.stats);
             if outcome.violation.is_some() {

@@ -1,7 +1,7 @@
 //! Complete runs of the cluster simulator: reproducible, without violations, and with a violation
 //! if a defect is seeded.
 
-use outrigger_sim::cluster_sim::{Bug, ClusterPlan};
+use outrigger_sim::cluster_sim::Bug;
 use outrigger_sim::stats::{Stats, Suite};
 use outrigger_sim::suite::Runner;
 use outrigger_sim::world::Outcome;
@@ -39,28 +39,27 @@ fn no_seed_loses_a_row_and_every_fault_happens() {
     assert!(stats.frozen_processes > 0);
 }
 
-fn assert_detected(bug: Bug, seeds: impl Iterator<Item = u64>) {
-    let summary = Runner { bug: Some(bug), ..Runner::new(Suite::Cluster) }.run_seeds(seeds, 1);
+fn assert_detected(bug: Bug, seeds: u64) {
+    let summary = Runner { bug: Some(bug), ..Runner::new(Suite::Cluster) }.run_seeds(0..seeds, 1);
     assert!(!summary.failures.is_empty(), "{} runs do not detect {bug:?}", summary.seeds);
 }
 
 #[test]
 fn obeying_a_coordinator_of_a_lower_epoch_is_detected() {
-    assert_detected(Bug::ObeyLower, 0..300);
+    assert_detected(Bug::ObeyLower, 300);
 }
 
 #[test]
 fn an_agent_that_restarts_instances_by_itself_is_detected() {
-    assert_detected(Bug::RunAgain, 0..20);
+    assert_detected(Bug::RunAgain, 20);
 }
 
 #[test]
 fn a_failover_before_every_replica_has_reported_is_detected() {
-    assert_detected(Bug::FailoverUnproved, 0..300);
+    assert_detected(Bug::FailoverUnproved, 300);
 }
 
 #[test]
 fn an_agent_that_trusts_its_snapshot_is_detected() {
-    let plays_scenario = |seed: &u64| ClusterPlan::swarm(*seed).has_restored_voter;
-    assert_detected(Bug::TrustImage, (0..500).filter(plays_scenario));
+    assert_detected(Bug::TrustImage, 500);
 }

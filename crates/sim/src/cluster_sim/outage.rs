@@ -25,8 +25,11 @@ impl ClusterSim {
             self.stats.dead_hosts += 1;
             self.cut_host_power(host, 0);
             self.heal();
-            if self.faults.chance(400) {
-                let (slow, micros) = (self.random_host(), self.faults.range(100_000..2_500_000));
+            // A slow vote matters most when no operator repeats a takeover that it delays.
+            let has_takeover = self.control.plan.takeover_millis.is_some();
+            if self.faults.chance(if has_takeover { 800 } else { 400 }) {
+                let slow = (host + 1 + self.faults.index(self.host_count - 1)) % self.host_count;
+                let micros = self.faults.range(100_000..2_500_000);
                 self.slow_down_voter(slow, micros, 5_000_000);
             }
             self.demand_progress();

@@ -41,6 +41,21 @@ impl Bug {
         Self::TrustStandby,
         Self::AbandonEpoch,
     ];
+
+    /// Returns whether a run is worth its time in the search for this defect. Most defects show
+    /// only in one scenario, which few seeds play.
+    #[must_use]
+    pub const fn may_show_in(self, plan: &ClusterPlan) -> bool {
+        match self {
+            Self::FailoverUnproved | Self::ForgetForce | Self::ForgetVersion => {
+                plan.forced_at.is_some()
+            }
+            Self::TrustImage => plan.has_restored_voter,
+            Self::TrustStandby => plan.has_restored_standby,
+            Self::AbandonEpoch => plan.takeover_millis.is_some(),
+            Self::ObeyLower | Self::RunAgain => true,
+        }
+    }
 }
 
 /// The rates of the faults that only a cluster has, in a thousand. They are drawn for each tick
