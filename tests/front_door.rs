@@ -30,14 +30,28 @@ fn the_exported_names_are_those_of_the_listing() {
 #[test]
 fn the_default_build_has_at_most_75_crates_and_none_of_the_programs() {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--locked", "--offline", "-p", "outrigger", "-e", "normal", "--prefix", "none"])
+        .args([
+            "tree",
+            "--locked",
+            "--offline",
+            "-p",
+            "outrigger",
+            "-e",
+            "normal",
+            "--prefix",
+            "none",
+        ])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8(output.stdout).unwrap();
-    let crates: BTreeSet<Vec<_>> = tree.lines().map(|line| line.split(' ').take(2).collect()).collect();
+    let crates: BTreeSet<Vec<_>> =
+        tree.lines().map(|line| line.split(' ').take(2).collect()).collect();
     assert!(crates.len() <= 75, "{} crates: {crates:?}", crates.len());
     let ours = crates.iter().map(|it| it[0]).filter(|name| name.starts_with("outrigger-"));
-    assert_eq!(Vec::from_iter(ours), ["outrigger-net", "outrigger-node", "outrigger-replica", "outrigger-wal"]);
+    assert_eq!(
+        Vec::from_iter(ours),
+        ["outrigger-net", "outrigger-node", "outrigger-replica", "outrigger-wal"]
+    );
 }

@@ -24,7 +24,6 @@ const ARROWS: [(&str, &[&str]); 11] = [
     ("benches", &["server", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
 ];
 
-
 /// Test files that may sleep, and why.
 const SLEEPS: [(&str, &str); 3] = [
     ("crates/net/tests/transport.rs", "its clock stands still: the runtime moves it on at once"),
@@ -159,7 +158,6 @@ fn no_file_is_too_long_to_be_read() -> io::Result<()> {
     none(&long.map(|file| format!("{}: {} lines", file.name, file.lines())).collect::<Vec<_>>());
     Ok(())
 }
-
 
 #[test]
 fn sources_are_ascii() -> io::Result<()> {
@@ -354,7 +352,6 @@ fn every_crate_has_its_place_among_the_arrows() -> io::Result<()> {
     none(&found);
     Ok(())
 }
-
 
 #[test]
 fn everything_is_in_the_lints_of_the_workspace() -> io::Result<()> {
@@ -622,7 +619,6 @@ fn programs_do_not_decide_by_the_wording_of_messages() -> io::Result<()> {
     none(&found);
     Ok(())
 }
-
 
 /// The top modules of a crate that each top module names, without doc links and tests.
 fn module_uses(folder: &str) -> io::Result<BTreeMap<String, BTreeSet<String>>> {

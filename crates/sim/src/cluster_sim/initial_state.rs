@@ -1,5 +1,5 @@
-//! A cluster as `init` leaves it. Agents have a vote and their first orders. Coordinator and standby
-//! have empty catalogs and are in sync. The operator creates the other shards.
+//! A cluster as `init` leaves it. Agents have a vote and their first orders. Coordinator and
+//! standby have empty catalogs and are in sync. The operator creates the other shards.
 
 use std::collections::BTreeMap;
 

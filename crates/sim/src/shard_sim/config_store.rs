@@ -169,7 +169,8 @@ impl ConfigStore {
     }
 
     /// Crashes the coordinator and starts it in a higher epoch. The first `durable` waiting records
-    /// survive, and their configurations are returned. Everything recorded before must be unchanged.
+    /// survive, and their configurations are returned. Everything recorded before must be
+    /// unchanged.
     pub(super) fn restart(&mut self, durable: usize) -> Result<Vec<ShardConfig>, String> {
         let before = self.catalog.read(CatalogState::clone);
         let lost = self.tail.split_off(durable.min(self.tail.len()));

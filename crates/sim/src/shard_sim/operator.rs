@@ -28,7 +28,7 @@ impl ShardSim {
             self.set_excluded(node, !self.config().is_excluded(instance(node)));
         }
         if self.happens(faults.promote_alive) {
-            self.promote_random();
+            self.promote_while_alive();
         }
     }
 
@@ -57,15 +57,24 @@ impl ShardSim {
         }
     }
 
-    fn promote_random(&mut self) {
+    /// Replaces a healthy primary. Sometimes neither the coordinator nor the successor can tell it
+    /// so, and it competes for a third replica.
+    fn promote_while_alive(&mut self) {
+        let (old, new) = (self.primary(0), self.promote_random());
+        if let Some((old, new)) = old.zip(new).filter(|_| self.faults.chance(200)) {
+            let micros = self.faults.range(50_000..1_000_000);
+            self.block_for(self.outside_host(), old, micros);
+            self.block_for(new, old, micros);
+        }
+    }
+
+    fn promote_random(&mut self) -> Option<usize> {
         let candidate = self.pick_node(|world, node| {
             world.primary(0) != Some(node)
                 && (world.is_in_sync(node) || !world.plan.rules.enforces(Rule::S3Member))
                 && (world.is_up(node) || !world.healed)
         });
-        if let Some(node) = candidate {
-            self.promote_to(node);
-        }
+        candidate.inspect(|node| self.promote_to(*node))
     }
 
     /// Promotes this replica.

@@ -73,7 +73,7 @@ impl<C: ControlPlane> World<C> {
             self.kill(node);
         }
         if self.happens(faults.power) {
-            // Usually a host with disk operations in flight, because only those can be lost or torn.
+            // Usually a host with disk operations in flight, because only those can be torn.
             let busy = self.pick_node(|world, node| world.nodes[node].disk.next_due().is_some());
             let node = busy.unwrap_or_else(|| self.random_node());
             let host =

@@ -174,7 +174,7 @@ impl Node {
         Ok(())
     }
 
-    /// Recovers the log. Returns the core of the new process, and whether a torn tail was truncated.
+    /// Recovers the log. Returns the new core, and whether a torn tail was truncated.
     pub(super) fn open(
         &mut self,
         now: Micros,

@@ -15,9 +15,9 @@ use crate::disk::Latency;
 const PROGRESS_MICROS: u64 = 60_000_000;
 
 impl<C: ControlPlane> World<C> {
-    /// Ends the faults of a single shard except for some dead nodes, and demands commits. Then kills
-    /// one more mirror and demands commits again. `has_quorum` tells whether the control plane
-    /// works without the dead nodes.
+    /// Ends the faults of a single shard except for some dead nodes, and demands commits. Then
+    /// kills one more mirror and demands commits again. `has_quorum` tells whether the control
+    /// plane works without the dead nodes.
     pub(crate) fn survive_dead_nodes(
         &mut self,
         primary: Option<usize>,

@@ -191,6 +191,9 @@ impl Plan {
         // their effect.
         if rng.chance(80) {
             plan.use_stalls_only(rng);
+        } else if rng.chance(120) {
+            plan.use_rejoins_only(rng);
+            return plan;
         }
         plan.faults.crash_open = rng.rate(300, 20..200);
         plan.faults.crash_truncate = plan.faults.crash_open;
@@ -229,6 +232,23 @@ impl Plan {
             ..Faults::default()
         };
         self.think_micros = 500..rng.range(60_000..300_000);
+    }
+
+    /// Replaces all faults by those that make mirrors leave and rejoin the in-sync set constantly,
+    /// so that promotions often hit a replica that has just joined.
+    fn use_rejoins_only(&mut self, rng: &mut Rng) {
+        (self.replicas, self.clients, self.think_micros) = (3, 2, 500..40_000);
+        self.network.datagram_micros = 500..rng.range(10_000..40_000);
+        self.network.loss_per_mille = 0;
+        self.faults = Faults {
+            kill: 60,
+            partition: 60,
+            cut: 300,
+            stall: 100,
+            disk_slow: 200,
+            promote_alive: 100,
+            ..Faults::default()
+        };
     }
 
     /// Returns the run of a seed with kills as its only faults.
