@@ -86,8 +86,8 @@ pub fn explore(
     rules: Rules,
     steps: usize,
 ) -> Exploration {
-    let seen = Arc::new(Coverage::default());
-    let mut world = World::cold(rules, false, Arc::clone(&seen));
+    let coverage = Arc::new(Coverage::default());
+    let mut world = World::cold(rules, false, Arc::clone(&coverage));
     if begin == StartState::Serving {
         world.start(0);
         world.start(1);
@@ -114,6 +114,6 @@ pub fn explore(
         exhaustive: checker.state_count() < steps && broken.is_none(),
         seconds: began.elapsed().as_secs_f64(),
         violation: broken,
-        coverage: seen,
+        coverage,
     }
 }
