@@ -1,3 +1,5 @@
+//! Write-ahead-log replication for Rust servers.
+//!
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 

@@ -21,7 +21,7 @@ const ARROWS: [(&str, &[&str]); 12] = [
     ("crates/kv", &["cluster", "node", "archive", "replica", "net", "wal"]),
     ("crates/testkit", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("crates/server", &["testkit", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
-    ("crates/sim", &["node", "cluster", "archive", "replica", "net", "wal"]),
+    ("crates/sim", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     (
         "benches",
         &["server", "testkit", "kv", "node", "cluster", "archive", "replica", "net", "wal"],

@@ -41,7 +41,7 @@ pub enum ArchiveError {
     Corrupt {
         /// Its name below the archive's URL.
         object: String,
-        /// The finding, for people.
+        /// The finding.
         cause: String,
     },
     /// The archive does not contain the requested state.

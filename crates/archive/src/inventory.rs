@@ -26,7 +26,6 @@ const MAX_PLAN_AGE: Duration = Duration::from_secs(3600);
 /// The way to one state of a shard: a snapshot, and the log from there to a position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardPlan {
-    /// The shard.
     pub shard: i32,
     /// The end of the restored log.
     pub end: Position,
@@ -75,7 +74,6 @@ pub struct Plan {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ShardSummary {
-    /// The shard.
     pub shard: i32,
     /// The end of its log.
     pub end: Position,
@@ -301,9 +299,7 @@ impl Inventory {
 
     fn point(&self, name: &str) -> Result<&RestorePoint> {
         self.points().iter().find(|point| point.name == name).ok_or_else(|| {
-            ArchiveError::NotRestorable(format!(
-                "the archive has no restore point {name}"
-            ))
+            ArchiveError::NotRestorable(format!("the archive has no restore point {name}"))
         })
     }
 

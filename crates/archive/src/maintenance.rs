@@ -38,7 +38,6 @@ pub struct Maintenance {
 }
 
 impl Maintenance {
-    /// Creates the maintenance of an archive.
     #[must_use]
     pub const fn new(archive: Archive, options: ArchiveOptions) -> Self {
         Self { archive, options, pending: None, has_garbage: false }

@@ -187,7 +187,5 @@ impl Archive {
 }
 
 pub(crate) fn not_archived(shard: i32) -> ArchiveError {
-    ArchiveError::NotRestorable(format!(
-        "the archive has no snapshot of content {shard}"
-    ))
+    ArchiveError::NotRestorable(format!("the archive has no snapshot of content {shard}"))
 }

@@ -45,6 +45,5 @@ pub trait Source {
     /// Retains the log from this LSN on, within the budget of a slot.
     fn retain(&self, from: Lsn);
 
-    /// Returns its store.
     fn store(&self) -> &dyn StateStore;
 }

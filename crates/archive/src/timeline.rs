@@ -20,7 +20,6 @@ use crate::target::Time;
 pub struct Position {
     /// The number of the epoch.
     pub epoch: u64,
-    /// The LSN.
     pub lsn: u64,
     /// The nonce of the epoch.
     pub nonce: u128,

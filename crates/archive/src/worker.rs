@@ -13,7 +13,7 @@ const MAX_CAUSE_CHARS: usize = 400;
 /// The last error of a task that is repeated.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Failure {
-    /// The latest cause, for people.
+    /// The latest cause.
     pub cause: String,
     /// The first of the attempts that failed in a row.
     pub since: Time,

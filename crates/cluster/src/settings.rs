@@ -8,7 +8,6 @@ use outrigger_node::settings::{DAY, ReplicaSettings, Setting, SettingValue, Sett
 use outrigger_wal::ShardId;
 
 use crate::catalog::CatalogState;
-use crate::detect::DetectOptions;
 use crate::placement::{CATALOG, Mirroring};
 
 /// The number of shards that a restore has filled. They never start empty. Only `restore` sets it.
@@ -233,27 +232,6 @@ pub(crate) fn is_process_setting(shard: ShardId, name: &str) -> bool {
 /// Refuses an unknown name, and a value that is out of range.
 pub(crate) fn check(name: &str, number: u64) -> Result<(), String> {
     Setting::find(table(), name)?.check(number).map_err(|cause| format!("{name}: {cause}"))
-}
-
-/// Returns the options for failure detection.
-pub(crate) fn detect_options(
-    cluster: &ClusterSettings,
-    replica: &ReplicaSettings,
-) -> DetectOptions {
-    // A silent mirror is not shown as down before any other silent instance.
-    let mirror_down = cluster.fts_mark_mirror_down_grace_period.max(cluster.fts_probe_timeout);
-    DetectOptions {
-        fts_probe_interval_millis: millis(cluster.fts_probe_interval),
-        fts_probe_timeout_millis: millis(cluster.fts_probe_timeout),
-        fts_probe_retries: cluster.fts_probe_retries,
-        fts_mark_mirror_down_grace_period_millis: millis(mirror_down),
-        fts_replication_attempt_count: cluster.fts_replication_attempt_count,
-        disk_probe_timeout_millis: millis(replica.disk_probe_timeout),
-        recovery_stall_millis: millis(cluster.recovery_stall),
-        first_heartbeat_millis: millis(cluster.first_heartbeat),
-        serve_within_millis: millis(cluster.serve_within),
-        stuck_millis: millis(cluster.stuck_after),
-    }
 }
 
 #[cfg(test)]

@@ -173,7 +173,7 @@ fn replay_from_any_checkpoint_reaches_the_same_state() {
 fn an_invalid_run_is_refused_as_a_whole() {
     let catalog = catalog(&MemorySlots::default());
     let log = sample_log();
-    let (mut void, mut open, mut backwards) =
+    let (mut void, mut open, mut unordered) =
         (log.records.clone(), log.records.clone(), log.records.clone());
     void[3].flag = RecordFlag::Void;
     open[5].flag = RecordFlag::BatchContinues;
@@ -231,8 +231,8 @@ fn a_restore_is_complete_or_leaves_nothing() {
     let broken = || Err(StoreError::Source { cause: "the link broke".to_owned() });
     let mut half = pairs.iter().take(2).cloned().map(Ok).chain(std::iter::once_with(broken));
     assert!(replica.restore(source.applied(), &mut half).is_err());
-    let mut backwards = pairs.iter().rev().cloned().map(Ok);
-    assert_eq!(replica.restore(source.applied(), &mut backwards), Err(StoreError::PairOrder));
+    let mut unordered = pairs.iter().rev().chain(&pairs).cloned().map(Ok);
+    assert_eq!(replica.restore(source.applied(), &mut unordered), Err(StoreError::PairOrder));
     let foreign = (Bytes::from_static(b"z"), pairs[0].1.clone());
     let mut foreign = [Ok(foreign)].into_iter();
     assert!(replica.restore(source.applied(), &mut foreign).is_err());

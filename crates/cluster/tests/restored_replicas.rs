@@ -1,4 +1,4 @@
-//! Replicas that are put back from images, and what the coordinator says about them.
+//! Replicas that are rolled back to disk snapshots, and what the coordinator says about them.
 //!
 //! This lost acknowledged rows. All hosts lost power, a mirror was put back, and its primary never
 //! returned. The durable floors were in the coordinator's memory only, so the mirror was promoted.

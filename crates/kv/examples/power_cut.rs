@@ -184,7 +184,7 @@ impl<'a> PowerCuts<'a> {
     }
 
     /// Retries, because the kernel releases the files of an io_uring only some time after their
-    /// process has ended.
+    /// process has exited.
     fn unmount(&self) -> Result<(), Failure> {
         let began = Instant::now();
         loop {

@@ -24,7 +24,6 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    /// The peer uses another protocol.
     #[error(
         "the peer uses another protocol: its first bytes are {found:02x?}{}; check the address \
          and port",
@@ -56,19 +55,13 @@ pub enum Error {
         "a frame's header has unknown flags ({flags:#04x}); the peer runs a newer version than \
          it announced"
     )]
-    UnknownFlags {
-        /// The flags.
-        flags: u8,
-    },
+    UnknownFlags { flags: u8 },
     /// The message has an unknown kind.
     #[error(
         "message kind {kind} is unknown to this release; the peer runs a newer version than \
          it announced"
     )]
-    UnknownKind {
-        /// The kind.
-        kind: u8,
-    },
+    UnknownKind { kind: u8 },
     /// A length exceeds its cap. Nothing was allocated for it.
     #[error("{what} of {len} exceeds the limit of {cap}")]
     TooLong {
@@ -96,7 +89,6 @@ pub enum Error {
         /// Length of the body in bytes.
         found: u64,
     },
-    /// A received block is invalid.
     #[error(
         "the block received for {at} is invalid: {source}; it was not written, and the \
          connection is closed"
@@ -117,12 +109,10 @@ pub enum Error {
     /// The message is not allowed in this state of the connection.
     #[error("message kind {kind} is not allowed {place}")]
     UnexpectedMessage {
-        /// The kind.
         kind: u8,
         /// State of the connection.
         place: &'static str,
     },
-    /// The stream ended inside a frame.
     #[error(
         "the stream ended inside a frame: the peer was stopped, or the network closed the \
          connection"
@@ -139,19 +129,19 @@ pub enum Error {
     /// The TLS handshake failed: one side rejects the other's certificate, or does not use TLS.
     #[error("{text}")]
     TlsHandshake {
-        /// Cause, for people.
+        /// Cause.
         text: String,
     },
     /// A peer claims an identity that its certificate does not name. Its message was not processed.
     #[error("the peer is not who it claims to be: {text}; check which certificate it uses")]
     IdentityMismatch {
-        /// The contradiction, for people.
+        /// The contradiction.
         text: String,
     },
     /// This side's own certificates are unusable.
     #[error("this side's certificates cannot be used: {text}")]
     Credentials {
-        /// Cause, for people.
+        /// Cause.
         text: String,
     },
     /// Closed to make room: too many peers had not identified themselves.

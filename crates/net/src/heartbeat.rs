@@ -56,7 +56,6 @@ pub enum InstancePhase {
     Mirror,
     /// It is being promoted to primary.
     Promoting,
-    /// It is the primary.
     Primary,
     /// It has failed, or is closing.
     Down,
@@ -69,7 +68,6 @@ pub struct ReplicaProgress {
     pub epoch: Epoch,
     /// Version of the configuration in use; 0 before the first one.
     pub version: ConfigVersion,
-    /// Durable LSN.
     pub durable: Lsn,
     /// Known commit LSN.
     pub commit: Lsn,
@@ -93,7 +91,6 @@ pub struct Heartbeat {
     pub cluster: ClusterId,
     /// Shard of the instance.
     pub shard: ShardId,
-    /// The instance.
     pub instance: InstanceId,
     /// Counter of the [`HeartbeatRequest`] that this answers.
     pub counter: u64,
@@ -155,7 +152,6 @@ pub enum HeartbeatError {
 }
 
 impl HeartbeatRequest {
-    /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> [u8; DATAGRAM_BYTES] {
         encode_datagram(REQUEST, |out| {
@@ -213,7 +209,6 @@ impl InstancePhase {
 }
 
 impl Heartbeat {
-    /// Encodes the heartbeat.
     #[must_use]
     pub fn encode(&self) -> [u8; DATAGRAM_BYTES] {
         encode_datagram(RESPONSE, |out| {

@@ -183,9 +183,8 @@ pub enum Message {
     },
     /// Refuses the peer and ends the connection. The envelope has the current epoch and version.
     Refuse {
-        /// Reason of the refusal.
         reason: RefusalReason,
-        /// Explanation for people.
+        /// The explanation.
         text: String,
     },
     /// A primary tells a replica where to continue. The replica truncates its log to `from` first.
@@ -293,11 +292,8 @@ pub enum Message {
     /// Progress of an instance's replica. The configuration store keeps the highest durable LSN
     /// (S6); only `truncated_to` lowers it.
     Report {
-        /// Durable LSN.
         durable: Lsn,
-        /// Commit LSN.
         commit: Lsn,
-        /// Applied LSN.
         applied: Lsn,
         /// Set if the log was truncated to this divergence point in the envelope's epoch; the
         /// durable floor falls to it.

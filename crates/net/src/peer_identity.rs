@@ -20,6 +20,7 @@ use std::fmt;
 use outrigger_wal::InstanceId;
 
 use crate::message::{Message, Role};
+use crate::service::Principal;
 
 const SCHEME: &str = "outrigger";
 /// Longest name of a host, an administrator or a client, in bytes.
@@ -51,14 +52,12 @@ pub enum PeerIdentity {
     Host(String),
     /// An instance, also the coordinator and its standby.
     Instance {
-        /// Id of the instance.
         id: InstanceId,
         /// The host whose certificate signed the instance's.
         host: String,
     },
     /// An administrator.
     Operator(String),
-    /// A client.
     Client(String),
 }
 
@@ -67,7 +66,7 @@ impl PeerIdentity {
     /// certificate that signed it, or `None` if the certificate authority signed it directly.
     ///
     /// # Errors
-    /// A text for people: the URI is invalid, or `issuer` may not sign it.
+    /// A message: the URI is invalid, or `issuer` may not sign it.
     pub fn from_uri(name: &str, issuer: Option<&str>) -> Result<Self, String> {
         let (kind, value) = split_uri(name)?;
         let issuing_host = match issuer.map(split_uri).transpose()? {
@@ -130,7 +129,7 @@ impl PeerIdentity {
     /// party may state an instance's id.
     ///
     /// # Errors
-    /// A text for people that names the contradiction. The caller must not process the message.
+    /// A message that names the contradiction. The caller must not process the message.
     pub fn check_greeting(&self, message: &Message) -> Result<(), String> {
         let no_instance = InstanceId::default();
         let fits = match (self, message) {
@@ -184,6 +183,22 @@ fn split_uri(uri: &str) -> Result<(&str, &str), String> {
     let found =
         rest.and_then(|rest| rest.split_once(':')).filter(|(_, value)| is_valid_name(value));
     found.ok_or_else(|| format!("{uri:?} is not a name of this cluster's parties"))
+}
+
+impl Principal {
+    /// Returns the principal of a connection: by its certificate, or without TLS by the role that
+    /// it claims.
+    #[must_use]
+    pub const fn identify(identity: Option<&PeerIdentity>, claimed: Role) -> Self {
+        match (identity, claimed) {
+            (Some(PeerIdentity::Operator(_)), _) | (None, Role::Operator) => Self::Operator,
+            (Some(PeerIdentity::Instance { .. }), _) | (None, Role::Primary | Role::Instance) => {
+                Self::Instance
+            }
+            (Some(PeerIdentity::Host(_)), _) => Self::Agent,
+            (Some(PeerIdentity::Client(_)), _) | (None, Role::Client) => Self::Client,
+        }
+    }
 }
 
 #[cfg(test)]

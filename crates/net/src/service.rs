@@ -3,9 +3,6 @@
 //! Authorization depends on this table alone. It is checked before a request is decoded, so a
 //! caller without the right to a service cannot reach its decoder either.
 
-use crate::message::Role;
-use crate::peer_identity::PeerIdentity;
-
 /// The kind of a caller, as far as authorization distinguishes them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Principal {
@@ -17,22 +14,6 @@ pub enum Principal {
     Client,
     /// The agent of a host.
     Agent,
-}
-
-impl Principal {
-    /// Returns the principal of a connection: by its certificate, or without TLS by the role that
-    /// it claims.
-    #[must_use]
-    pub const fn identify(identity: Option<&PeerIdentity>, claimed: Role) -> Self {
-        match (identity, claimed) {
-            (Some(PeerIdentity::Operator(_)), _) | (None, Role::Operator) => Self::Operator,
-            (Some(PeerIdentity::Instance { .. }), _) | (None, Role::Primary | Role::Instance) => {
-                Self::Instance
-            }
-            (Some(PeerIdentity::Host(_)), _) => Self::Agent,
-            (Some(PeerIdentity::Client(_)), _) | (None, Role::Client) => Self::Client,
-        }
-    }
 }
 
 /// What a connection has named of the process that it wants.

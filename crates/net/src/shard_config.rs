@@ -31,7 +31,6 @@ pub const MAX_ADDRESS_BYTES: usize = 255;
 pub struct ConfigVersion(pub u64);
 
 impl ConfigVersion {
-    /// Returns the next version.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -85,7 +84,6 @@ pub struct ShardConfig {
     pub version: ConfigVersion,
     /// The epoch that this configuration starts or continues.
     pub epoch: Epoch,
-    /// The instance of the primary.
     pub primary: InstanceId,
     /// All replicas, in sync or not.
     pub replicas: Vec<ReplicaInfo>,
@@ -123,7 +121,6 @@ impl ShardConfig {
         loss.map(|loss| loss.end)
     }
 
-    /// Returns the in-sync set.
     pub fn in_sync_set(&self) -> impl Iterator<Item = InstanceId> + '_ {
         self.replicas.iter().filter(|replica| replica.in_sync).map(|replica| replica.instance)
     }

@@ -20,8 +20,8 @@ use outrigger_net::shard_config::ReplicaInfo;
 use outrigger_net::transport::tls::Tls;
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::repair::{RepairError, RepairJob, find_corrupt_ranges};
-use outrigger_replica::runtime::{Replica, RetainReason};
-use outrigger_replica::transfer::{TransferRequest, UnrepairedRange};
+use outrigger_replica::runtime::{Replica, RetainReason, UnrepairedRange};
+use outrigger_replica::transfer::TransferRequest;
 use outrigger_wal::disk::plain::{InlineDisk, PlainDisk, PlainOptions};
 use outrigger_wal::disk::{Disk, DiskExt};
 use outrigger_wal::{Lsn, Micros, Scrub, ScrubStep};
@@ -49,7 +49,7 @@ enum RepairCommand {
 impl RepairQueue {
     /// Has the block that starts at this LSN checked soon.
     pub(crate) fn check_block(&self, at: Lsn) {
-        // If the thread has ended, the log is not scrubbed; its panic has been reported.
+        // If the thread has exited, the log is not scrubbed; its panic has been reported.
         drop(self.0.send(RepairCommand::CheckBlock(at)));
     }
 }

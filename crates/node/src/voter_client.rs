@@ -1,7 +1,7 @@
 //! The voters as the configuration store of this process's replica (S8).
 //!
-//! One task steps the quorum client of the Paxos register in `outrigger_replica::config::voters`. Each
-//! voter in another process is asked over a connection of its own, at the first address that
+//! One task steps the quorum client of the Paxos register in `outrigger_replica::config::voters`.
+//! Each voter in another process is asked over a connection of its own, at the first address that
 //! answers. A voter keeps its id in the list even if its addresses change. A configuration that the
 //! voters recorded is reported first to the process, and then to its replica.
 
@@ -63,7 +63,7 @@ impl PrimarySilence {
                 self.had_primary = true;
                 status.at_micros.saturating_sub(heard)
             }
-            // The connection has ended, as it does when the process of the primary ends.
+            // The connection has closed, as it does when the process of the primary ends.
             None if self.had_primary => u64::MAX,
             None => status.at_micros,
         };
@@ -144,7 +144,7 @@ impl VoterClient {
     }
 
     fn send(&self, command: TaskCommand) {
-        // If the task is gone, the process is ending.
+        // If the task is gone, the process is exiting.
         drop(self.commands.send(command));
     }
 

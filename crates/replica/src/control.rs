@@ -40,9 +40,7 @@ pub const MAX_EPOCHS: usize = 4096;
 /// Identity of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Identity {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The shard.
     pub shard: ShardId,
     /// The instance that serves this replica.
     pub instance: InstanceId,

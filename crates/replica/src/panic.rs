@@ -1,6 +1,6 @@
 //! Panics in the code of an embedder, which runs on the engine's threads.
 //!
-//! A thread that ended by a panic would leave a primary that commits and applies nothing. So each
+//! A thread that exited by a panic would leave a primary that commits and applies nothing. So each
 //! call of a store, a configuration store or a listener goes through [`catch`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

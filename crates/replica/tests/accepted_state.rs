@@ -185,7 +185,7 @@ fn a_replica_about_to_truncate_its_log_shuts_down_on_request() {
     assert_eq!(world.member.role(), Role::Down);
 }
 
-/// A truncation was marked, and the connection ended before anything was truncated. The primary
+/// A truncation was marked, and the connection closed before anything was truncated. The primary
 /// connects again. It learns the end of the log only after the mark is gone from both slots.
 /// Otherwise a crash would truncate what this replica has just reported.
 #[test]

@@ -73,7 +73,7 @@ fn an_excluded_replica_is_not_dialled() {
     let let_in = next_config(&world, |new| new.replicas[1].excluded = false);
     record_config(&mut world, let_in);
     assert_eq!(calls(&world), 1);
-    // It is excluded again, and then removed: the connection ends, and no other one is tried.
+    // It is excluded again, and then removed: the connection closes, and no other one is tried.
     let out_again = next_config(&world, |new| new.replicas[1].excluded = true);
     record_config(&mut world, out_again);
     assert!(matches!(world.said.last(), Some(Action::Hangup(_))), "{:?}", world.said.last());

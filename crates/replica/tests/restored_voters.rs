@@ -1,4 +1,4 @@
-//! A voter that is put back from an image.
+//! A voter that is rolled back to a disk snapshot.
 //!
 //! This lost acknowledged rows. Voters 1 and 2 activated the standby. Voter 2 was put back, and
 //! formed a majority with voter 0 for the old coordinator, which then commanded with its old

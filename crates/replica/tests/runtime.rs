@@ -435,7 +435,7 @@ async fn a_task_waits_for_a_status_until_the_replica_is_closed() {
     assert!(matches!(never, Err(ReplicaError::Down(_))));
 }
 
-/// The process ended between the first segment and the control file. A log with data is never
+/// The process exited between the first segment and the control file. A log with data is never
 /// taken for that, even if its control file is lost.
 #[test]
 fn an_interrupted_creation_is_repeated() {

@@ -22,7 +22,7 @@ const CONTENT: ShardId = ShardId(2);
 const HERE: InstanceId = InstanceId(4);
 pub(super) const SEGMENT: u64 = 1 << 20;
 
-/// The way in which a process ends.
+/// The way in which a process exits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Crash {
     /// The page cache survives.

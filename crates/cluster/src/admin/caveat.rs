@@ -13,7 +13,7 @@ pub struct Caveat {
     pub dbid: Dbid,
     /// When it was found, in microseconds UTC.
     pub since_micros: u64,
-    /// What was found, for people.
+    /// What was found.
     pub text: String,
 }
 

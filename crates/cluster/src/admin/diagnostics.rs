@@ -50,7 +50,7 @@ pub struct Incident {
     pub since_seconds: u64,
     /// Whether it may be older, because the coordinator found it when it started.
     pub is_inherited: bool,
-    /// The cause, for people; empty if it is unknown.
+    /// The cause; empty if it is unknown.
     pub cause: String,
 }
 

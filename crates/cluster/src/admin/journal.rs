@@ -27,7 +27,7 @@ pub struct Notice {
     pub dbid: Dbid,
     /// The hosts that have a replica of its shard.
     pub hosts: Vec<String>,
-    /// One line for people.
+    /// One line that describes it.
     pub text: String,
 }
 

@@ -36,7 +36,6 @@ pub use votes::{VoteCount, VoteState, VoteStatus};
 pub enum Request {
     /// Promote another replica of a shard whose primary failed.
     Promote {
-        /// The shard.
         shard: ShardId,
         /// Whether data loss is accepted (S10), and whether the old primary is fenced.
         loss: LossPolicy,
@@ -46,10 +45,7 @@ pub enum Request {
     /// Return the state of all shards, hosts and instances.
     State,
     /// Return the primary of a shard and its addresses.
-    LookUp {
-        /// The shard.
-        shard: ShardId,
-    },
+    LookUp { shard: ShardId },
     /// Create the cluster: its hosts, instances and settings. Repeating the request changes
     /// nothing.
     CreateCluster(ClusterSpec),
@@ -65,10 +61,7 @@ pub enum Request {
     /// Return every instance to its preferred role (S9), one shard after the other.
     Rebalance,
     /// Make an in-sync mirror the primary of its shard (S9).
-    Switchover {
-        /// The shard.
-        shard: ShardId,
-    },
+    Switchover { shard: ShardId },
     /// Stop a mirror of a shard with data, or a primary that counts as dead, until it is recovered.
     StopReplica {
         /// The instance.
@@ -91,7 +84,6 @@ pub enum Request {
     AddReplicas {
         /// Hosts that the catalog may not know yet.
         hosts: Vec<Host>,
-        /// The new instances.
         rows: Vec<(Dbid, Instance)>,
     },
     /// Remove replicas that are not primary, with their data, as soon as no commit waits for them.
@@ -122,7 +114,6 @@ pub enum Request {
     Set {
         /// Its name.
         key: String,
-        /// The new value.
         value: u64,
     },
     /// Add shards on new hosts, and move rows to them.
@@ -179,7 +170,6 @@ pub enum RecoverMode {
 /// The hosts, instances and settings of a new cluster, or of an expansion.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct ClusterSpec {
-    /// The hosts.
     pub hosts: Vec<Host>,
     /// The instances, with the coordinator's own.
     pub rows: Vec<(Dbid, Instance)>,
@@ -197,24 +187,19 @@ pub enum Answer {
     Denied(Denial),
     /// The promotion is recorded.
     Promoted {
-        /// The shard.
         shard: ShardId,
-        /// The new primary.
         primary: InstanceId,
-        /// Its epoch.
         epoch: Epoch,
         /// The version of the configuration.
         version: ConfigVersion,
     },
-    /// The state of the cluster.
     State(ClusterState),
     /// The background of that state.
     Diagnostics(Diagnostics),
-    /// The location of a shard.
     Location(ShardLocation),
     /// The request was carried out or started; `outrigger state` shows the progress.
     Done {
-        /// A description for people.
+        /// A description.
         text: String,
     },
     /// The history, newest entry last.
@@ -224,9 +209,7 @@ pub enum Answer {
 /// The location of a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardLocation {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The shard.
     pub shard: ShardId,
     /// The identity of its log.
     pub log: LogId,

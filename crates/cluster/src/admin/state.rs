@@ -13,21 +13,17 @@ use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
 /// The state of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The epoch of the coordinator.
     pub coordinator_epoch: u64,
     /// Whether the cluster should run.
     pub run_state: ClusterRunState,
     /// Its shards, by id. The catalog's own (-1) comes first.
     pub shards: Vec<ShardState>,
-    /// Its hosts.
     pub hosts: Vec<HostState>,
     /// Its voters. [`Self::vote_count`] counts them.
     pub votes: Vec<VoteState>,
     /// What the coordinator cannot prove about its replicas.
     pub caveats: Vec<Caveat>,
-    /// Its instances.
     pub instances: Vec<InstanceState>,
     /// The settings that were changed, by name.
     pub settings: Vec<(String, u64)>,
@@ -60,7 +56,7 @@ pub struct InstanceState {
     pub process: Option<ProcessState>,
     /// Its condition, for programs.
     pub condition: InstanceCondition,
-    /// Its condition, for people.
+    /// Its condition.
     pub health_text: String,
     /// The addresses at which it does not answer, although it answers at others: a network failed.
     pub unreachable_addresses: Vec<String>,
@@ -77,7 +73,6 @@ impl InstanceState {
 /// The state of a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardState {
-    /// The shard.
     pub shard: ShardId,
     /// The identity of its log.
     pub log: LogId,
@@ -85,15 +80,12 @@ pub struct ShardState {
     pub segment_bytes: u64,
     /// The version of its configuration.
     pub version: ConfigVersion,
-    /// Its epoch.
     pub epoch: Epoch,
-    /// Its primary.
     pub primary: InstanceId,
-    /// Its replicas.
     pub replicas: Vec<ReplicaState>,
     /// Its condition, for programs.
     pub condition: ShardCondition,
-    /// Its condition, for people; `ok` if nothing is wrong.
+    /// Its condition; `ok` if nothing is wrong.
     pub note: String,
 }
 
@@ -127,20 +119,16 @@ pub enum ShardCondition {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ReplicaRole {
-    /// The primary.
     Primary,
-    /// A mirror.
     Mirror,
 }
 
 /// The state of a replica. Reachable replicas report their LSNs at least once a second.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaState {
-    /// Its instance.
     pub instance: InstanceId,
     /// The addresses where it listens.
     pub addresses: Vec<String>,
-    /// Its role.
     pub role: ReplicaRole,
     /// Whether commits wait for it.
     pub in_sync: bool,
@@ -148,7 +136,6 @@ pub struct ReplicaState {
     pub excluded: bool,
     /// Whether it is connected and was heard recently.
     pub is_reachable: bool,
-    /// The durable LSN.
     pub durable: Lsn,
     /// The commit LSN; zero before the first report.
     pub commit: Lsn,

@@ -18,7 +18,6 @@ pub struct VoteState {
 /// Whether a voter votes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VoteStatus {
-    /// It votes.
     Voting,
     /// Its agent is not connected.
     Unreachable,
@@ -31,7 +30,6 @@ pub enum VoteStatus {
 pub struct VoteCount {
     /// The voters that vote.
     pub voting: usize,
-    /// All voters.
     pub voters: usize,
 }
 
@@ -64,7 +62,6 @@ impl fmt::Display for VoteCount {
 }
 
 impl ClusterState {
-    /// Counts the votes.
     #[must_use]
     pub fn vote_count(&self) -> VoteCount {
         self.votes.iter().map(|vote| vote.status).collect()

@@ -20,7 +20,6 @@ use crate::catalog::tables::{Dbid, DesiredState};
 pub enum AgentRequest {
     /// Claim the agent for a cluster. An agent belongs to one cluster, for good.
     Claim {
-        /// The cluster.
         cluster: ClusterId,
         /// The name of the agent's host in the cluster.
         host: String,
@@ -29,7 +28,6 @@ pub enum AgentRequest {
     SetDesiredStates {
         /// Identifies the request: [`AgentResponse::Accepted`] repeats it.
         number: u64,
-        /// The cluster.
         cluster: ClusterId,
         /// The epoch of the coordinator that sends this. The agent refuses epochs lower than the
         /// highest it has seen (S0).
@@ -75,7 +73,6 @@ pub enum AgentRequest {
     /// Forget a stopped coordinator or standby that another instance replaces. Its data remains on
     /// disk.
     Forget {
-        /// The cluster.
         cluster: ClusterId,
         /// The epoch of the replacing coordinator. The agent refuses epochs lower than the highest
         /// it has seen (S0).
@@ -110,7 +107,6 @@ pub struct InstanceSpec {
     pub addresses: Vec<String>,
     /// Its data directory.
     pub data_dir: String,
-    /// The desired state.
     pub desired_state: DesiredState,
     /// The number of this specification. The agent carries out each number once.
     pub run: u64,
@@ -155,14 +151,14 @@ pub enum ProcessState {
     Exited {
         /// The cause, for programs.
         cause: ExitCause,
-        /// The cause, for people.
+        /// The cause.
         text: String,
     },
     /// It does not run, and its data was removed.
     Removed,
 }
 
-/// Why the process of an instance ended.
+/// Why the process of an instance exited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ExitCause {
@@ -192,20 +188,17 @@ impl ExitCause {
 pub struct InstanceStatus {
     /// Its number.
     pub dbid: Dbid,
-    /// Its shard.
     pub shard: ShardId,
     /// Its identity.
     pub instance: InstanceId,
     /// The number of the specification that was carried out last, or is being carried out.
     pub run: u64,
-    /// Its process.
     pub process: ProcessState,
 }
 
 /// A catalog backup that a coordinator has stored at the agent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
 pub struct StoredCatalogBackup {
-    /// The epoch of that coordinator.
     pub coordinator_epoch: u64,
     /// The number of the request that contained it. Within an epoch, a higher number is newer.
     pub number: u64,
@@ -216,7 +209,6 @@ pub struct StoredCatalogBackup {
 /// The state in an instance's control file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ControlState {
-    /// Its identity.
     pub identity: Identity,
     /// The highest accepted epoch.
     pub epoch: Epoch,
@@ -253,7 +245,6 @@ pub struct InstanceInventory {
     pub dbid: Dbid,
     /// Its specification.
     pub spec: InstanceSpec,
-    /// Its process.
     pub process: ProcessState,
     /// Its data directory.
     pub data: DataDirState,
@@ -291,9 +282,7 @@ pub enum AgentResponse {
         host: String,
         /// The highest epoch of a coordinator that it has seen.
         coordinator_epoch: u64,
-        /// The stored catalog backup.
         catalog_backup: StoredCatalogBackup,
-        /// Its instances.
         instances: Vec<InstanceInventory>,
     },
     /// The network, as this host sees it.
@@ -308,7 +297,6 @@ pub enum AgentResponse {
         host: String,
         /// The highest epoch of a coordinator that it has seen.
         coordinator_epoch: u64,
-        /// Its instances.
         instances: Vec<InstanceStatus>,
     },
 }

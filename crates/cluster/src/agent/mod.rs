@@ -2,7 +2,7 @@
 //!
 //! A coordinator sends the desired states of all instances ([`InstanceSpec`]), any number of times.
 //! Each specification has a number (`run`), and the agent carries out each number once. Repeated
-//! and late messages therefore have no effect. An instance that ends by itself is started again:
+//! and late messages therefore have no effect. An instance that exits by itself is started again:
 //! after a pause, or when the agent starts, as after a reboot. Whether its replica takes part is
 //! for the coordinator to decide. A rebuild that ends is left to the coordinator.
 //!
@@ -12,8 +12,8 @@
 //! - A specification is durable before it is carried out.
 //! - The agent never runs two processes in one data directory.
 //!
-//! The driver in the server handles processes and files. [`outrigger_replica::config::voters`] has the voter of the
-//! host.
+//! The driver in the server handles processes and files. [`outrigger_replica::config::voters`] has
+//! the voter of the host.
 
 pub(crate) mod certificate;
 pub mod message;
@@ -70,7 +70,6 @@ pub enum Input {
     Request {
         /// Identifies the response.
         op: u64,
-        /// The request.
         request: AgentRequest,
     },
     /// A requested save is durable.
@@ -85,13 +84,13 @@ pub enum Input {
         /// Its process id.
         pid: u32,
     },
-    /// A process ended, or could not be started.
+    /// A process exited, or could not be started.
     Exited {
         /// Its instance.
         dbid: Dbid,
         /// The cause, for programs.
         cause: ExitCause,
-        /// The cause, for people.
+        /// The cause.
         text: String,
     },
     /// The pause after [`Action::StartAgain`] is over.
@@ -136,7 +135,6 @@ pub enum Action {
     Save {
         /// The number of the save.
         number: u64,
-        /// The state.
         state: AgentState,
     },
     /// Start the process of an instance. [`Input::Started`] and later [`Input::Exited`] follow.
@@ -147,7 +145,7 @@ pub enum Action {
         /// to rebuild it from the primary.
         spec: InstanceSpec,
     },
-    /// Wait before an instance that has ended is started again, longer each time.
+    /// Wait before an instance that has exited is started again, longer each time.
     /// [`Input::StartAgain`] follows.
     StartAgain {
         /// The instance.
@@ -169,21 +167,18 @@ pub enum Action {
     CheckDataDirs {
         /// Identifies the request.
         op: u64,
-        /// The instances.
         specs: Vec<(Dbid, InstanceSpec)>,
     },
     /// Read the control files in these data directories. [`Input::DataDirsInspected`] follows.
     InspectDataDirs {
         /// Identifies the request.
         op: u64,
-        /// The instances.
         specs: Vec<(Dbid, InstanceSpec)>,
     },
     /// Send a response.
     Respond {
         /// Identifies the request.
         op: u64,
-        /// The response.
         response: AgentResponse,
     },
 }
@@ -203,7 +198,7 @@ struct LocalProcess {
     busy: bool,
     /// The process was told to stop.
     stopping: bool,
-    /// The process has ended by itself, and is started again under its number.
+    /// The process has exited by itself, and is started again under its number.
     starts_again: bool,
 }
 

@@ -37,9 +37,7 @@ pub struct RestoreRequest {
 /// One host's part of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HostJob {
-    /// The request.
     pub request: RestoreRequest,
-    /// Its plan for all hosts.
     pub plan: Plan,
     /// The id of the new cluster.
     pub cluster: u128,
@@ -70,7 +68,7 @@ impl Call for RestoreCall {
 pub struct Progress {
     /// Of [`ShardPlan::bytes`].
     pub done_bytes: u64,
-    /// `None` while it runs. An error is text for people.
+    /// `None` while it runs. An error is a message.
     pub outcome: Option<Result<(), String>>,
 }
 

@@ -25,7 +25,6 @@ pub struct CatalogBackup {
 }
 
 impl CatalogBackup {
-    /// Creates a backup of this catalog.
     #[must_use]
     pub fn from_state(state: &CatalogState, voters: &[Vec<String>]) -> Self {
         let rows = CatalogState {

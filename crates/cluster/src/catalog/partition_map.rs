@@ -20,7 +20,6 @@ pub struct PartitionMap {
     pub version: u64,
     /// The shards that hold rows, or take part in a move.
     pub shards: BTreeSet<ShardId>,
-    /// The moves in progress.
     pub moves: Option<MoveProgress>,
     /// The map. Only the service reads it.
     pub value: Bytes,

@@ -39,7 +39,6 @@ pub struct Record {
     pub ticket: Ticket,
     /// Time of the append, in microseconds UTC. It is shown in the history and decides nothing.
     pub at: u64,
-    /// The change.
     pub change: Change,
 }
 
@@ -47,19 +46,13 @@ pub struct Record {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Change {
-    /// Creates the cluster.
     CreateCluster {
         /// Identity of the cluster.
         cluster: ClusterId,
     },
     /// Gives a copy of a cluster its own id, and takes the archive of the original from it.
-    AdoptCopy {
-        /// The new id.
-        cluster: ClusterId,
-    },
-    /// Creates a shard.
+    AdoptCopy { cluster: ClusterId },
     CreateShard {
-        /// The shard.
         shard: ShardId,
         /// Identity of its log.
         log: LogId,
@@ -70,13 +63,11 @@ pub enum Change {
     },
     /// Compare-and-swap of a shard's configuration, decided when the record is applied.
     SwapConfig {
-        /// The shard.
         shard: ShardId,
         /// The version to replace.
         seen: ConfigVersion,
         /// The proposed configuration.
         new: ShardConfig,
-        /// The proposer.
         proposer: Initiator,
         /// Durable LSNs that replicas have reported since the last such record (S6). They count
         /// even if the swap fails.
@@ -111,7 +102,6 @@ pub enum Change {
     Set {
         /// Name of the setting.
         key: String,
-        /// The new value.
         value: u64,
     },
     /// Starts or stops the cluster.
@@ -125,7 +115,6 @@ pub enum Change {
     SetPartitionMap {
         /// The version to replace; 0 if there is no map.
         expected: u64,
-        /// The new map.
         map: Arc<PartitionMap>,
     },
     /// Replaces the settings of the archive.
@@ -134,7 +123,6 @@ pub enum Change {
     Note {
         /// The instance; 0 for the cluster.
         dbid: Dbid,
-        /// The text.
         text: String,
     },
 }

@@ -53,28 +53,20 @@ pub enum CatalogError {
     Conflict(#[from] Conflict),
     /// The shard does not exist.
     #[error("there is no content {shard}: initialize its first instance")]
-    NoShard {
-        /// The shard.
-        shard: ShardId,
-    },
+    NoShard { shard: ShardId },
     /// The shard exists already.
     #[error("content {shard} exists already")]
-    ShardExists {
-        /// The shard.
-        shard: ShardId,
-    },
+    ShardExists { shard: ShardId },
     /// The catalog belongs to another cluster.
     #[error("this is the catalog of cluster {found}, not of {expected}")]
     WrongCluster {
         /// The catalog's cluster.
         found: ClusterId,
-        /// The expected cluster.
         expected: ClusterId,
     },
     /// The cluster has reached its maximum number of shards.
     #[error("a cluster has at most {MAX_SHARDS} contents")]
     TooManyShards,
-    /// The segment size is invalid.
     #[error(
         "invalid segment size of {found} bytes: it must be a power of two from \
          {MIN_SEGMENT_BYTES} to {MAX_SEGMENT_BYTES}"
@@ -143,7 +135,6 @@ pub enum CatalogError {
     /// An instance can serve only one shard.
     #[error("instance {instance} already serves content {shard}")]
     ServesOtherShard {
-        /// The instance.
         instance: InstanceId,
         /// The shard that it serves.
         shard: ShardId,
@@ -222,7 +213,6 @@ impl CatalogState {
         })
     }
 
-    /// Returns the row of an instance.
     #[must_use]
     pub fn row_of(&self, instance: InstanceId) -> Option<(Dbid, &Instance)> {
         let mut rows = self.instances.iter();
@@ -234,7 +224,6 @@ impl CatalogState {
     pub fn move_progress(&self) -> Option<MoveProgress> {
         self.partition_map.as_ref()?.moves
     }
-
 
     /// Applies one change, which was appended at `at` (microseconds UTC).
     ///

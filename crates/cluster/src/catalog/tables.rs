@@ -2,8 +2,8 @@
 //! state of the cluster.
 //!
 //! [`super::state`] decides every change. The current role, mode and status of an instance are not
-//! stored. They follow from the configuration of its shard ([`outrigger_replica::config::register`]), so the two cannot
-//! contradict each other.
+//! stored. They follow from the configuration of its shard
+//! ([`outrigger_replica::config::register`]), so the two cannot contradict each other.
 
 use outrigger_net::codec::truncated;
 use outrigger_net::transport::split_address;
@@ -49,9 +49,7 @@ pub struct Host {
 /// The role that an instance was created for. A rebalance restores it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum PreferredRole {
-    /// Primary.
     Primary,
-    /// Mirror.
     Mirror,
 }
 
@@ -133,7 +131,7 @@ pub struct HistoryEntry {
     pub at: u64,
     /// The instance.
     pub dbid: Dbid,
-    /// Description for people.
+    /// Its description.
     pub description: String,
 }
 
@@ -148,10 +146,7 @@ pub enum ClusterRunState {
     /// An administrator stopped the cluster.
     Stopped,
     /// The cluster shut itself down.
-    ShutDown {
-        /// The reason.
-        reason: String,
-    },
+    ShutDown { reason: String },
 }
 
 impl ClusterRunState {

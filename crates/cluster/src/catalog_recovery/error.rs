@@ -19,7 +19,6 @@ pub enum CatalogRecoveryError {
          cluster"
     )]
     MixedClusters {
-        /// One of the clusters.
         one: ClusterId,
         /// Another one.
         other: ClusterId,
@@ -105,7 +104,6 @@ pub enum CatalogRecoveryError {
     /// The host cannot run the coordinator.
     #[error("the coordinator cannot run on host {host:?}: {why}; name another host with --host")]
     UnusableHost {
-        /// The host.
         host: String,
         /// The reason.
         why: String,
@@ -116,7 +114,6 @@ pub enum CatalogRecoveryError {
          with --data-dir"
     )]
     DirectoryInUse {
-        /// The host.
         host: String,
         /// The directory.
         path: String,
@@ -130,7 +127,6 @@ pub enum CatalogRecoveryError {
         listed(missing)
     )]
     NoConfiguration {
-        /// The shard.
         shard: ShardId,
         /// Its replicas, each with the reason why it has none.
         missing: Vec<(Dbid, String)>,
@@ -141,12 +137,7 @@ pub enum CatalogRecoveryError {
          recorded it: do not continue before you know why",
         version.0
     )]
-    ConflictingValues {
-        /// The shard.
-        shard: ShardId,
-        /// The version.
-        version: ConfigVersion,
-    },
+    ConflictingValues { shard: ShardId, version: ConfigVersion },
     /// A replica knows of a newer configuration than any replica that reported.
     #[error(
         "content {shard}: {instance} knows of version {} (epoch {epoch}), but the newest \
@@ -155,7 +146,6 @@ pub enum CatalogRecoveryError {
         heard.0, newest.0
     )]
     NewerVersionKnown {
-        /// The shard.
         shard: ShardId,
         /// The replica.
         instance: InstanceId,
@@ -172,7 +162,6 @@ pub enum CatalogRecoveryError {
          that host"
     )]
     UnknownReplica {
-        /// The shard.
         shard: ShardId,
         /// The replica.
         instance: InstanceId,
@@ -195,7 +184,6 @@ pub enum Caveat {
     AgentUnreachable {
         /// Host of the agent.
         host: String,
-        /// The reason.
         reason: String,
     },
     /// Some voters did not reply.
@@ -221,21 +209,16 @@ pub enum Caveat {
     },
     /// Some replicas of a shard did not report.
     MissingReports {
-        /// The shard.
         shard: ShardId,
         /// These replicas, each with the reason.
         missing: Vec<(Dbid, String)>,
     },
     /// A shard without any recorded configuration was left out.
-    NeverCreated {
-        /// The shard.
-        shard: ShardId,
-    },
+    NeverCreated { shard: ShardId },
     /// An instance is not named by any configuration.
     NotAReplica {
         /// The instance.
         dbid: Dbid,
-        /// Its shard.
         shard: ShardId,
     },
     /// Buckets were migrating when the catalog was lost.

@@ -49,7 +49,6 @@ pub struct ClusterInventory {
     pub hosts: Vec<HostInventory>,
     /// Hosts whose agents did not reply, each with the reason.
     pub unreachable: Vec<(String, String)>,
-    /// State of the voters.
     pub voters: QuorumState,
 }
 

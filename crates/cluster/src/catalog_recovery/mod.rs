@@ -12,8 +12,8 @@
 //! reported under the recovered configuration and durably follows the new coordinator. A shard that
 //! holds rows is never left out.
 //!
-//! [`crate::agent`] collects the inventory, [`outrigger_replica::config::voters`] records the new coordinator, and
-//! [`crate::coordinator`] verifies the shards.
+//! [`crate::agent`] collects the inventory, [`outrigger_replica::config::voters`] records the new
+//! coordinator, and [`crate::coordinator`] verifies the shards.
 
 mod error;
 mod inventory;

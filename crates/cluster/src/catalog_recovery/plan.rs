@@ -39,7 +39,6 @@ pub enum Force {
 /// Location for the new coordinator. Missing parts default to the old coordinator's.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CoordinatorTarget {
-    /// The host.
     pub host: Option<String>,
     /// The data directory.
     pub data_dir: Option<String>,
@@ -50,7 +49,6 @@ pub struct CoordinatorTarget {
 /// Recovered configuration of a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecoveredShard {
-    /// The shard.
     pub shard: ShardId,
     /// Its configuration.
     pub config: ShardConfig,
@@ -61,7 +59,6 @@ pub struct RecoveredShard {
 /// Plan of a catalog recovery.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CatalogRecoveryPlan {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The recovered catalog. [`CatalogRecoveryPlan::encode_body`] sets the final version of its
     /// bucket map.

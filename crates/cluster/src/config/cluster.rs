@@ -23,7 +23,6 @@ use crate::settings::{self, ClusterSettings, CoordinatorFailover};
 /// The configuration of a cluster.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct ClusterConfig {
-    /// The name of the cluster.
     pub name: String,
     /// The number of primaries on each host that carries segments.
     segments_per_host: u16,

@@ -26,7 +26,6 @@ pub use keys::{Key, key_help};
 
 /// A configuration that is read from a file.
 pub trait ConfigFile: DeserializeOwned {
-    /// All its keys.
     fn keys() -> Vec<Key>;
 
     /// Validates what the types cannot express.

@@ -76,7 +76,6 @@ impl Connections {
         self.open.remove(&link).map(|connection| connection.peer)
     }
 
-    /// Closes all connections.
     pub(super) fn close_all(&mut self, out: &mut Vec<Action>) {
         out.extend(std::mem::take(&mut self.open).into_keys().map(Action::CloseLink));
     }

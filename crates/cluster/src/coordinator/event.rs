@@ -26,10 +26,9 @@ pub enum Input {
         link: LinkId,
         /// The envelope of the message.
         envelope: Envelope,
-        /// The message.
         message: Message,
     },
-    /// A connection ended.
+    /// A connection closed.
     Closed(LinkId),
     /// The catalog has applied more records.
     Applied,
@@ -52,15 +51,11 @@ pub enum Input {
     },
     /// The progress of a replica of the catalog: the coordinator's own, or one that it streams to.
     CatalogReplicaProgress {
-        /// Its instance.
         instance: InstanceId,
         /// Whether it is connected.
         connected: bool,
-        /// The durable LSN.
         durable: Lsn,
-        /// The commit LSN.
         commit: Lsn,
-        /// The applied LSN.
         applied: Lsn,
     },
     /// The connection to an agent was established or lost.
@@ -70,11 +65,9 @@ pub enum Input {
         /// Whether it is connected.
         connected: bool,
     },
-    /// A response of an agent.
     AgentResponse {
         /// The agent's host.
         host: String,
-        /// The response.
         response: AgentResponse,
     },
     /// The service wants to replace the partition map. [`Action::PartitionMapDecided`] follows,
@@ -84,25 +77,19 @@ pub enum Input {
         id: u64,
         /// The version to replace; 0 if there is no map.
         expected: u64,
-        /// The new map.
         map: Arc<PartitionMap>,
     },
     /// A heartbeat arrived.
     Heartbeat {
         /// The instance that was asked at this address.
         from: InstanceId,
-        /// The heartbeat.
         heartbeat: Heartbeat,
     },
     /// The host of an instance refused the connection: no process listens at the port.
-    ConnectionRefused {
-        /// The instance.
-        instance: InstanceId,
-    },
+    ConnectionRefused { instance: InstanceId },
     /// The addresses at which an instance does not answer heartbeats, although it answers at
     /// another one.
     UnreachableAddresses {
-        /// The instance.
         instance: InstanceId,
         /// The addresses; empty if it answers at all of them, or at none.
         addresses: Vec<String>,
@@ -111,7 +98,6 @@ pub enum Input {
     Note {
         /// The instance that it is about.
         dbid: Dbid,
-        /// The text.
         text: String,
     },
     /// Time has passed.
@@ -135,7 +121,6 @@ pub enum Action {
         link: LinkId,
         /// The envelope of the message.
         envelope: Envelope,
-        /// The message.
         message: Message,
     },
     /// Close a connection after everything was sent. No further messages from it are delivered.
@@ -150,7 +135,6 @@ pub enum Action {
     AskAgent {
         /// The agent's host.
         host: String,
-        /// The request.
         request: AgentRequest,
     },
     /// Tell the service whether its partition map was recorded.
@@ -161,12 +145,7 @@ pub enum Action {
         result: Result<(), String>,
     },
     /// Send a heartbeat request to an instance.
-    Ping {
-        /// The address.
-        address: String,
-        /// The request.
-        ping: HeartbeatRequest,
-    },
+    Ping { address: String, ping: HeartbeatRequest },
     /// Ask the voters to change the catalog's configuration, for an operator.
     /// [`Input::CatalogConfig`] brings the result. The request is repeated until the change is
     /// recorded.
@@ -188,50 +167,35 @@ pub enum Action {
 pub enum Event {
     /// The coordinator serves.
     ServingStarted {
-        /// Its epoch.
         epoch: Epoch,
     },
     /// The coordinator no longer serves.
     ServingStopped,
     /// A configuration was recorded.
     ConfigRecorded {
-        /// The shard.
         shard: ShardId,
-        /// The version.
         version: ConfigVersion,
-        /// The epoch.
         epoch: Epoch,
-        /// The primary.
         primary: InstanceId,
     },
-    /// An instance connected.
     InstanceConnected {
-        /// Its shard.
         shard: ShardId,
-        /// The instance.
         instance: InstanceId,
     },
     /// The health of an instance changed.
     HealthChanged {
-        /// Its shard.
         shard: ShardId,
-        /// The instance.
         instance: InstanceId,
-        /// Its new health.
         health: Health,
     },
     /// A failover was proposed.
     FailoverStarted {
-        /// The shard.
         shard: ShardId,
         /// The new primary.
         to: InstanceId,
     },
-    /// An instance disconnected.
     InstanceDisconnected {
-        /// Its shard.
         shard: ShardId,
-        /// The instance.
         instance: InstanceId,
     },
     /// A peer or a request was refused.

@@ -23,10 +23,11 @@ use super::verification::VerificationRecord;
 use super::{Coordinator, PendingRecord};
 use crate::catalog::tables::{ClusterRunState, Dbid};
 use crate::catalog::{CatalogError, Change};
+use crate::detect::{self, DetectOptions};
 use crate::failover::{
     CatalogTrust, Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer, decide,
 };
-use crate::{detect, settings};
+use crate::settings;
 
 impl Coordinator {
     /// Watches the instances that should run, decides about the shards that are due, and carries
@@ -37,9 +38,10 @@ impl Coordinator {
         }
         let changed = self.primary_changes.observe(&self.catalog);
         if changed {
-            self.detection.set_options(self.catalog.read(|state| {
-                settings::detect_options(&settings::of(state), &settings::of(state))
-            }));
+            self.detection.set_options(
+                self.catalog
+                    .read(|state| DetectOptions::new(&settings::of(state), &settings::of(state))),
+            );
             self.detection.watch(&self.connections, &self.catalog, self.now, out);
         }
         self.detect(detect::Input::Tick, out);

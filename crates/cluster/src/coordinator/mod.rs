@@ -13,8 +13,9 @@
 //! - A failover promotes only a member of the in-sync set (S3), unless an administrator accepts
 //!   data loss (S10).
 //!
-//! The decisions are in [`outrigger_replica::config::register`], [`crate::detect`] and [`crate::failover`].
-//! [`Coordinator`] routes events between types that own their state, each in its file:
+//! The decisions are in [`outrigger_replica::config::register`], [`crate::detect`] and
+//! [`crate::failover`]. [`Coordinator`] routes events between types that own their state, each in
+//! its file:
 //! - `served_catalog`: the applied catalog; every other type reads it
 //! - `connections`: connections after their handshake
 //! - `agents`: specifications for agents, and the statuses they report; `instance_specs` derives
@@ -82,18 +83,12 @@ mod votes;
 
 use std::sync::Arc;
 
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Micros, ShardId};
-
-use crate::catalog::{Catalog, Change};
-use crate::detect::{self, DetectOptions};
-use crate::settings;
-pub use event::{Action, AlarmKind, Event, Input};
-
 use agents::Agents;
 use caveats::Caveats;
 use change_batches::ChangeBatches;
 use connections::Connections;
 use detection::Detection;
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Micros, ShardId};
 use pending_records::{PendingRecord, PendingRecords};
 use primary_changes::PrimaryChanges;
 use random_bits::RandomBits;
@@ -106,6 +101,12 @@ use step_down_requests::StepDownRequests;
 use switchover_queue::SwitchoverQueue;
 use verification::Verification;
 use votes::Votes;
+
+use crate::catalog::{Catalog, Change};
+use crate::detect::{self, DetectOptions};
+use crate::settings;
+
+pub use event::{Action, AlarmKind, Event, Input};
 
 /// The shard of the catalog.
 pub const CATALOG: ShardId = ShardId(-1);
@@ -147,7 +148,6 @@ impl Default for CoordinatorOptions {
 /// The identity of a coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CoordinatorIdentity {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The instance that serves the catalog.
     pub instance: InstanceId,
@@ -349,7 +349,6 @@ impl Coordinator {
         self.catalog.epoch()
     }
 
-    /// Returns the counters.
     #[must_use]
     pub const fn counters(&self) -> Counters {
         self.counters
@@ -382,7 +381,7 @@ impl Coordinator {
         let cluster = self.catalog.identity().cluster;
         let options = self
             .catalog
-            .read(|state| settings::detect_options(&settings::of(state), &settings::of(state)));
+            .read(|state| DetectOptions::new(&settings::of(state), &settings::of(state)));
         self.detection = Detection::new(cluster, options, self.now);
         self.catalog.serve(epoch, self.now);
         let Some(epoch) = epoch else {

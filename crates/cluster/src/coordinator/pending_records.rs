@@ -30,7 +30,6 @@ pub(super) enum PendingRecord {
 pub(super) struct PendingRecords {
     records: BTreeMap<Ticket, PendingRecord>,
     last_ticket: u64,
-    /// The limit of pending records.
     limit: usize,
 }
 

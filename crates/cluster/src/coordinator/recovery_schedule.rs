@@ -3,7 +3,7 @@
 //! Recovery escalates:
 //!
 //! 1. The replica starts on its own data, and its primary sends the missing log.
-//! 2. If its process ends with an error, its data is compared with the primary's, and what differs
+//! 2. If its process exits with an error, its data is compared with the primary's, and what differs
 //!    is copied.
 //! 3. If that fails too, all data is copied.
 //!
@@ -57,7 +57,7 @@ struct Attempts {
     retry_at: Micros,
 }
 
-/// The next step for a replica whose process has ended.
+/// The next step for a replica whose process has exited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NextStep {
     Retry(DesiredState),
@@ -70,7 +70,7 @@ impl RecoverySchedule {
         self.attempts.remove(&dbid);
     }
 
-    /// Returns the next step for a replica whose process has ended, if it is due.
+    /// Returns the next step for a replica whose process has exited, if it is due.
     ///
     /// `wanted` is the desired state that the process was to bring about, under the number `run`.
     /// `is_source_up` tells whether a copy of the primary's data is possible now.
@@ -205,7 +205,7 @@ impl RecoverySchedule {
     }
 }
 
-/// Returns the next attempt for a replica whose process has ended.
+/// Returns the next attempt for a replica whose process has exited.
 const fn escalate(wanted: DesiredState, by_error: bool, full_failures: u32) -> NextStep {
     match wanted {
         // The process was killed, or its host or agent restarted: the same attempt again.

@@ -189,7 +189,7 @@ impl Coordinator {
         }
     }
 
-    /// Returns the next attempts for readmitted replicas whose process has ended.
+    /// Returns the next attempts for readmitted replicas whose process has exited.
     fn escalations(&mut self, out: &mut Vec<Action>) -> Vec<Change> {
         let (exited, well) =
             self.catalog.read(|state| exited_replicas(&self.catalog, &self.agents, state));
@@ -241,7 +241,7 @@ fn rejoining_replicas(state: &CatalogState, limit_millis: u64) -> Vec<(InstanceI
     excluded
 }
 
-/// Returns the replicas that should come in sync and whose process has ended, with the cause.
+/// Returns the replicas that should come in sync and whose process has exited, with the cause.
 /// Also returns the replicas whose attempts can be forgotten, because they are in sync or
 /// excluded.
 fn exited_replicas(
@@ -266,7 +266,7 @@ fn exited_replicas(
     (found, well)
 }
 
-/// Returns why the process of an instance has ended, if it ran under the current number.
+/// Returns why the process of an instance has exited, if it ran under the current number.
 fn exit_cause(agents: &Agents, dbid: Dbid, row: &Instance) -> Option<ExitCause> {
     match agents.status(dbid, row).filter(|seen| seen.run == row.run)?.process {
         ProcessState::Exited { cause, .. } => Some(cause),

@@ -15,11 +15,11 @@ use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
 /// Set by an agent for the processes it starts.
 const REQUESTED: &str = "OUTRIGGER_EXIT_REPORT";
 
-/// Why a process ended with an error.
+/// Why a process exited with an error.
 #[derive(Serialize, Deserialize, PartialEq, Eq, Debug)]
 pub struct ExitReport {
     cause: Cause,
-    /// One line for people.
+    /// One line that describes it.
     pub(crate) error: String,
 }
 

@@ -335,7 +335,7 @@ async fn wait_for_failure(dir: &Path, replica: &Replica) -> Error {
     )
 }
 
-/// Returns the first eight digits of an instance id, for people.
+/// Returns the first eight digits of an instance id.
 pub fn short_id(instance: InstanceId) -> String {
     instance.to_string().chars().take(8).collect()
 }

@@ -35,7 +35,7 @@ fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> {
 struct Socket {
     address: SocketAddr,
     user: u32,
-    /// 0 for a connection that has ended.
+    /// 0 for a connection that has closed.
     inode: u64,
 }
 

@@ -52,7 +52,7 @@ impl Signals {
     }
 }
 
-/// Has the kernel kill this process (SIGKILL) when its parent process ends.
+/// Has the kernel kill this process (SIGKILL) when its parent process exits.
 ///
 /// # Errors
 /// The operating system refuses, or the parent has already ended.

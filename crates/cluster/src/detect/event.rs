@@ -11,57 +11,32 @@ use super::health::Health;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Input {
     /// Start to watch an instance. This has no effect if it is watched already for the same shard.
-    Watch {
-        /// The instance.
-        instance: InstanceId,
-        /// Its shard.
-        shard: ShardId,
-    },
+    Watch { instance: InstanceId, shard: ShardId },
     /// Stop watching an instance: it is being stopped, or was removed.
-    Unwatch {
-        /// The instance.
-        instance: InstanceId,
-    },
+    Unwatch { instance: InstanceId },
     /// A heartbeat arrived.
     Heartbeat {
         /// The instance that was asked at this address.
         from: InstanceId,
-        /// The heartbeat.
         heartbeat: Heartbeat,
     },
     /// The host of an instance refused the connection: no process listens at the port.
-    ConnectionRefused {
-        /// The instance.
-        instance: InstanceId,
-    },
+    ConnectionRefused { instance: InstanceId },
     /// An instance connected to the coordinator.
-    Connected {
-        /// The instance.
-        instance: InstanceId,
-    },
-    /// The connection of an instance to the coordinator ended.
-    Disconnected {
-        /// The instance.
-        instance: InstanceId,
-    },
+    Connected { instance: InstanceId },
+    /// The connection of an instance to the coordinator exited.
+    Disconnected { instance: InstanceId },
     /// The agent saw the process of an instance end.
     Exited {
-        /// The instance.
         instance: InstanceId,
         /// The incarnation that ended, if the agent knows it. Later heartbeats of that process do
         /// not count.
         incarnation: Option<u64>,
     },
-    /// The connection to the agent of an instance ended.
-    AgentDisconnected {
-        /// The instance.
-        instance: InstanceId,
-    },
+    /// The connection to the agent of an instance exited.
+    AgentDisconnected { instance: InstanceId },
     /// The agent of an instance is connected and reports that the process runs.
-    AgentReportsRunning {
-        /// The instance.
-        instance: InstanceId,
-    },
+    AgentReportsRunning { instance: InstanceId },
     /// Time has passed.
     Tick,
 }
@@ -72,22 +47,13 @@ pub enum Input {
 pub enum Action {
     /// Send a heartbeat request.
     Ping {
-        /// The instance.
         instance: InstanceId,
-        /// Its shard.
         shard: ShardId,
         /// Identifies the request.
         counter: u64,
     },
     /// The health of an instance changed.
-    HealthChanged {
-        /// The instance.
-        instance: InstanceId,
-        /// Its shard.
-        shard: ShardId,
-        /// Its new health.
-        health: Health,
-    },
+    HealthChanged { instance: InstanceId, shard: ShardId, health: Health },
     /// Another instance answers at this address, or a second process answers under the same
     /// identity. This is an alarm. It is raised once until the instance itself answers again.
     IdentityMismatch {
@@ -122,9 +88,7 @@ pub struct Counters {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Observation {
-    /// Its shard.
     pub shard: ShardId,
-    /// Its health.
     pub health: Health,
     /// The time of the last change of its health.
     pub health_since: Micros,
@@ -132,7 +96,6 @@ pub struct Observation {
     pub last_heard: Option<Micros>,
     /// When a mirror with a replication stream last heard its primary.
     pub primary_last_heard: Option<Micros>,
-    /// The last heartbeat.
     pub last_heartbeat: Option<Heartbeat>,
     /// The highest LSN that its recovery has reached since it was last open.
     pub recovered_to: Option<Lsn>,

@@ -22,7 +22,6 @@ pub enum Health {
     },
     /// It failed, or cannot be reached.
     Dead {
-        /// The reason.
         reason: FailureReason,
         /// Since when, as far as it is known.
         since: Micros,

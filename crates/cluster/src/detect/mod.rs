@@ -7,7 +7,7 @@
 //! # Guarantees
 //! - Time raises suspicion, but proves nothing. [`crate::failover`] decides what follows, and
 //!   epochs fence it.
-//! - A process that ended is detected by the first refused connection after its connection was
+//! - A process that exited is detected by the first refused connection after its connection was
 //!   lost. Without a lost connection it takes `fts_probe_retries` more, attempted at once.
 //! - Silence counts after `fts_probe_timeout_millis`. Periods in which the coordinator itself was
 //!   suspended or starved do not count.
@@ -147,13 +147,11 @@ impl Detector {
         idle.map_or(0, |(since, until)| until.since(since.max(from)))
     }
 
-    /// Returns the counters.
     #[must_use]
     pub const fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Returns the options.
     #[must_use]
     pub const fn options(&self) -> &DetectOptions {
         &self.options

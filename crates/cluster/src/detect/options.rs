@@ -1,8 +1,8 @@
 //! The options of failure detection, under WarehousePG's names where it has one.
 
-use outrigger_node::settings::ReplicaSettings;
+use outrigger_node::settings::{ReplicaSettings, millis};
 
-use crate::settings::{ClusterSettings, detect_options};
+use crate::settings::ClusterSettings;
 
 /// Options of failure detection. Times are in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,12 +39,29 @@ pub struct DetectOptions {
 
 impl Default for DetectOptions {
     fn default() -> Self {
-        detect_options(&ClusterSettings::default(), &ReplicaSettings::default())
+        Self::new(&ClusterSettings::default(), &ReplicaSettings::default())
     }
 }
 
 /// The options in microseconds.
 impl DetectOptions {
+    pub(crate) fn new(cluster: &ClusterSettings, replica: &ReplicaSettings) -> Self {
+        // A silent mirror is not shown as down before any other silent instance.
+        let mirror_down = cluster.fts_mark_mirror_down_grace_period.max(cluster.fts_probe_timeout);
+        Self {
+            fts_probe_interval_millis: millis(cluster.fts_probe_interval),
+            fts_probe_timeout_millis: millis(cluster.fts_probe_timeout),
+            fts_probe_retries: cluster.fts_probe_retries,
+            fts_mark_mirror_down_grace_period_millis: millis(mirror_down),
+            fts_replication_attempt_count: cluster.fts_replication_attempt_count,
+            disk_probe_timeout_millis: millis(replica.disk_probe_timeout),
+            recovery_stall_millis: millis(cluster.recovery_stall),
+            first_heartbeat_millis: millis(cluster.first_heartbeat),
+            serve_within_millis: millis(cluster.serve_within),
+            stuck_millis: millis(cluster.stuck_after),
+        }
+    }
+
     pub(crate) const fn interval(&self) -> u64 {
         // An interval of zero would send requests in an endless loop.
         let millis =

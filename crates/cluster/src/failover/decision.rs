@@ -17,10 +17,7 @@ pub enum Decision {
     },
     /// Ask the unreachable primary through its mirror, which still hears it, to switch over (S9).
     /// Repeating the request is harmless.
-    SwitchoverThrough {
-        /// The mirror.
-        mirror: InstanceId,
-    },
+    SwitchoverThrough { mirror: InstanceId },
     /// No reachable replica is certain to have every commit. Nothing is promoted until one returns,
     /// or until an administrator accepts data loss (S10).
     DoubleFault {
@@ -29,10 +26,7 @@ pub enum Decision {
     },
     /// Wait for a replica that has every commit. It recovers its log, was not heard yet, or has
     /// been silent for a short time only.
-    WaitFor {
-        /// The replica.
-        replica: InstanceId,
-    },
+    WaitFor { replica: InstanceId },
     /// Wait for reports: the replicas may know a newer configuration than the catalog, so nothing
     /// is promoted yet.
     Unverified {
@@ -44,19 +38,14 @@ pub enum Decision {
     Shutdown {
         /// The failed instance.
         instance: InstanceId,
-        /// The reason of the failure.
         reason: FailureReason,
     },
     /// These mirrors do not follow the healthy primary, which removes them from the in-sync set
     /// itself (S2).
-    MirrorDown {
-        /// The mirrors.
-        mirrors: Vec<InstanceId>,
-    },
+    MirrorDown { mirrors: Vec<InstanceId> },
     /// This mirror connects again and again without catching up. The primary must stop waiting for
     /// it (S2, S4), and it stays excluded until an administrator readmits it.
     DropMirror {
-        /// The mirror.
         mirror: InstanceId,
         /// How often it has connected.
         attempts: u32,
@@ -66,7 +55,6 @@ pub enum Decision {
 /// A replica of a shard that no replica can serve.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaFault {
-    /// Its instance.
     pub instance: InstanceId,
     /// Whether it is in the recorded in-sync set.
     pub in_sync: bool,

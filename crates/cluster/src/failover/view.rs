@@ -44,9 +44,7 @@ pub enum CatalogTrust {
 /// A replica as the coordinator sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaView {
-    /// Its instance.
     pub instance: InstanceId,
-    /// Its health.
     pub health: Health,
     /// The time of the last change of its health.
     pub health_since: Micros,
@@ -75,14 +73,12 @@ pub struct ReplicaView {
 pub enum PrimaryChange {
     /// A promotion was proposed, but the register has not decided yet.
     Promotion {
-        /// The new primary.
         to: InstanceId,
         /// When it was last proposed.
         since: Micros,
     },
     /// The primary was asked to switch over (S9), directly or through the mirror.
     Switchover {
-        /// The new primary.
         to: InstanceId,
         /// When the primary was last asked.
         since: Micros,

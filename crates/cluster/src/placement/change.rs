@@ -18,14 +18,12 @@ use super::rules::{check_collisions, check_location, check_pair, host_of};
 pub struct MirrorMove {
     /// The mirror; it keeps its dbid.
     pub dbid: Dbid,
-    /// The new location.
     pub to: InstanceLocation,
 }
 
 /// A layout with moved mirrors, and the moves that undo it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MovePlan {
-    /// The new layout.
     pub layout: Layout,
     /// Moves that restore the old layout.
     pub inverse: Vec<MirrorMove>,

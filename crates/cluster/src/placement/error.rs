@@ -26,36 +26,25 @@ pub enum PlacementError {
     },
     /// The name cannot be part of a path or a table.
     #[error("host name {name:?}: use letters, digits, '.', '_' and '-', and do not start with '.'")]
-    InvalidHostName {
-        /// The name.
-        name: String,
-    },
+    InvalidHostName { name: String },
     /// Two hosts have the same name.
     #[error("host {name} is listed twice: give each host its own name")]
-    DuplicateHost {
-        /// The name.
-        name: String,
-    },
+    DuplicateHost { name: String },
     /// The host has no address.
     #[error("host {host} has no address: add at least one")]
-    NoAddress {
-        /// The host.
-        host: String,
-    },
+    NoAddress { host: String },
     /// The same address is listed twice.
     #[error(
         "address {address} is given for {first} and again for {second}: an address can belong to \
          one host only"
     )]
     DuplicateAddress {
-        /// The address.
         address: String,
         /// The first host with this address.
         first: String,
         /// The second host with this address; may be the same.
         second: String,
     },
-    /// The host is not in the list.
     #[error(
         "{what} should run on host {name}, which is not in the list of hosts: add it, or correct \
          the name"
@@ -71,9 +60,7 @@ pub enum PlacementError {
     AddressNotOnHost {
         /// The instance.
         what: String,
-        /// The host.
         host: String,
-        /// The address.
         address: String,
     },
     /// Mirrors need a second host.
@@ -142,24 +129,18 @@ pub enum PlacementError {
     },
     /// Rack mirroring needs the rack of every host.
     #[error("host {host} has no rack, and rack mirroring needs one for each host: add it")]
-    NoRack {
-        /// The host.
-        host: String,
-    },
-    /// The rack has more than half of the hosts.
+    NoRack { host: String },
     #[error(
         "rack {rack} has {hosts} of {of} hosts: with more than half in one rack, the others have \
          no room for its mirrors; move hosts, or choose another mirroring"
     )]
     RackTooLarge {
-        /// The rack.
         rack: String,
         /// Number of hosts in the rack.
         hosts: usize,
         /// Number of hosts in total, or in the block.
         of: usize,
     },
-    /// The storage system serves more than half of the hosts.
     #[error(
         "storage system {storage} serves {hosts} of {of} hosts: with more than half on one \
          system, the others have no room for their mirrors; move hosts to other storage"
@@ -178,7 +159,6 @@ pub enum PlacementError {
          needs {needed}, one for each primary; add hosts, or choose group mirroring"
     )]
     StorageLeavesTooFew {
-        /// The host.
         host: String,
         /// Its storage system.
         storage: String,
@@ -192,10 +172,7 @@ pub enum PlacementError {
         "host {host}: racks and storage systems together leave no host for its mirrors with the \
          same number on each; distribute racks differently over storage systems, or add hosts"
     )]
-    NoPartner {
-        /// The host.
-        host: String,
-    },
+    NoPartner { host: String },
     /// Both replicas are on the same host.
     #[error(
         "content {shard}: primary and mirror are both on host {host}: put the mirror on \
@@ -204,7 +181,6 @@ pub enum PlacementError {
     SameHost {
         /// The shard; -1 is the coordinator with its standby.
         shard: ShardId,
-        /// The host.
         host: String,
     },
     /// Both replicas use the same storage system.
@@ -228,13 +204,11 @@ pub enum PlacementError {
          forbids: put the mirror into another rack"
     )]
     SameRack {
-        /// The shard.
         shard: ShardId,
         /// Host of the primary.
         one: String,
         /// Host of the mirror.
         other: String,
-        /// The rack.
         rack: String,
     },
     /// The port is out of range.
@@ -244,9 +218,7 @@ pub enum PlacementError {
     PortRange {
         /// The instance.
         what: String,
-        /// The host.
         host: String,
-        /// The port.
         port: usize,
         /// The lowest possible port.
         least: u16,
@@ -254,9 +226,7 @@ pub enum PlacementError {
     /// Two instances need the same port.
     #[error("host {host}: {one} and {other} both need port {port}: change one of the base ports")]
     PortTaken {
-        /// The host.
         host: String,
-        /// The port.
         port: u16,
         /// The first instance, or the agent.
         one: String,
@@ -281,7 +251,6 @@ pub enum PlacementError {
     DirectoryPath {
         /// The instance.
         what: String,
-        /// The path.
         path: String,
         /// The rule that it violates.
         cause: &'static str,
@@ -306,17 +275,13 @@ pub enum PlacementError {
     },
     /// Two instances have the same dbid.
     #[error("two instances have dbid {dbid}: the catalog that this was read from is corrupt")]
-    DuplicateDbid {
-        /// The dbid.
-        dbid: Dbid,
-    },
+    DuplicateDbid { dbid: Dbid },
     /// The shard has two primaries or two mirrors.
     #[error(
         "content {shard} has two instances in the same role, dbid {one} and {other}: resolve \
          that first"
     )]
     DuplicateRole {
-        /// The shard.
         shard: ShardId,
         /// The first instance.
         one: Dbid,
@@ -325,17 +290,13 @@ pub enum PlacementError {
     },
     /// The shard has a mirror but no primary.
     #[error("content {shard} has a mirror but no primary: recover it first")]
-    NoPrimary {
-        /// The shard.
-        shard: ShardId,
-    },
+    NoPrimary { shard: ShardId },
     /// The cluster already has mirrors.
     #[error(
         "content {shard} already has a mirror, dbid {dbid}: mirrors can only be added to a \
          cluster without any; use `outrigger recover` or `outrigger move-mirrors`"
     )]
     HasMirrors {
-        /// The shard.
         shard: ShardId,
         /// Its mirror.
         dbid: Dbid,
@@ -349,7 +310,6 @@ pub enum PlacementError {
          first return every instance to its preferred role"
     )]
     UnevenPrimaries {
-        /// The host.
         host: String,
         /// Its number of primaries.
         found: usize,
@@ -367,34 +327,20 @@ pub enum PlacementError {
     ClusterHasMirrors,
     /// The instance does not exist.
     #[error("there is no instance with dbid {dbid}: see `outrigger state`")]
-    NoInstance {
-        /// The dbid.
-        dbid: Dbid,
-    },
+    NoInstance { dbid: Dbid },
     /// The coordinator and the standby cannot move like this.
     #[error(
         "dbid {dbid} is the coordinator or the standby, which cannot be moved like this: use \
          `outrigger init-standby`"
     )]
-    CatalogInstance {
-        /// The dbid.
-        dbid: Dbid,
-    },
+    CatalogInstance { dbid: Dbid },
     /// The instance is an acting primary.
     #[error(
         "dbid {dbid} is the acting primary of content {shard}, and only mirrors can move: move \
          the other instance, or restore the preferred roles first (`outrigger recover -r`)"
     )]
-    ActsAsPrimary {
-        /// The dbid.
-        dbid: Dbid,
-        /// Its shard.
-        shard: ShardId,
-    },
+    ActsAsPrimary { dbid: Dbid, shard: ShardId },
     /// Two moves name the same instance.
     #[error("dbid {dbid} is listed twice: list each instance once")]
-    DuplicateMove {
-        /// The dbid.
-        dbid: Dbid,
-    },
+    DuplicateMove { dbid: Dbid },
 }

@@ -27,7 +27,6 @@ pub struct FailureImpact {
 /// Effect of losing one host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostLoss {
-    /// The host.
     pub host: String,
     /// Number of data primaries on each remaining host, in the order of hosts.
     pub load: Vec<Load>,
@@ -36,7 +35,6 @@ pub struct HostLoss {
 /// Number of primaries on a host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Load {
-    /// The host.
     pub host: String,
     /// Number before the loss.
     pub before: usize,

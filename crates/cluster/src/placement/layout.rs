@@ -81,13 +81,10 @@ pub struct InstanceLocation {
 /// An instance with its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlacedInstance {
-    /// The instance.
     pub dbid: Dbid,
-    /// Its shard.
     pub shard: ShardId,
     /// Its current role; in a plan, its initial role.
     pub role: Role,
-    /// Its location.
     pub location: InstanceLocation,
 }
 
@@ -131,7 +128,6 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Returns the host of this name.
     #[must_use]
     pub fn host(&self, name: &str) -> Option<&HostSpec> {
         self.hosts.iter().find(|host| host.name == name)

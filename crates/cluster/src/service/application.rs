@@ -33,7 +33,6 @@ pub trait ApplicationRequests: Send + Sync {
     /// Receives the instance's replica, once, before the instance serves.
     fn set_replica(&self, replica: &Replica);
 
-    /// Returns the services of the application.
     fn services(self: Arc<Self>) -> Services;
 }
 
@@ -48,7 +47,7 @@ pub type OnListening = fn(SocketAddr);
 pub struct ClientRouter {
     /// Receives the requests of clients.
     pub requests: Arc<dyn RoutedRequests>,
-    /// Runs until the coordinator's process ends.
+    /// Runs until the coordinator's process exits.
     pub task: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 

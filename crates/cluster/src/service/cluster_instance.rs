@@ -10,7 +10,7 @@
 //! | `rebuild` | `--config FILE`, `--mode differential` or `full`, `--from ADDRESSES`, `--repair`, `--max-rate BYTES`, `--progress json` |
 //! | `restore-content` | `--config FILE` |
 //!
-//! With `--die-with PID` the process ends with that one. SIGTERM ends it cleanly. A rebuild prints
+//! With `--die-with PID` the process exits with that one. SIGTERM ends it cleanly. A rebuild prints
 //! its progress as lines of JSON, and a process that fails prints its error as the last line.
 //! [`ClusterInstance::run_if_started_by_agent`] does all of that.
 
@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::rpc::Services;
-use outrigger_node::{Error, ErrorKind, rebuild};
 use outrigger_node::group::WriteError;
 use outrigger_node::state_machine::{ReplicatedState, WriteName, write_locally};
+use outrigger_node::{Error, ErrorKind, rebuild};
 use outrigger_replica::rebuild::Mode;
 use outrigger_replica::runtime::{ReadLevel, Replica, Status};
 use outrigger_replica::store::StateStore;
@@ -33,11 +33,9 @@ use tokio::time::Instant;
 
 use crate::archive::restore;
 use crate::config::InstanceConfig;
-use crate::daemon::{StartMode, exit_report, instance};
 use crate::daemon::signals::{self, Stop};
+use crate::daemon::{StartMode, exit_report, instance};
 use crate::service::application::{Application, ApplicationRequests};
-
-
 
 /// How long a write waits for its commit.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,7 +87,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     /// `main`. Otherwise returns `None` at once.
     ///
     /// `serve` runs on a thread of its own as soon as the instance is open, also on a mirror. If it
-    /// fails or panics, the process ends, so that another replica takes over. Write logs to
+    /// fails or panics, the process exits, so that another replica takes over. Write logs to
     /// standard error, because the agent reads standard output.
     pub fn run_if_started_by_agent(
         serve: impl FnOnce(Self) -> io::Result<()> + Send + 'static,

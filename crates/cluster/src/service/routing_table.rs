@@ -14,7 +14,6 @@ use crate::catalog::PartitionMap;
 /// Primary of a shard, as the catalog records it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PrimaryRoute {
-    /// The id of the primary.
     pub primary: InstanceId,
     /// In order of preference.
     pub addresses: Vec<String>,
@@ -42,7 +41,6 @@ pub struct MoveConditions {
 /// All routes at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RoutingTable {
-    /// The id of the cluster.
     pub cluster: ClusterId,
     /// Instance of the catalog's replica in this process.
     pub instance: InstanceId,

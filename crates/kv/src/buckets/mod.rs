@@ -41,7 +41,6 @@ impl Bucket {
         self.0
     }
 
-    /// Returns all buckets.
     pub fn all() -> impl Iterator<Item = Self> {
         (0_u16..).map_while(Self::new)
     }
@@ -99,7 +98,6 @@ pub enum MoveState {
 /// Migration of a bucket from one shard to another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct BucketMove {
-    /// The bucket.
     pub bucket: Bucket,
     /// The old owner.
     pub from: ShardId,
@@ -139,24 +137,13 @@ pub enum BucketsError {
     },
     /// The bucket is already migrating.
     #[error("bucket {} is already moving: wait until the move has ended", bucket.number())]
-    Moving {
-        /// The bucket.
-        bucket: Bucket,
-    },
+    Moving { bucket: Bucket },
     /// The step does not fit the bucket's owner or the state of its migration.
     #[error("bucket {} of content {owner} cannot take this step of a move", bucket.number())]
-    InvalidStep {
-        /// The bucket.
-        bucket: Bucket,
-        /// Its owner.
-        owner: ShardId,
-    },
+    InvalidStep { bucket: Bucket, owner: ShardId },
     /// The bucket has had too many owners.
     #[error("bucket {} cannot move again: it already had {MAX_PAST} owners", bucket.number())]
-    TooManyPast {
-        /// The bucket.
-        bucket: Bucket,
-    },
+    TooManyPast { bucket: Bucket },
 }
 
 /// Assignment of buckets to shards.

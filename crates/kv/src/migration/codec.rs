@@ -76,7 +76,6 @@ fn take_changes(take: &mut FieldReader<'_>) -> Result<Changes, CodecError> {
 }
 
 impl MigrationRequest {
-    /// Encodes the request.
     pub(crate) fn encode(&self) -> Result<Bytes, CodecError> {
         let put = match self {
             Self::SetOwnership { buckets, change } => {
@@ -133,7 +132,6 @@ impl MigrationRequest {
         put.finish()
     }
 
-    /// Decodes a request.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut take = FieldReader::new(bytes);
         let request = match take.head(MAGIC, VERSION)? {
@@ -170,7 +168,6 @@ impl MigrationRequest {
 }
 
 impl MigrationReply {
-    /// Encodes the reply.
     pub(crate) fn encode(&self) -> Result<Bytes, CodecError> {
         let put = match self {
             Self::Done => begin_message(1),
@@ -203,7 +200,6 @@ impl MigrationReply {
         put.finish()
     }
 
-    /// Decodes a reply.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut take = FieldReader::new(bytes);
         let reply = match take.head(MAGIC, VERSION)? {

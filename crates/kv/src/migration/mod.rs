@@ -69,15 +69,9 @@ pub(crate) type Changes = Vec<(Bytes, Option<Bytes>)>;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MigrationRequest {
     /// Record a change of bucket ownership in the shard's log.
-    SetOwnership {
-        /// The buckets.
-        buckets: Vec<Bucket>,
-        /// The change.
-        change: OwnershipChange,
-    },
+    SetOwnership { buckets: Vec<Bucket>, change: OwnershipChange },
     /// Delete some rows of buckets that the shard does not own.
     DeleteRows {
-        /// The buckets.
         buckets: Vec<Bucket>,
         /// Token of this attempt.
         token: MoveToken,
@@ -86,14 +80,12 @@ pub(crate) enum MigrationRequest {
     },
     /// Start tracking changed rows.
     TrackChanges {
-        /// The buckets.
         buckets: Vec<Bucket>,
         /// Token of this attempt.
         token: MoveToken,
     },
     /// Read some rows, in key order.
     ReadRows {
-        /// The buckets.
         buckets: Vec<Bucket>,
         /// First key of the range.
         from: Bytes,
@@ -107,7 +99,6 @@ pub(crate) enum MigrationRequest {
     WriteRows {
         /// Token of this attempt.
         token: MoveToken,
-        /// The rows.
         rows: Changes,
     },
 }
@@ -124,14 +115,12 @@ pub(crate) enum MigrationReply {
     },
     /// Some rows.
     Rows {
-        /// The rows.
         rows: Vec<(Bytes, Bytes)>,
         /// Key at which to continue; `None` after the last row.
         next: Option<Bytes>,
     },
     /// Some of the changed rows.
     Changes {
-        /// The rows.
         rows: Changes,
         /// Number of changed rows that remain.
         left: u32,

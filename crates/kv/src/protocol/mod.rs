@@ -246,7 +246,7 @@ pub enum Answer {
     Committed(CommitPosition),
     /// The write has no effect, even if it arrives again.
     Refused {
-        /// The reason, for people. Encoding truncates it to 1024 bytes.
+        /// The reason. Encoding truncates it to 1024 bytes.
         text: String,
     },
     /// The epoch ended before the write was decided.
@@ -275,7 +275,7 @@ pub enum Answer {
     Status(Status),
     /// The request could not be carried out.
     Failed {
-        /// The cause, for people. Encoding truncates it to 1024 bytes.
+        /// The cause. Encoding truncates it to 1024 bytes.
         text: String,
     },
     /// The shard does not own the rows, or did not under the map version that the request named.

@@ -40,7 +40,6 @@ impl RouteWait {
         Self { routes: router.routes.clone(), deadline, retry_delay: MIN_RETRY_DELAY, reason }
     }
 
-    /// Returns the current routes.
     pub(super) fn current_routes(&mut self) -> Routes {
         self.routes.update()
     }

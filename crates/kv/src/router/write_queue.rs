@@ -139,7 +139,7 @@ async fn send(
                 {
                     return client.answer(request.op, &Answer::Busy);
                 }
-                // If the connection has ended meanwhile, nothing was sent.
+                // If the connection has closed meanwhile, nothing was sent.
                 if let Some(connection) = connection
                     && let Ok(response) = connection.request(Service::Rows, request.body.clone())
                 {

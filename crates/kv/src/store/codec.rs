@@ -103,7 +103,6 @@ pub enum Op {
     ChangeOwnership {
         /// Number of the bucket, less than 1,024.
         bucket: u16,
-        /// The change.
         change: OwnershipChange,
     },
     /// Transfers a row from another shard. It takes effect only while the row's bucket is not owned
@@ -153,7 +152,6 @@ pub enum WriteError {
         /// Operation of the record.
         op: u8,
     },
-    /// The key is too long.
     #[error("a key of {bytes} bytes is longer than the limit of {MAX_KEY_BYTES}")]
     KeyTooLong {
         /// Length of the key, in bytes.

@@ -79,7 +79,6 @@ pub(crate) enum PairKind {
     Ownership,
     /// The table of a client session.
     Session,
-    /// A row.
     Row,
 }
 

@@ -37,7 +37,6 @@ const SEPARATE_BODY_BYTES: usize = 16 * 1024;
 pub struct Frame {
     /// Cluster, shard, epoch and session.
     pub envelope: Envelope,
-    /// The message.
     pub message: Message,
     /// The blocks after a `Data` message, for [`split_blocks`]. They are contiguous, or each one
     /// starts at a page boundary. Empty for all other messages.

@@ -36,10 +36,7 @@ pub enum Verdict {
         at: Lsn,
     },
     /// The replica cannot continue from the primary's log and must be rebuilt from a base backup.
-    NeedsBaseBackup {
-        /// The reason.
-        reason: RebuildReason,
-    },
+    NeedsBaseBackup { reason: RebuildReason },
 }
 
 /// Reason why a replica must be rebuilt from a base backup.

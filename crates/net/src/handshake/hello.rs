@@ -14,11 +14,8 @@ pub const MIN_BLOCK_BYTES: u32 = 4096;
 /// Identity and capabilities of this side.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LocalIdentity {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The shard.
     pub shard: ShardId,
-    /// The instance.
     pub instance: InstanceId,
     /// The log; nil if there is none yet. The replica then adopts the log of the primary that
     /// connects to it.
@@ -49,7 +46,7 @@ fn refuse<T>(reason: RefusalReason, text: String) -> Result<T, Refusal> {
 /// Checks a `Hello` on the side that accepted the connection.
 ///
 /// # Errors
-/// The reason of the first row that applies, with an explanation for people. The caller sends it as
+/// The reason of the first row that applies, with an explanation. The caller sends it as
 /// `Refuse` and logs it.
 pub fn check_hello(
     local: &LocalIdentity,
@@ -98,7 +95,7 @@ pub fn naming(envelope: &Envelope, hello: &Message) -> Naming {
 /// Checks the answer to `hello`, which was sent in the envelope `sent`.
 ///
 /// # Errors
-/// The reason of the first row that applies, with an explanation for people. The caller closes the
+/// The reason of the first row that applies, with an explanation. The caller closes the
 /// connection.
 pub fn check_welcome(
     local: &LocalIdentity,

@@ -1,8 +1,8 @@
 //! Client connection: one handshake, then requests and responses in any order.
 //!
-//! Requests are sent in the order in which they were made. When the connection ends, every pending
-//! request fails once, and later responses are discarded. If a response is due and the network path
-//! drops packets, the connection closes as soon as another address answers.
+//! Requests are sent in the order in which they were made. When the connection closes, every
+//! pending request fails once, and later responses are discarded. If a response is due and the
+//! network path drops packets, the connection closes as soon as another address answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -208,8 +208,8 @@ impl RpcConnection {
     /// Sends a request and waits for its response.
     ///
     /// # Errors
-    /// The connection has closed, or the response cannot be read. The server may have carried out the
-    /// request all the same.
+    /// The connection has closed, or the response cannot be read. The server may have carried out
+    /// the request all the same.
     ///
     /// # Cancel safety
     /// Once the future has been polled, dropping it only discards the response.
@@ -223,10 +223,11 @@ impl RpcConnection {
         self.shared.pending.lock().refusal
     }
 
-    /// Sends an encoded request after all earlier ones, and returns without waiting for the response.
+    /// Sends an encoded request after all earlier ones, and returns without waiting for the
+    /// response.
     ///
     /// # Errors
-    /// If the connection has ended. Nothing was sent then.
+    /// If the connection has closed. Nothing was sent then.
     pub fn request(&self, service: Service, body: Bytes) -> Result<PendingResponse, RpcError> {
         let mut pending = self.shared.pending.lock();
         if let Some(reason) = &pending.close_reason {
@@ -262,7 +263,7 @@ impl RpcConnection {
         self.shared.pending.lock().responses.len()
     }
 
-    /// Returns whether the connection has ended.
+    /// Returns whether the connection has closed.
     pub fn is_closed(&self) -> bool {
         self.shared.pending.lock().close_reason.is_some()
     }
@@ -278,7 +279,7 @@ impl PendingResponse {
     /// Waits for the response.
     ///
     /// # Errors
-    /// If the connection ended first. The server may have received the request.
+    /// If the connection closed first. The server may have received the request.
     pub async fn wait(self) -> Result<Bytes, RpcError> {
         self.receiver.await.map_err(|_| {
             let reason = self.shared.pending.lock().close_reason.clone();

@@ -82,7 +82,6 @@ pub struct Reply<C> {
 }
 
 impl<C: Call> Reply<C> {
-    /// Returns the caller.
     #[must_use]
     pub const fn caller(&self) -> &ClientHandle {
         &self.caller
@@ -199,7 +198,7 @@ impl ClientHandle {
         self.outbox.queued_bytes()
     }
 
-    /// Waits until the connection has ended. No further answer reaches the client then.
+    /// Waits until the connection has closed. No further answer reaches the client then.
     pub async fn closed(&self) {
         self.outbox.ended().await;
     }

@@ -20,7 +20,6 @@ const CLIENT_IDLE_AFTER: Duration = Duration::from_secs(30);
 /// Class of a peer, which determines its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PeerClass {
-    /// A client.
     Client,
     /// A replica, the coordinator, an agent or an administrator.
     Cluster,
@@ -141,7 +140,7 @@ impl AdmissionControl {
         Ok(())
     }
 
-    /// Removes a connection that has ended.
+    /// Removes a connection that has closed.
     pub(super) fn release(&self, id: ConnectionId) {
         let mut connections = self.lock();
         connections.unidentified.remove(&id);

@@ -36,7 +36,7 @@ pub enum Side {
     Dialled,
 }
 
-/// Result of a connection that has ended.
+/// Result of a connection that has closed.
 #[derive(Debug)]
 pub(super) struct ConnectionEnd {
     /// Whether the handshake was completed.

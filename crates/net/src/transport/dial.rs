@@ -31,7 +31,7 @@ impl Drop for Dialer {
     }
 }
 
-/// Dials `addresses` (`host:port`) in turn, and again when the connection ends. Must be called
+/// Dials `addresses` (`host:port`) in turn, and again when the connection closes. Must be called
 /// within a tokio runtime.
 #[must_use]
 pub fn dial(addresses: Vec<String>, settings: TransportConfig, on_event: OnEvent) -> Dialer {

@@ -46,7 +46,7 @@ pub struct Counters {
     pub timed_out: u64,
     /// Completed handshakes.
     pub opened: u64,
-    /// Connections that have ended, for any reason.
+    /// Connections that have closed, for any reason.
     pub closed: u64,
 }
 

@@ -133,22 +133,16 @@ pub enum PeerEvent {
     },
     /// A frame has arrived.
     Frame {
-        /// The connection.
         id: ConnectionId,
-        /// The frame.
         frame: Frame,
         /// Share of the receive window that the frame uses; drop it when the frame's bytes are
         /// released.
         permit: ReceivePermit,
     },
     /// An outbox that was full has space again.
-    Writable {
-        /// The connection.
-        id: ConnectionId,
-    },
-    /// The connection has ended. Frames in flight are lost.
+    Writable { id: ConnectionId },
+    /// The connection has closed. Frames in flight are lost.
     Closed {
-        /// The connection.
         id: ConnectionId,
         /// Cause; `None` if either side closed the connection in order.
         error: Option<Error>,

@@ -122,7 +122,7 @@ impl Outbox {
     }
 
     /// Sets the encoded `Keepalive` that is sent when nothing else was sent for a while. Without
-    /// one, an idle connection ends at the peer's deadline.
+    /// one, an idle connection closes at the peer's deadline.
     ///
     /// Set it when the connection opens, and again when the epoch in its envelope changes: peers
     /// refuse a lower epoch.
@@ -143,7 +143,7 @@ impl Outbox {
         self.shared.lock().bytes
     }
 
-    /// Returns when the connection has ended.
+    /// Returns when the connection has closed.
     ///
     /// # Cancel safety
     /// Dropping the future only stops the wait.
@@ -204,7 +204,7 @@ pub(super) struct Shared {
     pub(super) opened: Notify,
     /// Notified when the connection is evicted.
     pub(super) evicted: Notify,
-    /// Notified when the connection has ended.
+    /// Notified when the connection has closed.
     ended: Notify,
 }
 

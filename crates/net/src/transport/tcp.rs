@@ -40,7 +40,7 @@ pub struct TcpOptions {
     /// Largest number of bytes in the send buffer that were not sent yet; urgent frames wait only
     /// for these. Default 512 KiB.
     pub unsent_bytes: u32,
-    /// Time after which the connection ends if the peer's kernel acknowledges
+    /// Time after which the connection closes if the peer's kernel acknowledges
     /// nothing or keeps its window closed. It counts as at least 1 s. Default 30 s.
     #[serde(with = "humantime_serde")]
     pub user_timeout: Duration,

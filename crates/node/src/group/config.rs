@@ -52,8 +52,8 @@ pub struct NodeConfig {
     /// Every write waits until it is durable on all of them that are in sync. Default 2.
     #[serde(default = "replicas")]
     pub replicas: usize,
-    /// How long a primary may be silent before another node takes over. A process that has exited is
-    /// noticed at once. Default 1 s.
+    /// How long a primary may be silent before another node takes over. A process that has exited
+    /// is noticed at once. Default 1 s.
     #[serde(default = "takeover", with = "humantime_serde")]
     pub takeover: Duration,
     /// How long a write, a read or a change of the members may take. Default 10 s.

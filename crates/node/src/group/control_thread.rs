@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 
 use crate::error::Error;
 
-/// The thread ends soon after this is dropped.
+/// The thread exits soon after this is dropped.
 #[derive(Debug)]
 pub(super) struct ControlThread {
     handle: Handle,

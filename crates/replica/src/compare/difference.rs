@@ -1,4 +1,4 @@
-//! The first difference between two replicas, with a description for people.
+//! The first difference between two replicas, with a description.
 
 use bytes::Bytes;
 use outrigger_wal::{LogId, Lsn};
@@ -11,10 +11,7 @@ use crate::transfer::BlockDigest;
 #[non_exhaustive]
 pub enum Difference {
     /// The replicas belong to different logs.
-    DifferentLogs {
-        /// Ids of the logs.
-        logs: [LogId; 2],
-    },
+    DifferentLogs { logs: [LogId; 2] },
     /// The logs diverge with the block at `at`. Everything before it is equal.
     Block {
         /// Start of the block.

@@ -77,7 +77,7 @@ impl LocalCluster {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Restores the cluster of a process that has ended, from the directories of all its replicas.
+    /// Restores the cluster of a process that has exited, from the directories of all its replicas.
     /// Nothing is written, and no replica is opened.
     ///
     /// Every change that had an effect is in the control file of at least one replica. So the

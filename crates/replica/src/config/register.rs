@@ -39,11 +39,9 @@ pub enum Initiator {
 /// A replica's report of its durable LSN.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct DurableReport {
-    /// The instance that reports.
     pub instance: InstanceId,
     /// The number of the epoch whose history its log follows.
     pub epoch: u64,
-    /// Its durable LSN.
     pub durable: Lsn,
 }
 
@@ -83,24 +81,14 @@ pub enum Conflict {
     },
     /// The proposed epoch is lower than the recorded one.
     #[error("epoch {proposed} is lower than {recorded}")]
-    StaleEpoch {
-        /// The proposed epoch.
-        proposed: Epoch,
-        /// The recorded epoch.
-        recorded: Epoch,
-    },
+    StaleEpoch { proposed: Epoch, recorded: Epoch },
     /// The proposed epoch has the recorded number, but another nonce. Two primaries have the same
     /// epoch number: this raises an alarm.
     #[error(
         "epoch {proposed} has the number of {recorded}, but another nonce: two primaries \
              share an epoch number"
     )]
-    ForeignNonce {
-        /// The proposed epoch.
-        proposed: Epoch,
-        /// The recorded epoch.
-        recorded: Epoch,
-    },
+    ForeignNonce { proposed: Epoch, recorded: Epoch },
     /// The new epoch reuses the nonce of the recorded one.
     #[error("a new epoch needs a new nonce")]
     NonceReused,
@@ -174,16 +162,10 @@ pub enum Conflict {
     },
     /// The instance has no replica of this shard.
     #[error("instance {to} has no replica of this shard")]
-    NotAReplica {
-        /// The instance.
-        to: InstanceId,
-    },
+    NotAReplica { to: InstanceId },
     /// An instance is listed twice.
     #[error("instance {twice} is listed twice")]
-    DuplicateInstance {
-        /// The instance.
-        twice: InstanceId,
-    },
+    DuplicateInstance { twice: InstanceId },
 }
 
 /// The reason why the register ignores a report.

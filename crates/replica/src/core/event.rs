@@ -41,7 +41,7 @@ pub enum Input {
         /// The blocks that followed it, as one run of bytes.
         body: Bytes,
     },
-    /// A connection ended or could not be established.
+    /// A connection closed or could not be established.
     Closed(LinkId),
     /// The configuration store answered or pushed its current configuration.
     Config {
@@ -117,7 +117,6 @@ pub enum Action {
     Send {
         /// The connection to send it on.
         link: LinkId,
-        /// The envelope.
         envelope: Envelope,
         /// The message itself.
         message: Message,
@@ -139,11 +138,8 @@ pub enum Action {
     Report {
         /// The epoch that the log's history belongs to.
         epoch: Epoch,
-        /// The durable LSN.
         durable: Lsn,
-        /// The commit LSN.
         commit: Lsn,
-        /// The applied LSN.
         applied: Lsn,
         /// The divergence point, if the log was just truncated.
         truncated_at: Option<Lsn>,
@@ -165,7 +161,7 @@ pub enum Action {
     SwitchoverFailed {
         /// The replica that was to take over.
         to: InstanceId,
-        /// The cause, for people.
+        /// The cause.
         reason: String,
     },
     /// Apply the records of these blocks in order. Report progress as [`Input::Applied`].
@@ -190,16 +186,12 @@ pub enum Action {
 pub enum Event {
     /// This replica became primary. It serves once the first block of its epoch is committed.
     BecamePrimary {
-        /// The new epoch.
         epoch: Epoch,
         /// The LSN at which the epoch begins.
         from: Lsn,
     },
     /// This primary now serves writes and reads.
-    Serving {
-        /// Its epoch.
-        epoch: Epoch,
-    },
+    Serving { epoch: Epoch },
     /// This replica is no longer primary. The outcome of its uncommitted writes is in doubt.
     SteppedDown {
         /// The epoch that ended.
@@ -228,7 +220,6 @@ pub enum Event {
     },
     /// A replica joined the in-sync set.
     JoinedInSync {
-        /// The replica.
         replica: InstanceId,
         /// The connection over which it caught up.
         link: Option<LinkId>,
@@ -241,20 +232,13 @@ pub enum Event {
         shipped_bytes: u64,
     },
     /// A replica left the in-sync set.
-    LeftInSync {
-        /// The replica.
-        replica: InstanceId,
-    },
+    LeftInSync { replica: InstanceId },
     /// A replica stopped answering at one address and answers at another. Its stream continues
     /// there.
-    Rerouted {
-        /// The replica.
-        replica: InstanceId,
-    },
+    Rerouted { replica: InstanceId },
     /// The log that a replica lacks is no longer retained. If the replica returns after that log
     /// was recycled, it needs a rebuild.
     SlotDropped {
-        /// The replica.
         replica: InstanceId,
         /// The LSN from which it lacks the log.
         needs: Lsn,
@@ -263,7 +247,6 @@ pub enum Event {
     },
     /// Writes are paused until a replica has caught up or is removed from the configuration.
     WritesPaused {
-        /// The replica.
         replica: InstanceId,
         /// The limit that was exceeded.
         limit: Limit,
@@ -272,12 +255,12 @@ pub enum Event {
     LogTruncated(SavedRange),
     /// A connection or request was refused, by this replica or by its peer.
     Refused {
-        /// The cause, for people.
+        /// The cause.
         text: String,
     },
     /// A mirror sent an acknowledgement that contradicts what it holds.
     InvalidAck {
-        /// The contradiction, for people.
+        /// The contradiction.
         text: String,
     },
     /// A replica cannot continue from its data and needs a base backup.
@@ -305,7 +288,7 @@ pub enum Event {
     CorruptLog {
         /// The start of the first corrupt block.
         at: Lsn,
-        /// The cause, for people.
+        /// The cause.
         text: String,
     },
     /// Corrupt log was repaired from another replica.
@@ -321,7 +304,7 @@ pub enum Event {
     Failed {
         /// The cause as a value, for programs.
         cause: FailureCause,
-        /// The cause, for people.
+        /// The cause.
         text: String,
     },
 }

@@ -39,7 +39,7 @@ impl ReplicaCore {
     /// Steps down, whatever the successor lacks.
     ///
     /// # Errors
-    /// The reason why the request is refused, for people.
+    /// The reason why the request is refused.
     pub(super) fn force_step_down(
         &mut self,
         request: SwitchoverRequest,

@@ -69,7 +69,7 @@ impl LogReads {
         self.0.remove(&op)
     }
 
-    /// Forgets the reads for a connection that has ended.
+    /// Forgets the reads for a connection that has closed.
     pub(super) fn forget_link(&mut self, link: LinkId) {
         self.0.retain(|_, (purpose, _)| purpose.link() != Some(link));
     }

@@ -135,7 +135,7 @@ pub struct ReplicaCore {
     log_generation: u64,
     history: LogHistory,
     /// Set while the log is being truncated for a primary of this epoch. Until that is done nothing
-    /// may touch the log's files, even if the connection ends.
+    /// may touch the log's files, even if the connection closes.
     truncating_for: Option<Epoch>,
     reads: LogReads,
     ops: OpIds,

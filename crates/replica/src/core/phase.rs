@@ -25,7 +25,6 @@ pub enum Role {
     Mirror,
     /// It is becoming primary.
     Promoting,
-    /// It is primary.
     Primary,
     /// It failed permanently or was closed.
     Down,

@@ -77,7 +77,6 @@ impl ReplicaCore {
         self.checkpointed
     }
 
-    /// Returns the log.
     #[must_use]
     pub const fn log(&self) -> &Log {
         &self.log

@@ -180,7 +180,6 @@ impl<'a, 'b> View<'a, 'b> {
         Self { disk, base, spans: segments, current, unreadable_file: None }
     }
 
-    /// Returns the hash of the range.
     pub(super) fn hash(&mut self) -> Result<RangeHash, StoreError> {
         let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
         for pair in self {

@@ -384,7 +384,6 @@ impl Target {
         self.not_before = self.not_before.max(now.plus(RETRY_MICROS));
     }
 
-    /// Returns the progress.
     #[must_use]
     pub fn progress(&self) -> Progress {
         Progress {

@@ -134,8 +134,8 @@ impl Applier {
 }
 
 impl Drop for Applier {
-    /// The thread ends on its own and releases the store. Nobody waits for it, because this may run
-    /// on that very thread.
+    /// The thread exits on its own and releases the store. Nobody waits for it, because this may
+    /// run on that very thread.
     fn drop(&mut self) {
         self.queue.state.lock().is_closed = true;
         self.wake(true);

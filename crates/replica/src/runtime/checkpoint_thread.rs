@@ -86,7 +86,7 @@ impl Checkpointer {
 }
 
 impl Drop for Checkpointer {
-    /// The thread ends on its own and releases the store. Nobody waits for it.
+    /// The thread exits on its own and releases the store. Nobody waits for it.
     fn drop(&mut self) {
         self.close();
     }

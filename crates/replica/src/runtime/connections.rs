@@ -65,7 +65,7 @@ struct Table {
 }
 
 impl Table {
-    /// Records whether a dialled peer had answered when its connection ended.
+    /// Records whether a dialled peer had answered when its connection closed.
     fn on_link_ended(&mut self, link: LinkId, entry: &ConnectionEntry) {
         let Some(peer) = self.peers.get(&link) else { return };
         if entry.is_welcomed {

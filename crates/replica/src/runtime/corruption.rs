@@ -4,9 +4,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::ReplicaError;
-use crate::transfer::UnrepairedRange;
 
 /// The corrupt ranges that are known and not repaired.
 #[derive(Debug, Default)]
@@ -45,6 +45,19 @@ impl CorruptionState {
             lost.from, lost.to, lost.cause
         )))
     }
+}
+
+/// A range of the log that this replica cannot read, and has not repaired yet.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UnrepairedRange {
+    /// Start of the first corrupt block.
+    pub from: Lsn,
+    /// Start of the next intact block.
+    pub to: Lsn,
+    /// The cause of the corruption, and why the range is not repaired.
+    pub cause: String,
+    /// Whether the range is lost on every replica. The shard then refuses writes.
+    pub is_lost_everywhere: bool,
 }
 
 #[cfg(test)]

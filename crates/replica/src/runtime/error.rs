@@ -23,7 +23,6 @@ pub enum ReplicaError {
         /// The directory.
         folder: String,
     },
-    /// A rebuild of the replica is not complete.
     #[error(
         "{folder}: the rebuild of this replica is not complete, so it cannot start; run \
          the rebuild again"
@@ -40,7 +39,6 @@ pub enum ReplicaError {
     Control {
         /// The directory.
         folder: String,
-        /// The cause.
         cause: ControlError,
     },
     /// The log failed.

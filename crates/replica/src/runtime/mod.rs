@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use driver::Shared;
 use outrigger_net::message::RebuildRisk;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_net::transport::TransportConfig;
@@ -45,21 +46,21 @@ use outrigger_wal::disk::{DiskError, MethodConstraints};
 use outrigger_wal::recover::SavedRange;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
+use crate::control::{ControlFile, Identity};
+use crate::core::{BackupGrant, BackupRefused, CoreOptions, Counters, Event, Input, Role};
+use crate::store::{StateStore, StoreError};
+
 pub use self::commit::{CommitOutcome, PendingCommit};
 pub use self::config_store::{ConfigSink, ConfigStore};
 pub use self::connections::ClientService;
+pub use self::corruption::UnrepairedRange;
 pub use self::error::ReplicaError;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
 pub use self::request_port::RequestPort;
-use crate::control::{ControlFile, Identity};
 pub use crate::core::{
     AtLimit, PauseAt, RetainReason, SlotBudget, SlotStatus, StreamState, StreamStatus,
     SwitchoverRequest, SyncLevel,
 };
-use crate::core::{BackupGrant, BackupRefused, CoreOptions, Counters, Event, Input, Role};
-use crate::store::{StateStore, StoreError};
-use crate::transfer::UnrepairedRange;
-use driver::Shared;
 
 /// Options for opening a replica.
 #[derive(Clone, Debug)]
@@ -149,7 +150,6 @@ pub struct Status {
     pub commit: Lsn,
     /// The LSN up to which the store has applied records.
     pub applied: Lsn,
-    /// The durable LSN.
     pub durable: Lsn,
     /// The end of the log.
     pub end: Lsn,
@@ -201,7 +201,6 @@ pub struct BaseBackupNeed {
     /// The epoch of that primary. Another primary may have other data, so this says nothing about
     /// later epochs.
     pub epoch: Epoch,
-    /// The reason.
     pub reason: String,
     /// What replacing the mirror's data by that primary's would cost.
     pub risk: RebuildRisk,
@@ -212,14 +211,12 @@ pub struct BaseBackupNeed {
 pub struct AcceptedVersion {
     /// The configuration version of its shard.
     pub version: ConfigVersion,
-    /// Epoch of the coordinator.
     pub coordinator_epoch: u64,
 }
 
 /// How a replica caught up before it joined the in-sync set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Join {
-    /// The replica.
     pub replica: InstanceId,
     /// Where streaming began on its first connection: the divergence point, or the end of its log.
     pub from: Lsn,
@@ -340,13 +337,11 @@ impl Replica {
         self.shared.local_addr()
     }
 
-    /// Returns the id of this instance.
     #[must_use]
     pub fn instance(&self) -> InstanceId {
         self.shared.identity.instance
     }
 
-    /// Returns the identity of this replica.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.shared.identity

@@ -97,10 +97,7 @@ pub enum StoreError {
         "cannot restore into a store that is not empty (its applied LSN is {applied}); \
              remove its directory first"
     )]
-    NotEmpty {
-        /// Applied LSN of the store.
-        applied: Lsn,
-    },
+    NotEmpty { applied: Lsn },
     /// The pairs to restore are not in ascending key order.
     #[error(
         "the pairs to restore are not in key order; the backup is corrupt or was assembled \

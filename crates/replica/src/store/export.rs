@@ -23,7 +23,6 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Returns the range of all keys.
     #[must_use]
     pub const fn all() -> Self {
         Self { from: Bytes::new(), to: None }

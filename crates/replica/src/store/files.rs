@@ -49,7 +49,6 @@ pub enum FileSource {
     Inline(Bytes),
     /// In a file on disk, which does not change.
     OnDisk {
-        /// Path of the file.
         path: PathBuf,
         /// XXH3-128 of the whole file as it was written; `None` if it is unknown.
         hash: Option<u128>,
@@ -70,7 +69,6 @@ pub struct FilePosition {
 pub struct FileChunk {
     /// Position of its first byte.
     pub position: FilePosition,
-    /// The bytes of the chunk.
     pub bytes: Bytes,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! - One thread applies all records of a partition, in LSN order.
 //! - A barrier is applied after everything before it, and before everything after it.
-//! - All threads have ended when the run ends, and the run returns the first error.
+//! - All threads have exited when the run ends, and the run returns the first error.
 
 use std::thread::{Builder, ScopedJoinHandle};
 

@@ -13,7 +13,6 @@ use crate::store::{KeyRange, Pair, Snapshot, StoreError};
 /// A key range, with length and hash of its pairs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RangeDigest {
-    /// The key range.
     pub range: KeyRange,
     /// Length of the encoded pairs, in bytes.
     pub bytes: u64,

@@ -14,7 +14,7 @@ pub use blocks::read_blocks;
 pub use chunk::{RangeDigest, RangeHash};
 pub use protocol::{
     BlockDigest, BlockRange, OpenParams, ReadDepth, ReplicaSummary, SessionInfo, StateForm,
-    TransferRequest, TransferResponse, UnreadableBlock, UnrepairedRange,
+    TransferRequest, TransferResponse, UnreadableBlock,
 };
 pub use server::TransferServer;
 pub use source::{LogSource, ReplicaSource, TransferSource};

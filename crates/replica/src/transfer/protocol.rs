@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RangeDigest;
 use crate::core::PauseAt;
+use crate::runtime::UnrepairedRange;
 
 /// Maximum size of the raw bytes of a response. A longer range or block is sent in parts.
 pub(crate) const PART_BYTES: usize = 256 << 10;
@@ -41,7 +42,6 @@ pub enum TransferRequest {
     ReadBlocks {
         /// The base backup that they belong to, if any.
         session: Option<u64>,
-        /// The blocks.
         range: BlockRange,
     },
     /// Pauses the store, so that two replicas can take a snapshot at the same LSN.
@@ -58,7 +58,6 @@ pub enum TransferRequest {
     OpenBackup(OpenParams),
     /// Returns the next ranges of a snapshot, with their hashes.
     ListRanges {
-        /// The session.
         session: u64,
         /// Number of the window, from 1. Each one replaces the previous one, and the latest may be
         /// requested again.
@@ -66,7 +65,6 @@ pub enum TransferRequest {
     },
     /// Returns the bytes of a range of the latest window.
     ReadChunk {
-        /// The session.
         session: u64,
         /// Number of the window.
         window: u32,
@@ -76,10 +74,7 @@ pub enum TransferRequest {
         offset: u64,
     },
     /// Releases the snapshot of a base backup. Its log is retained until the replica streams it.
-    ReleaseSnapshot {
-        /// The session.
-        session: u64,
-    },
+    ReleaseSnapshot { session: u64 },
 }
 
 /// A response of a replica.
@@ -92,7 +87,6 @@ pub enum TransferResponse {
     CorruptRanges(Vec<UnrepairedRange>),
     /// Digests of consecutive blocks.
     BlockDigests {
-        /// The digests.
         digests: Vec<BlockDigest>,
         /// The block after them, if it cannot be read.
         unreadable: Option<UnreadableBlock>,
@@ -122,7 +116,6 @@ pub enum TransferResponse {
     Ranges {
         /// Number of the window.
         window: u32,
-        /// The ranges.
         ranges: Vec<RangeDigest>,
         /// Hash of the whole state, in the response with the last range.
         state_hash: Option<u128>,
@@ -253,11 +246,8 @@ pub enum StateForm {
 pub struct OpenParams {
     /// The instance that is rebuilt.
     pub target: InstanceId,
-    /// Its cluster.
     pub cluster: ClusterId,
-    /// Its shard.
     pub shard: ShardId,
-    /// Its log.
     pub log: LogId,
     /// Approximate size of a range of pairs, in bytes.
     pub chunk_bytes: u32,
@@ -270,7 +260,6 @@ pub struct OpenParams {
 pub struct SessionInfo {
     /// Id of the session, for further requests.
     pub session: u64,
-    /// LSN of the state.
     pub state_lsn: Lsn,
     /// Start of the log that is sent: the start of the segment with the last byte before the LSN of
     /// the state.
@@ -303,13 +292,11 @@ pub enum ReadDepth {
 /// Positions of the log and the store of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaSummary {
-    /// Id of the log.
     pub log: LogId,
     /// Size of a segment of the log, in bytes.
     pub segment_bytes: u64,
     /// Start of the log.
     pub start: Lsn,
-    /// The durable LSN.
     pub durable: Lsn,
     /// The commit LSN, as far as the replica knows it and has the log.
     pub commit: Lsn,
@@ -341,19 +328,6 @@ pub struct UnreadableBlock {
     pub at: Lsn,
     /// Why the block cannot be read.
     pub cause: String,
-}
-
-/// A range of the log that this replica cannot read, and has not repaired yet.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct UnrepairedRange {
-    /// Start of the first corrupt block.
-    pub from: Lsn,
-    /// Start of the next intact block.
-    pub to: Lsn,
-    /// The cause of the corruption, and why the range is not repaired.
-    pub cause: String,
-    /// Whether the range is lost on every replica. The shard then refuses writes.
-    pub is_lost_everywhere: bool,
 }
 
 #[cfg(test)]

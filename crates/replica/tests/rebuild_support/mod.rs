@@ -18,9 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-
-pub use file_store::FileStore;
-pub use killable_disk::{Fuse, KillableDisk};
 use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::control::{ControlFile, Identity};
@@ -28,10 +25,11 @@ use outrigger_replica::core::{BackupGrant, BackupRefused, PauseAt};
 use outrigger_replica::log_recovery::recover_log;
 use outrigger_replica::rebuild::{NextAction, Plan, RebuildError, RestoreSink, Staging, Target};
 use outrigger_replica::rules::Rules;
+use outrigger_replica::runtime::UnrepairedRange;
 use outrigger_replica::store::{KeyRange, Pair, PairStore, StateStore, StoreError};
 use outrigger_replica::transfer::{
     LogSource, ReplicaSummary, StateForm, TransferRequest, TransferResponse, TransferServer,
-    TransferSource, UnrepairedRange,
+    TransferSource,
 };
 use outrigger_wal::disk::memory::MemoryDisk;
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, OpId};
@@ -42,6 +40,9 @@ use outrigger_wal::{
     ClusterId, CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, Lsn, Micros, ShardId,
     create,
 };
+
+pub use file_store::FileStore;
+pub use killable_disk::{Fuse, KillableDisk};
 
 pub const SEGMENT: u64 = 1 << 20;
 pub const PRIMARY: InstanceId = InstanceId(10);

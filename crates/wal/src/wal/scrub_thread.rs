@@ -2,7 +2,7 @@
 //!
 //! The reads bypass the page cache where the file system allows it. So they check the device, and
 //! do not evict pages that other readers use. A read error becomes a corrupt range, and never fails
-//! the log. The thread ends with its log.
+//! the log. The thread exits with its log.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

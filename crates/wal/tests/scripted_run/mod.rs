@@ -122,7 +122,7 @@ pub(crate) trait DiskHook {
     /// Called when the log waits for space on the disk.
     fn make_room(&mut self) {}
 
-    /// Called after the process has ended. No one receives the results of operations in flight.
+    /// Called after the process has exited. No one receives the results of operations in flight.
     fn ended(&mut self) {}
 }
 

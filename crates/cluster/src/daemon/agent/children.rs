@@ -28,10 +28,10 @@ use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
 use crate::config::AgentConfig;
 use crate::daemon::exit_report::{self, ExitReport};
 
-/// Pause before an instance that has ended is started again: the first one, and the longest.
+/// Pause before an instance that has exited is started again: the first one, and the longest.
 const MIN_START_PAUSE: Duration = Duration::from_secs(1);
 const MAX_START_PAUSE: Duration = Duration::from_secs(60);
-/// How often a stopping agent checks whether its instances have ended.
+/// How often a stopping agent checks whether its instances have exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct ChildProcesses {
@@ -41,7 +41,7 @@ pub(super) struct ChildProcesses {
     /// The program of instances with data; empty for this one.
     program: Vec<String>,
     stop_timeout: Duration,
-    /// Whether the instances are killed when the agent ends.
+    /// Whether the instances are killed when the agent exits.
     die_with_agent: bool,
     cluster: ClusterId,
     events: UnboundedSender<AgentEvent>,
@@ -53,7 +53,7 @@ pub(super) struct ChildProcesses {
     searched: BTreeSet<Dbid>,
 }
 
-/// The starts of an instance that ends by itself.
+/// The starts of an instance that exits by itself.
 struct Starts {
     last: Instant,
     pause: Duration,
@@ -181,7 +181,7 @@ impl ChildProcesses {
         }
     }
 
-    /// Plans the next start of an instance that has ended. The pause doubles while it ends soon.
+    /// Plans the next start of an instance that has exited. The pause doubles while it ends soon.
     pub(super) fn start_later(&mut self, dbid: Dbid) {
         let now = Instant::now();
         let first = Starts { last: now, pause: MIN_START_PAUSE, due: None };

@@ -20,7 +20,7 @@ pub(super) fn inspect(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, DataDirState
 }
 
 /// S0: returns the highest epoch of a coordinator that the agent or one of its instances has worked
-/// under. The agent's own directory may have been put back from an image.
+/// under. The agent's own directory may have been rolled back to a disk snapshot.
 pub(super) fn followed_epoch(agent: &AgentState) -> u64 {
     let data = agent.specs.values().filter(|spec| spec.shard.0 >= 0);
     let epochs = data.map(|spec| match inspect_dir(Path::new(&spec.data_dir)) {

@@ -239,7 +239,7 @@ impl AgentLoop {
         let (machine, events) = (self.machine.clone(), self.events.clone());
         tokio::spawn(async move {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            // If the queue is closed, the process is ending.
+            // If the queue is closed, the process is exiting.
             drop(events.send(AgentEvent::Examined(machine.examine().await)));
         });
     }

@@ -1,7 +1,7 @@
 //! The voter of an agent.
 //!
-//! An agent cannot tell whether it was put back from an image. So at each start it asks the other
-//! voters, and adopts what they hold. Requests for its vote wait until then.
+//! An agent cannot tell whether it was rolled back to a disk snapshot. So at each start it asks the
+//! other voters, and adopts what they hold. Requests for its vote wait until then.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -55,7 +55,7 @@ impl AgentVoter {
         tokio::spawn(async move {
             let others = read_voters(&cluster, others, CATCH_UP_TIMEOUT).await;
             let others = others.into_iter().map(|(voter, _)| voter).collect();
-            // If the queue is closed, the process is ending.
+            // If the queue is closed, the process is exiting.
             drop(events.send(AgentEvent::OtherVoters(others)));
         });
     }

@@ -157,11 +157,11 @@ impl ConnectionTask {
     }
 
     fn send_event(&self, event: Input) {
-        // If the queue is closed, the process is ending.
+        // If the queue is closed, the process is exiting.
         drop(self.events.send(LoopEvent::Coordinator(event)));
     }
 
-    /// Watches the agent and sends requests until the connection ends.
+    /// Watches the agent and sends requests until the connection closes.
     async fn serve(
         &self,
         connection: &RpcConnection,

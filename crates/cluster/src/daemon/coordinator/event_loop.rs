@@ -53,7 +53,7 @@ pub(super) enum LoopEvent {
     Certificate(String, CertificateEnd),
     /// The standby cannot continue from its log; the text says why.
     StandbyCannotFollow(String),
-    /// A connection has ended.
+    /// A connection has closed.
     Disconnected(ConnectionId),
     /// The voters say that this process is no replica of the catalog; the text says what to do.
     NotACatalogReplica(String),
@@ -73,7 +73,7 @@ impl ConnectionHandler for NetworkEvents {
         if !is_relevant(&message, connection.peer_identity()) {
             return;
         }
-        // If the queue is closed, the process is ending.
+        // If the queue is closed, the process is exiting.
         drop(self.events.send(LoopEvent::Message(connection.clone(), envelope, message)));
     }
 
@@ -320,7 +320,8 @@ impl EventLoop {
         }
     }
 
-    /// Handles the requests that need more than the step function has. Returns `false` for all others.
+    /// Handles the requests that need more than the step function has. Returns `false` for all
+    /// others.
     fn handle_outside_of_core(
         &mut self,
         link: LinkId,

@@ -24,21 +24,25 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use outrigger_net::rpc::Services;
 use outrigger_net::transport::TransportConfig;
 use outrigger_net::transport::tls::Tls;
-use outrigger_node::{Error, data_dir};
 use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts, UNWATCHED_STALL_MILLIS};
 use outrigger_node::identity::{self, Certificates, ProcessKind};
 use outrigger_node::settings::millis;
 use outrigger_node::voter_client::{PrimarySilence, VoterClient, VoterEvent};
+use outrigger_node::{Error, data_dir};
 use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::config::voters::{QuorumOptions, VoterList};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Event;
 use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{ConfigStore, Replica};
-use outrigger_wal::{ClusterId, Micros};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
+use outrigger_wal::{ClusterId, Micros};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
+use self::agent_connections::AgentConnections;
+use self::event_log::EventLog;
+use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
+use self::partition_maps::MapRequests;
 use crate::archive::ClusterArchive;
 use crate::catalog::Catalog;
 use crate::config::InstanceConfig;
@@ -52,12 +56,6 @@ use crate::service::application::{ClientRouter, OnListening, StartRouter};
 use crate::service::client_port::ClientPort;
 use crate::service::partition_map_writer::PartitionMapWriter;
 use crate::service::routing_table::{RoutingTable, RoutingTablePublisher};
-use self::agent_connections::AgentConnections;
-use self::event_log::EventLog;
-use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
-use self::partition_maps::MapRequests;
-
-
 
 /// Folder below the data directory with the catalog's checkpoints and the register.
 const STORE_DIR: &str = "store";
@@ -124,7 +122,7 @@ pub fn run(
     // route.
     let source = (config.listen.len() == 1).then(|| catalog_replica.local_addr().ip());
     let prober = HeartbeatProber::start(source, tls.is_some(), move |event| {
-        // If the queue is closed, the process is ending.
+        // If the queue is closed, the process is exiting.
         drop(tell.send(LoopEvent::Coordinator(event)));
     })?;
     let mut event_log = EventLog::new(coordinator_identity.instance);
@@ -259,7 +257,7 @@ fn open(
                 VoterEvent::NotAReplica(text) => LoopEvent::NotACatalogReplica(text),
                 VoterEvent::RolledBack(_) => return,
             };
-            // If the queue is closed, the process is ending.
+            // If the queue is closed, the process is exiting.
             drop(voter_events.send(event));
         }),
     );
@@ -271,7 +269,7 @@ fn open(
     let routes = RoutingTablePublisher::new(RoutingTable::not_serving(cluster, instance));
     let map_events = events.clone();
     let map_writer = PartitionMapWriter::new(move |request| {
-        // If the queue is closed, the process is ending.
+        // If the queue is closed, the process is exiting.
         drop(map_events.send(LoopEvent::PartitionMap(request)));
     });
     let network = Arc::new(NetworkEvents { events: events.clone() });

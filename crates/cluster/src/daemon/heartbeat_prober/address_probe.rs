@@ -1,6 +1,7 @@
 //! The probe of one address of an instance, over a connected UDP socket.
 //!
-//! Under TLS only datagrams signed with the instance's key count ([`crate::daemon::heartbeat_auth`]).
+//! Under TLS only datagrams signed with the instance's key count
+//! ([`crate::daemon::heartbeat_auth`]).
 
 use std::future::pending;
 use std::io::{self, ErrorKind};

@@ -48,7 +48,6 @@ pub enum Unhealthy {
 pub enum ClusterReport {
     /// This process is the coordinator.
     Active {
-        /// The state of the cluster.
         state: Box<ClusterState>,
         /// Since when something is wrong, and why.
         diagnostics: Diagnostics,

@@ -150,7 +150,6 @@ impl TestCluster {
         self.router.publisher.publish(table);
     }
 
-    /// Closes the primary of a shard.
     pub(super) fn close_primary(&self, shard: usize) {
         let local = &self.shards[shard].local;
         let primary = local.config().unwrap().primary;

@@ -36,7 +36,7 @@ pub(super) struct Verifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Reason for rejecting a certificate, for people.
+/// Reason for rejecting a certificate.
 #[derive(Debug)]
 struct Refusal(String);
 
@@ -126,7 +126,7 @@ pub(super) fn identity_of(
 /// Returns the URI in a certificate, without verifying the certificate.
 ///
 /// # Errors
-/// A text for people: the certificate contains no URI, or more than one.
+/// A message: the certificate contains no URI, or more than one.
 pub fn certificate_uri(certificate: &CertificateDer<'_>) -> Result<String, String> {
     let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
     let mut names = parsed.valid_uri_names();

@@ -184,7 +184,6 @@ pub enum Event {
     },
     /// A voter refused a request that was not meant for it.
     Misdirected {
-        /// The voter.
         voter: VoterId,
         /// The mismatch.
         text: String,

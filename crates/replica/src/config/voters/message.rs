@@ -16,7 +16,6 @@ use crate::config::Denial;
 pub struct VoterRequest {
     /// The candidate's cluster.
     pub cluster: ClusterId,
-    /// The voter that the request is for.
     pub voter: VoterId,
     /// The candidate.
     pub from: InstanceId,
@@ -61,7 +60,7 @@ pub struct VoterReply {
     /// candidate that holds its promise counts like the primary, until that candidate gives up.
     pub primary_silence_millis: u32,
     /// The epoch of a coordinator that the voter's host has worked under, if the voter holds only
-    /// older values. It was away meanwhile, or was put back from an image.
+    /// older values. It was away meanwhile, or was rolled back to a disk snapshot.
     pub missed_epoch: Option<u64>,
     /// The highest commit LSN that a primary has sent to the voter, with its epoch (S6).
     pub commit: DurableMark,
@@ -95,7 +94,6 @@ pub enum PaxosReply {
     },
     /// The voter rejected the request and changed nothing.
     Rejected {
-        /// The reason.
         reason: RejectReason,
         /// The highest epoch that the voter has promised.
         promised: Epoch,

@@ -14,7 +14,6 @@ use super::proposer::PaxosProposer;
 /// Identity of a proposer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ProposerIdentity {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The candidate, which has a replica of the catalog.
     pub instance: InstanceId,
@@ -51,7 +50,6 @@ pub enum ProposerAction {
     },
     /// A voter refused a request that was not meant for it.
     Misdirected {
-        /// The voter.
         voter: VoterId,
         /// The mismatch.
         text: String,

@@ -651,7 +651,7 @@ impl QuorumClient {
             && self.proposer.is_majority(&silent.map(|(voter, _)| *voter).collect())
     }
 
-    /// Returns the address of a voter, or else its id, for people.
+    /// Returns the address of a voter, or else its id.
     fn describe(&self, voter: VoterId) -> String {
         self.addresses(voter).first().cloned().unwrap_or_else(|| voter.to_string())
     }

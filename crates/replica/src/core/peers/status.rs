@@ -28,7 +28,6 @@ pub enum StreamState {
 pub struct StreamStatus {
     /// The mirror.
     pub replica: InstanceId,
-    /// State of its stream.
     pub state: StreamState,
     /// End of the log that was sent to it.
     pub sent: Lsn,

@@ -73,8 +73,8 @@ impl PlainOptions {
 
 /// Disk of plain files. Clones share its threads and completions.
 ///
-/// The threads end when the last clone is dropped, or with [`PlainDisk::close`]. A hook that owns a
-/// clone keeps the disk open until `close`, so let the hook own a weak reference instead.
+/// The threads exit when the last clone is dropped, or with [`PlainDisk::close`]. A hook that owns
+/// a clone keeps the disk open until `close`, so let the hook own a weak reference instead.
 #[derive(Clone)]
 pub struct PlainDisk {
     owner: Arc<Owner>,

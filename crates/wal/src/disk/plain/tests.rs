@@ -266,7 +266,7 @@ fn a_chain_of_operations_runs_from_the_hook() {
 }
 
 /// The kernel performs a ring's write in the context of the submitting thread, and may cancel it if
-/// that thread ends first.
+/// that thread exits first.
 #[test]
 fn ring_writes_survive_the_end_of_their_thread() {
     let dir = tempfile::tempdir().unwrap();

@@ -36,7 +36,7 @@ pub(super) struct Ring {
 struct RingWrites {
     slots: Vec<Option<Box<RingWrite>>>,
     closed: bool,
-    /// Whether the ring's thread has ended.
+    /// Whether the ring's thread has exited.
     thread_ended: bool,
 }
 
@@ -241,8 +241,8 @@ impl Ring {
     }
 }
 
-/// Runs when the ring's thread ends. If a hook panicked on it, this fails the writes in flight, and
-/// the pool's threads take later writes.
+/// Runs when the ring's thread exits. If a hook panicked on it, this fails the writes in flight,
+/// and the pool's threads take later writes.
 struct ThreadEndGuard<'a>(&'a Ring);
 
 impl Drop for ThreadEndGuard<'_> {

@@ -143,7 +143,7 @@ pub(super) fn is_interrupted(error: &io::Error) -> bool {
 ///
 /// `ECANCELED` and `EFAULT` say nothing about the write or the disk. The kernel performs a write in
 /// the context of the thread that submitted it. It cancels the write if signals keep it from
-/// starting a worker for that thread, and reports a bad address if the thread has ended.
+/// starting a worker for that thread, and reports a bad address if the thread has exited.
 pub(super) fn is_refusal(error: &io::Error) -> bool {
     let code = error.raw_os_error();
     [Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS, Errno::CANCELED, Errno::FAULT]
