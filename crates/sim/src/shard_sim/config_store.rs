@@ -88,7 +88,7 @@ impl ConfigStore {
         new: ShardConfig,
     ) -> Result<bool, String> {
         let (register, proposer) = (self.recorded_register(), Initiator::Instance(from));
-        let waits = |change: &Change| matches!(change, Change::SwapConfig { new: other, .. } if *other == new);
+        let waits = |it: &Change| matches!(it, Change::SwapConfig { new: own, .. } if *own == new);
         if register.is_recorded(&new) || register.decide(seen, &new, proposer, self.rules).is_err()
         {
             return Ok(true);
