@@ -3,10 +3,7 @@
 //! An archive consists of immutable objects and of manifests that name them. No lock protects it:
 //! the [`Rule`]s make old primaries, late requests and repeated ones harmless. All functions block,
 //! so an async program calls them in `spawn_blocking`.
-#![cfg_attr(
-    not(test),
-    expect(missing_docs, reason = "a comment that would only repeat a name is left out")
-)]
+#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
 mod archive;

@@ -9,10 +9,7 @@
 //! routes its clients and moves rows between shards builds on [`service`].
 //!
 //! The in-sync set and its configuration store follow Kafka's ISR and PacificA.
-#![cfg_attr(
-    not(test),
-    expect(missing_docs, reason = "a comment that would only repeat a name is left out")
-)]
+#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
 pub mod admin;

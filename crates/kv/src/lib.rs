@@ -1,9 +1,6 @@
 //! The key-value server: a store on disk, the protocol of its clients, the service in each
 //! instance, the router in front of all shards, and a client that follows failovers.
-#![cfg_attr(
-    not(test),
-    expect(missing_docs, reason = "a comment that would only repeat a name is left out")
-)]
+#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
 mod admission;

@@ -3,10 +3,7 @@
 //! # Guarantees
 //! No bytes from a peer cause a panic, or an allocation by a length that was not checked and
 //! capped. Only [`transport`] and `log_limit` use clocks, sockets and randomness.
-#![cfg_attr(
-    not(test),
-    expect(missing_docs, reason = "a comment that would only repeat a name is left out")
-)]
+#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
 pub mod codec;

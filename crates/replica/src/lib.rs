@@ -1,9 +1,6 @@
 //! One replica of one shard: its decisions, its control file, its store, and the runtime that
 //! drives them.
-#![cfg_attr(
-    not(test),
-    expect(missing_docs, reason = "a comment that would only repeat a name is left out")
-)]
+#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
 pub mod commit_status;

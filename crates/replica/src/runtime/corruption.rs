@@ -3,10 +3,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use outrigger_wal::Lsn;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::ReplicaError;
+
+
 
 /// The corrupt ranges that are known and not repaired.
 #[derive(Debug, Default)]
