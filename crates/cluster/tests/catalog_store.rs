@@ -173,7 +173,7 @@ fn replay_from_any_checkpoint_reaches_the_same_state() {
 fn an_invalid_run_is_refused_as_a_whole() {
     let catalog = catalog(&MemorySlots::default());
     let log = sample_log();
-    let (mut void, mut open, mut unordered) =
+    let (mut void, mut open, mut backwards) =
         (log.records.clone(), log.records.clone(), log.records.clone());
     void[3].flag = RecordFlag::Void;
     open[5].flag = RecordFlag::BatchContinues;

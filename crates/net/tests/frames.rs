@@ -45,7 +45,8 @@ fn every_message_survives_its_encoding() {
 #[test]
 fn large_responses_are_encoded_and_decoded_without_copying() {
     for len in [0, 100, 16_000, 16 * 1024, 300_000] {
-        let body = Bytes::from((0..len).map(|at| u8::try_from(at % 251).unwrap()).collect::<Vec<_>>());
+        let body =
+            Bytes::from((0..len).map(|at| u8::try_from(at % 251).unwrap()).collect::<Vec<_>>());
         let (head, after) =
             encode_response(&envelope(), 7, vec![body.slice(..len / 2), body.slice(len / 2..)])
                 .unwrap();

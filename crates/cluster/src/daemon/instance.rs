@@ -275,7 +275,7 @@ fn create(config: &InstanceConfig) -> Result<(), Error> {
         // An empty primary would hide that the restored rows are gone.
         if Replica::read_identity(dir).is_err() {
             return Err(Error::path(
-                &dir,
+                dir,
                 "has lost its restored data",
                 "run `outrigger recover`, or restore again",
             ));

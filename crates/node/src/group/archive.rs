@@ -42,7 +42,7 @@ pub(super) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOption
 /// resumes.
 pub(super) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
     let (dir, staging) = (&config.data_dir, config.data_dir.join(FOUNDING_DIR));
-    let unusable = |cause: &str, advice| Err(Error::path(&dir, cause.to_owned(), advice));
+    let unusable = |cause: &str, advice| Err(Error::path(dir, cause.to_owned(), advice));
     let Restore { from, to, key_file } = match config.restore.clone() {
         None if staging.exists() => {
             let advice = "give the option `restore` again, or remove the directory";

@@ -75,7 +75,7 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         && vote.acceptor().cluster() != group
     {
         return Err(Error::path(
-            &dir,
+            dir,
             "holds a vote and a replica of different groups",
             "move the directory away; the node joins again",
         ));
@@ -125,7 +125,7 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
     };
     if has_state || is_in_use(&dir.join("wal")) {
         return Err(Error::path(
-            &dir,
+            dir,
             "holds a log or a state, but neither a control file nor a vote",
             "move the directory away, or choose an empty one",
         ));

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::ReplicaError;
 
-
-
 /// The corrupt ranges that are known and not repaired.
 #[derive(Debug, Default)]
 pub(super) struct CorruptionState {

@@ -3,16 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_wal::{InstanceId, Lsn};
-use outrigger_wal::disk::{DiskError, DiskExt, FileId};
 use outrigger_wal::disk::plain::InlineDisk;
+use outrigger_wal::disk::{DiskError, DiskExt, FileId};
+use outrigger_wal::{InstanceId, Lsn};
 
+use super::ReplicaSummary;
 use crate::core::{BackupGrant, BackupRefused, PauseAt, RetainReason};
 use crate::runtime::{Replica, UnrepairedRange};
 use crate::store::StateStore;
-use super::ReplicaSummary;
-
-
 
 /// The log of a replica, which is all that a repair reads.
 pub trait LogSource {

@@ -82,8 +82,7 @@ impl Expand {
             (_, true) => Mirroring::Spread,
             (false, false) => Mirroring::Group,
         };
-        let after =
-            expand(&before, &fresh, mirroring).map_err(|refusal| Error::refused(refusal))?;
+        let after = expand(&before, &fresh, mirroring).map_err(Error::refused)?;
         let rows = rows(&state, &before, &after)?;
         check_data_dirs(client, &state, &hosts, &rows).await?;
         let mut plan = Page::default();

@@ -217,7 +217,7 @@ impl MoveMirrors {
     async fn execute(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let path = &self.input;
-        let wrong = |line, cause| Error::config(&path, line, cause);
+        let wrong = |line, cause| Error::config(path, line, cause);
         let text = std::fs::read_to_string(path)
             .map_err(|cause| Error::file("cannot be read", path, cause))?;
         let lines = parse(&text).map_err(|(line, cause)| wrong(line, cause))?;

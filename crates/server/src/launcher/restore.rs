@@ -150,8 +150,7 @@ impl<'a> ClusterRestore<'a> {
             })
         });
         let (plan, forgone) = planned.await?;
-        let map =
-            check_fit(config, layout, &request, &plan).map_err(|text| Error::refused(text))?;
+        let map = check_fit(config, layout, &request, &plan).map_err(Error::refused)?;
         let mut config = config.clone();
         for shard in plan.shards.iter().filter(|_| request.follows) {
             config.segment_bytes = config

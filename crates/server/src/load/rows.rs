@@ -178,7 +178,7 @@ impl Input {
                 let mut file = File::open(path).map_err(unreadable)?;
                 if !file.metadata().map_err(unreadable)?.is_file() {
                     return Err(Error::path(
-                        &path,
+                        path,
                         "is not a regular file",
                         "it has to be read twice, so put the rows into a file",
                     ));

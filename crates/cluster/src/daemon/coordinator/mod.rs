@@ -104,10 +104,12 @@ pub fn run(
         open(config, ports.bound(), tls, &events, start_router)?;
     let catalog_replica = host.replica().clone();
     on_listening(catalog_replica.local_addr());
-    let mut options = CoordinatorOptions::default();
-    options.copied_from = crate::archive::load(&copied_from_path(dir)).map(ClusterId);
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    options.utc_micros = u64::try_from(since.as_micros()).unwrap_or_default();
+    let options = CoordinatorOptions {
+        copied_from: crate::archive::load(&copied_from_path(dir)).map(ClusterId),
+        utc_micros: u64::try_from(since.as_micros()).unwrap_or_default(),
+        ..CoordinatorOptions::default()
+    };
     let started = Instant::now();
     let coordinator = Coordinator::new(
         coordinator_identity,
@@ -154,7 +156,7 @@ pub fn run(
     let mut backup_source = None;
     let ended_by = runtime.block_on(async {
         tokio::select! {
-            failed = event_loop.run(&mut queue) => Err(Error::path(&dir, failed, "check the disk, then start the coordinator again")),
+            failed = event_loop.run(&mut queue) => Err(Error::path(dir, failed, "check the disk, then start the coordinator again")),
             removed = data_dir::removed(dir) => Err(removed),
             stop = signals.next() => Ok(stop),
             from = base_backup::needed_from(&catalog_replica) => {
@@ -219,7 +221,7 @@ fn open(
     let identity = data_dir::read_identity(dir, config.identity)?;
     if identity.shard != CATALOG {
         return Err(Error::path(
-            &dir,
+            dir,
             format!("belongs to an instance of content {}", identity.shard),
             "choose another directory for the coordinator",
         ));

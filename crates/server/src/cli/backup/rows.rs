@@ -133,7 +133,7 @@ impl Reader {
             &outrigger_kv::open_store,
             &mut |_| {},
         )?;
-        let failed = |error| Error::at(dir.path().to_owned(), error);
+        let failed = |error| Error::at(dir.path(), error);
         for pair in store.snapshot(range).map_err(failed)? {
             let (key, value) = pair.map_err(failed)?;
             // During an expansion, a second content may hold a copy.

@@ -8,7 +8,8 @@ use std::time::Duration;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_net::message::Role;
 use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
-use outrigger_replica::transfer::{TransferRequest, TransferResponse, UnrepairedRange};
+use outrigger_replica::runtime::UnrepairedRange;
+use outrigger_replica::transfer::{TransferRequest, TransferResponse};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
