@@ -14,24 +14,29 @@ pub use outrigger_wal::{ClusterId, Compress};
 /// State machines that are larger than memory, or live in a database of your own.
 pub mod on_disk {
     pub use outrigger_node::state_machine::{OnDisk, OnDiskStateMachine, Pairs};
-    pub use outrigger_replica::store::{KeyRange, Pair, StoreError};
+    pub use outrigger_replica::store::{KeyRange, Pair, RunError, StoreError};
 }
 
 /// A log by itself: append, group commit, read, recover, verify.
 pub mod wal {
-    pub use outrigger_wal::format::{MIN_SEGMENT_BYTES, Record, RecordFlag, record_frame_bytes};
-    pub use outrigger_wal::salvage::SalvageReport;
-    pub use outrigger_wal::verify::VerifyReport;
+    pub use outrigger_wal::disk::method::{Backend, SyncMode, WriteMethod};
+    pub use outrigger_wal::disk::method_benchmark::{MethodConstraints, UnknownBackend};
+    pub use outrigger_wal::disk::{Dir, DiskError, FileId};
+    pub use outrigger_wal::format::{EpochEntry, MIN_SEGMENT_BYTES, Record, RecordFlag, RecordRef};
+    pub use outrigger_wal::recover::{RecoveredLog, SavedRange};
+    pub use outrigger_wal::salvage::{Continuity, Gap, Part, Run, SalvageReport};
+    pub use outrigger_wal::verify::{Finding, TornTail, VerifyReport};
     pub use outrigger_wal::{
-        CorruptRange, DurableRange, Epoch, Error, InstanceId, LogId, Lsn, LsnRange, Micros,
-        ReadOnlyWal, Reader, ShardId, Subscription, Wait, Wal, WalOptions,
+        BlockIndex, CorruptRange, DurableRange, Epoch, Error, InstanceId, LogId, LogOptions, Lsn,
+        LsnRange, Micros, ReadOnlyWal, Reader, RunningHash, ShardId, Subscription, Wait, Wal,
+        WalOptions,
     };
 }
 
 /// The archive of a group, and the restore of a new group from it. Needs the feature `archive`.
 #[cfg(feature = "archive")]
 pub mod archive {
-    pub use outrigger_archive::{ArchiveStatus, Condition, Failure, Location, Target, Time};
+    pub use outrigger_archive::{ArchiveStatus, Failure, Location, Target, Time};
     pub use outrigger_node::group::Restore;
 }
 

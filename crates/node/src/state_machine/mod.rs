@@ -81,21 +81,25 @@ pub trait ReplicatedState: 'static {
     /// What readers see.
     type View;
     /// The store that the log drives.
+    #[doc(hidden)]
     type Store: StateStore + 'static;
 
     /// Opens the store in a folder, and creates the folder if it does not exist.
     ///
     /// # Errors
     /// The state cannot be opened or read.
+    #[doc(hidden)]
     fn open_store(dir: &Path) -> Result<Self::Store, StoreError>;
 
     /// Calls `look` with the current state, which contains committed commands only.
     ///
     /// # Errors
     /// The state machine has failed, and may have applied a part of a command.
+    #[doc(hidden)]
     fn read<T>(store: &Self::Store, look: impl FnOnce(&Self::View) -> T) -> Result<T, StoreError>;
 
     /// Returns the replies of the store, and the callers that wait for them.
+    #[doc(hidden)]
     fn replies(store: &Self::Store) -> &Replies<Self::Reply>;
 }
 
