@@ -66,7 +66,7 @@ impl DiskProbe {
 
 impl ProbeAge {
     /// Returns for how long the next success is overdue.
-    pub(crate) fn delay(&self) -> Duration {
+    pub fn delay(&self) -> Duration {
         Duration::from_micros(self.micros()).saturating_sub(self.interval)
     }
 
@@ -79,7 +79,7 @@ impl ProbeAge {
     }
 
     /// Returns the age in microseconds. Before the first success it counts from the start.
-    pub fn micros(&self) -> u64 {
+    fn micros(&self) -> u64 {
         let last = self.last_success.load(Ordering::Relaxed);
         self.now().saturating_sub(last)
     }

@@ -4,6 +4,7 @@
 //! differ in their store, in the [`ConfigStore`] that decides who is the primary, and in the
 //! requests that they answer.
 
+use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -50,6 +51,8 @@ pub struct LockedReplica {
     identity: Identity,
     settings: ReplicaSettings,
     probe: DiskProbe,
+    /// What the check of the store has found, once it has run.
+    store_corruption: OnceCell<Option<String>>,
 }
 
 /// What distinguishes one replica's process from another's.
@@ -78,7 +81,14 @@ impl LockedReplica {
         release::record(dir);
         let probed = vec![dir.to_owned(), dir.join("wal")];
         let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
-        Ok(Self { dir: dir.to_owned(), lock, identity, settings, probe })
+        Ok(Self {
+            dir: dir.to_owned(),
+            lock,
+            identity,
+            settings,
+            probe,
+            store_corruption: OnceCell::new(),
+        })
     }
 
     /// Returns the identity in the control file.
@@ -99,6 +109,14 @@ impl LockedReplica {
         self.probe.age()
     }
 
+    /// Checks the store of a mirror briefly. [`Self::open`] does it otherwise, so this is only for
+    /// a caller that wants it done before it gives up the port.
+    pub fn check_store(&self, store: &dyn StateStore) -> Option<String> {
+        self.store_corruption
+            .get_or_init(|| store_check::check_before_open(&self.dir, store))
+            .clone()
+    }
+
     /// Returns the options that follow from the settings.
     #[must_use]
     pub fn options(&self, listen: &[String], tls: Option<&Tls>, tcp: TcpOptions) -> ReplicaOptions {
@@ -117,9 +135,9 @@ impl LockedReplica {
     /// # Errors
     /// The files cannot be used, the port is taken, or no thread is available.
     pub fn open(self, parts: ReplicaParts) -> Result<ReplicaHost, Error> {
-        let Self { dir, lock, settings, probe, .. } = self;
         let ReplicaParts { mut options, store, config_store, services, connections } = parts;
-        options.store_corruption = store_check::check_before_open(&dir, &*store);
+        options.store_corruption = self.check_store(&*store);
+        let Self { dir, lock, settings, probe, .. } = self;
         let tls = options.net.tls.as_ref();
         let dispatcher = Arc::new(RequestDispatcher::default());
         let services = dispatcher.add_to(services);

@@ -247,7 +247,11 @@ impl ResponderState {
                 None => Some(Lsn(self.progress.load(Ordering::Relaxed))),
                 Some(_) => None,
             },
-            probe_age_micros: self.probe.as_ref().map(ProbeAge::micros),
+            // The pause between two probes is a setting, and must not count as a slow disk.
+            probe_age_micros: self
+                .probe
+                .as_ref()
+                .map(|age| u64::try_from(age.delay().as_micros()).unwrap_or(u64::MAX)),
             flapping: status
                 .and_then(|status| status.flapping)
                 .map(|(replica, attempts)| FlappingReplica { replica, attempts }),

@@ -35,6 +35,7 @@ async fn a_primary_whose_disk_accepts_no_writes_is_replaced_and_returns_with_its
     second.status().wait_for(|status| status.role == NodeRole::Primary).await.unwrap();
     assert!(second.status().borrow().epoch > epoch + 1);
     assert_eq!(third.write_once(1, 1, add("a")).await, Ok(3));
+    assert_eq!(first.write_once(1, 2, add("a")).await, Ok(4), "it forwards meanwhile");
 
     std::fs::remove_dir(&probe).unwrap();
     wait_for_role(&first, NodeRole::Mirror).await;

@@ -351,7 +351,12 @@ impl Member {
         tracing::error!("{reason}, so a mirror takes over");
         self.replica().fail(reason.to_owned());
         self.voters.stop();
-        self.local.status.send_modify(|status| status.role = NodeRole::Starting);
+        // From now on the vote tells who the primary is, as it does on a witness.
+        self.local.set_member(Weak::new());
+        self.local.status.send_modify(|status| {
+            status.role = NodeRole::Starting;
+            status.set_config(None);
+        });
         self.local.set_waiting(Some(reason.to_owned()));
         self.reopen.send_replace(Some(Reopen::WhenDiskReturns));
     }

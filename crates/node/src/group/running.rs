@@ -36,6 +36,7 @@ impl<S: ReplicatedState> Running<S> {
         let dir = locked.store_dir();
         let store = Arc::new(S::open_store(&dir).map_err(|error| Error::at(dir, error))?);
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
+        locked.check_store(&*store);
         before_listening();
         let member = Member::open(local, locked, Arc::clone(&store) as _, Arc::clone(&requests))?;
         let running = Arc::new(Self { member, store });

@@ -189,9 +189,9 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
 
     /// Reads the durable snapshot.
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-        if let Some((_, body)) = self.file.load()? {
-            keep_going(body.len() as u64);
-        }
+        // The bytes are freed first, because the caller may pause for long.
+        let read = self.file.load()?.map(|(_, body)| body.len() as u64);
+        read.map(keep_going);
         Ok(())
     }
 
