@@ -20,10 +20,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Duration in seconds
-    #[arg(long, value_name = "S", default_value_t = 600, value_parser = value_parser!(u64).range(1..=86_400))]
+    #[arg(long, value_name = "S", default_value_t = 600)]
+    #[arg(value_parser = value_parser!(u64).range(1..=86_400))]
     seconds: u64,
     /// Writers per content through the coordinator, and as many directly to the primary
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u8).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = 8)]
+    #[arg(value_parser = value_parser!(u8).range(1..=64))]
     writers: u8,
     #[command(flatten)]
     common: Common,

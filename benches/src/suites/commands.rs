@@ -26,10 +26,12 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Number of hosts, with 4 primaries and 4 mirrors each
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u8).range(3..=32))]
+    #[arg(long, value_name = "N", default_value_t = 8)]
+    #[arg(value_parser = value_parser!(u8).range(3..=32))]
     hosts: u8,
     /// Runs of each command
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "N", default_value_t = 20)]
+    #[arg(value_parser = value_parser!(u32).range(1..=10_000))]
     runs: u32,
     #[command(flatten)]
     common: Common,

@@ -33,8 +33,8 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 const QUIET_TIME: Duration = Duration::from_millis(300);
 /// Pause that is reported if writers do not recover.
 const MAX_PAUSE: Duration = Duration::from_secs(20);
-/// An acknowledgement that was already in flight says nothing. After this time, the loss of a mirror
-/// must have had its effect.
+/// An acknowledgement that was already in flight says nothing. After this time, the loss of a
+/// mirror must have had its effect.
 const MIRROR_LOSS_TIME: Duration = Duration::from_millis(1_200);
 const HOSTS: u8 = 4;
 const SEGMENT_BYTES: u64 = 8 << 20;
@@ -44,10 +44,12 @@ const PATHS: [(WritePath, &str); 2] =
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// How often each of them is lost
-    #[arg(long, value_name = "N", default_value_t = 30, value_parser = value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "N", default_value_t = 30)]
+    #[arg(value_parser = value_parser!(u32).range(1..=10_000))]
     runs: u32,
     /// Writers per content through the coordinator, and as many directly to the primary
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u8).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = value_parser!(u8).range(1..=64))]
     writers: u8,
     #[command(flatten)]
     common: Common,

@@ -42,11 +42,13 @@ const ACCOUNTS: u64 = 1_000;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Rounds per case, and number of failovers
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    #[arg(value_parser = value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Size of the state whose snapshots are measured; the nodes need some four times as much
     /// memory
-    #[arg(long, value_name = "MIB", default_value_t = 1_024, value_parser = value_parser!(u64).range(1..=65_536))]
+    #[arg(long, value_name = "MIB", default_value_t = 1_024)]
+    #[arg(value_parser = value_parser!(u64).range(1..=65_536))]
     state_mib: u64,
     /// Seconds of full load in which no failover may happen
     #[arg(long, value_name = "S", default_value_t = 600.0, value_parser = parse_seconds)]

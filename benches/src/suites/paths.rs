@@ -40,7 +40,8 @@ const WRITE_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// How often each network is lost in each way
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=1_000))]
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = value_parser!(u32).range(1..=1_000))]
     rounds: u32,
     #[command(flatten)]
     common: Common,

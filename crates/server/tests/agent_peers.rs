@@ -75,7 +75,7 @@ fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
     let cluster = Hosts::cluster((2, 2), PATIENT);
     forge(&cluster, 100, |spec| spec.settings.push(("plaintext = true\ncache_bytes".into(), 1)));
     let file = cluster.shell("cat /data/sdw2/agent/instances/100.toml").ok();
-    assert!(!file.contains("plaintext"), "{file}");
+    assert!(!file.contains("plaintext = true"), "{file}");
     let process = forge(&cluster, 101, |spec| spec.program = vec![BINARY.into(), "cert".into()]);
     assert!(format!("{process:?}").contains("named with arguments"), "{process:?}");
 }

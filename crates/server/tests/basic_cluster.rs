@@ -180,7 +180,7 @@ fn a_process_that_cannot_start_says_why_and_what_to_do() {
             cluster.shell(&format!("{environment} outrigger {verb} --config changed.toml")).error(2)
         };
         let init = format!("{INIT_VARIABLE}=true");
-        let listen = |host: &str| format!("s/^listen.*/listen = \"{host}:0\"/");
+        let listen = |host: &str| format!("s/^listen.*/listen = [\"{host}:0\"]/");
         let other_port = listen("127.0.0.1");
         let other_dir = format!("s|^data_dir.*|data_dir = \"/data/{verb}\"|");
         let elsewhere = format!("{other_port};{other_dir}");
@@ -196,7 +196,7 @@ fn a_process_that_cannot_start_says_why_and_what_to_do() {
         let error = attempt(&listen("0.0.0.0"), "");
         assert!(error.contains("is not a loopback address"), "plaintext in public: {error}");
         let error = attempt("2i lisen = 1", "");
-        assert!(error.contains("line 2: unknown key lisen; did you mean listen?"), "{error}");
+        assert!(error.contains("line 2: unknown field `lisen`"), "{error}");
 
         assert!(attempt(&elsewhere, "").contains("holds no instance"));
         std::fs::create_dir(&dir).unwrap();

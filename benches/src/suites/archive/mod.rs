@@ -34,10 +34,12 @@ type AddRow<'a> = &'a mut dyn FnMut(&'static str, Row) -> Result<(), Error>;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Rounds of backlog and restore; commits get twice as many
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Size of the rows that are archived and restored; `--dir` needs five times as much
-    #[arg(long, value_name = "MIB", default_value_t = 4_096, value_parser = value_parser!(u64).range(1..=32_768))]
+    #[arg(long, value_name = "MIB", default_value_t = 4_096)]
+    #[arg(value_parser = value_parser!(u64).range(1..=32_768))]
     rows_mib: u64,
     #[command(flatten)]
     common: Common,

@@ -39,13 +39,15 @@ const VALUE_BYTES: usize = 400;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Number of faults to inject
-    #[arg(long, value_name = "N", default_value_t = 50, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    #[arg(value_parser = value_parser!(u32).range(1..=1_000_000))]
     cycles: u32,
     /// Seed of the faults [default: random]
     #[arg(long)]
     seed: Option<u64>,
     /// Longest suspension of a process in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 3_000, value_parser = value_parser!(u64).range(200..=60_000))]
+    #[arg(long, value_name = "MS", default_value_t = 3_000)]
+    #[arg(value_parser = value_parser!(u64).range(200..=60_000))]
     longest_stop_ms: u64,
     /// Put each host into a network namespace with this many networks, and cut these too (needs
     /// root, `ip` and `nft`)

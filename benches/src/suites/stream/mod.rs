@@ -56,13 +56,16 @@ pub(crate) struct Options {
     #[arg(long)]
     multipath: bool,
     /// Rounds per case, each with Outrigger and the bare machine
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    #[arg(value_parser = value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Records in flight at the same time
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = SizeParser::new().range(1..=4096))]
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    #[arg(value_parser = SizeParser::new().range(1..=4096))]
     in_flight: usize,
     /// Size of a record in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 128, value_parser = SizeParser::new().range(1..=1 << 20))]
+    #[arg(long, value_name = "BYTES", default_value_t = 128)]
+    #[arg(value_parser = SizeParser::new().range(1..=1 << 20))]
     record_bytes: usize,
     /// Duration of a round in seconds
     #[arg(long, value_name = "S", default_value_t = 0.5, value_parser = parse_seconds)]

@@ -73,8 +73,8 @@ impl PeerConnection {
     pub(super) fn error(&self, cause: &io::Error) -> Error {
         let peer_error = || {
             Error::from(format!(
-                "{}: the other side does not answer: {cause}; run `outrigger-bench stream --listen` \
-                 of the same release there",
+                "{}: the other side does not answer: {cause}; run `outrigger-bench stream \
+                 --listen` of the same release there",
                 self.address
             ))
         };
@@ -144,8 +144,8 @@ fn connect(
     let tried: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     let (tried, causes) = (tried.join(", "), causes.join(", "));
     Err(Error::from(format!(
-        "{tried}: the other side cannot be reached: {causes}; run `outrigger-bench stream --listen` \
-         there, and check the firewalls between the hosts"
+        "{tried}: the other side cannot be reached: {causes}; run `outrigger-bench stream \
+         --listen` there, and check the firewalls between the hosts"
     )))
 }
 

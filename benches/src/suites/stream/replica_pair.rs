@@ -55,7 +55,7 @@ pub(super) struct PairUsage {
 }
 
 impl ReplicaPair {
-    /// Finds the other side at `remote`, or starts it here, and waits until the replicas are in sync.
+    /// Finds the other side at `remote` or starts it here, and waits until both are in sync.
     pub(super) fn new(
         dir: &Path,
         remote: Option<&str>,

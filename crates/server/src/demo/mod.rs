@@ -37,10 +37,12 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
     /// Number of hosts; each is a loopback address with its own agent
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u8).range(2..=16))]
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = value_parser!(u8).range(2..=16))]
     hosts: u8,
     /// Primaries per host
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u8).range(1..=8))]
+    #[arg(long, value_name = "N", default_value_t = 2)]
+    #[arg(value_parser = value_parser!(u8).range(1..=8))]
     segments_per_host: u8,
     /// How to place the mirrors
     #[arg(long, value_enum, default_value_t = Mirrors::Group)]
@@ -118,7 +120,9 @@ impl Demo {
         let verdict = runtime.block_on(async {
             let verdict = tokio::select! {
                 biased;
-                _ = signals.next() => Err(Error::Interrupted { left: work_dir.interruption_note() }),
+                _ = signals.next() => {
+                    Err(Error::Interrupted { left: work_dir.interruption_note() })
+                }
                 is_good = story.tell() => is_good.map(Verdict::good_if).map_err(failed),
             };
             if verdict.is_ok() && self.keep {
@@ -169,11 +173,12 @@ impl Demo {
             None if is_mirrored => Ok(Kill::Host),
             None => Ok(Kill::Primary),
             Some(Kill::Host | Kill::Mirror) if !is_mirrored => Err(refused(
-                "with --mirroring none only a primary, the coordinator or the standby can be killed",
+                "with --mirroring none only a primary, the coordinator or the standby can be \
+                 killed",
             )),
             Some(Kill::Coordinator) if self.hosts < 3 => Err(refused(
-                "with fewer than 3 hosts no majority of voters is certain to survive, so no standby \
-                 is activated; use --hosts 3",
+                "with fewer than 3 hosts no majority of voters is certain to survive, so no \
+                 standby is activated; use --hosts 3",
             )),
             Some(kill) => Ok(kill),
         }

@@ -183,7 +183,7 @@ impl Story<'_> {
         Ok(input)
     }
 
-    /// Kills the victim. Returns the time in microseconds, by the clock that the coordinator has too.
+    /// Kills the victim. Returns the time in microseconds, by the coordinator's clock.
     pub(super) async fn kill(&mut self, load: &Load, summary: &mut Summary) -> Result<u64, Error> {
         let host = self.cluster.host_index(&self.victim.host);
         let pids = match (self.victim.kill, self.victim.killed.first()) {
