@@ -106,7 +106,7 @@ pub struct Heartbeat {
     /// On a mirror: microseconds since the last message from its primary. `None` if there is no
     /// stream, or if unknown.
     pub stream_age_micros: Option<u64>,
-    /// Microseconds since the last successful disk probe; `None` if there is no probe.
+    /// Microseconds for which the disk probe is overdue; `None` if there is no probe.
     pub probe_age_micros: Option<u64>,
     /// LSN that log recovery has reached; `None` if no recovery is running, or if unknown.
     pub recovering_at: Option<Lsn>,

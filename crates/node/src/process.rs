@@ -12,22 +12,23 @@ pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
     let path = dir.to_owned();
     match error {
         ReplicaError::Exists { .. } => {
-            Error::path(path, "already holds an instance", "start it without --init")
+            Error::path(path, "already holds an instance", "choose another directory")
         }
         ReplicaError::Control {
             cause: outrigger_replica::control::ControlError::Missing, ..
         } => Error::path(
             path,
-            "holds no instance; if its disk was lost, rebuild the instance instead of \
-                    starting it empty",
-            "to create a new instance, use --init",
-        ),
+            "holds no instance",
+"if its disk was lost, rebuild the instance instead of starting it empty",
+),
         ReplicaError::Rebuilding { .. } => Error::path(
             path,
             "a rebuild of this replica was interrupted; a partly rebuilt replica cannot start",
             "run the rebuild again to finish it",
         ),
-        error => Error::at(path, error),
+        // Its message names the directory already.
+error @ ReplicaError::Locked(_) => error.into(),
+error => Error::at(path, error),
     }
 }
 

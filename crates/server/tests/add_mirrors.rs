@@ -6,7 +6,7 @@ use crate::support::hosts::Hosts;
 #[test]
 fn a_cluster_without_mirrors_gets_them_in_group_and_then_survives_a_host() {
     let keys = "fts_probe_timeout = \"10s\"\nmirroring = \"none\"";
-    let mut cluster = Hosts::cluster((3, 3), keys);
+    let mut cluster = Hosts::cluster(3, 3, keys);
     assert_eq!(cluster.replicas(0).len(), 1);
     cluster.ask("add-mirrors -a").ok();
     cluster.wait_in_sync();

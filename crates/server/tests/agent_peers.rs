@@ -58,7 +58,7 @@ fn forge(cluster: &Hosts, dbid: u16, change: impl FnOnce(&mut InstanceSpec)) -> 
 
 #[test]
 fn a_forged_removal_deletes_neither_other_files_nor_a_running_replica() {
-    let cluster = Hosts::cluster((2, 2), PATIENT);
+    let cluster = Hosts::cluster(2, 2, PATIENT);
     cluster.shell("mkdir -p /data/other/store && touch /data/other/store/photo").ok();
     forge(&cluster, 100, |spec| {
         (spec.desired_state, spec.data_dir) =
@@ -72,7 +72,7 @@ fn a_forged_removal_deletes_neither_other_files_nor_a_running_replica() {
 
 #[test]
 fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
-    let cluster = Hosts::cluster((2, 2), PATIENT);
+    let cluster = Hosts::cluster(2, 2, PATIENT);
     forge(&cluster, 100, |spec| spec.settings.push(("plaintext = true\ncache_bytes".into(), 1)));
     let file = cluster.shell("cat /data/sdw2/agent/instances/100.toml").ok();
     assert!(!file.contains("plaintext = true"), "{file}");
@@ -82,7 +82,7 @@ fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
 
 #[test]
 fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
-    let cluster = Hosts::cluster((2, 2), PATIENT);
+    let cluster = Hosts::cluster(2, 2, PATIENT);
     let answer = instruct(&cluster, u64::MAX, Vec::new());
     assert!(matches!(answer, AgentResponse::Denied(_)), "{answer:?}");
     let voter = || match ask(&cluster, &AgentRequest::ReadVoter) {
@@ -113,7 +113,7 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
 
 #[test]
 fn an_agent_that_follows_a_forged_epoch_is_named_and_can_be_reset() {
-    let mut cluster = Hosts::cluster((3, 3), PATIENT);
+    let mut cluster = Hosts::cluster(3, 3, PATIENT);
     instruct(&cluster, 1000, Vec::new());
     cluster.wait_for_state("-e", "an agent refuses this coordinator");
     // The instances of a test die with their agent, so they need a recovery.
@@ -132,7 +132,7 @@ fn an_agent_that_follows_a_forged_epoch_is_named_and_can_be_reset() {
 
 #[test]
 fn a_coordinator_that_waits_for_a_forged_epoch_can_be_forced_past_it() {
-    let mut cluster = Hosts::cluster((2, 2), PATIENT);
+    let mut cluster = Hosts::cluster(2, 2, PATIENT);
     instruct(&cluster, 1000, Vec::new());
     cluster.kill(1);
     wait_until(|| cluster.ask("activate-standby --standby sdw1:7000 --force -a").code == Some(0));

@@ -10,7 +10,7 @@ use crate::support::wait_until;
 pub(crate) const ARCHIVED: &str = "archive = 'file:///backups/prod'\narchive_interval = '200ms'";
 
 /// Returns hosts with running agents and no cluster. They share `/backups` with other sites.
-pub(crate) fn site(shared: &TempDir, (agents, listed): (u8, u8), keys: &str) -> Hosts {
+pub(crate) fn site(shared: &TempDir, agents: u8, listed: u8, keys: &str) -> Hosts {
     let mut hosts = Hosts::new((agents, listed), "");
     let shared = format!("{}/", shared.path().display());
     hosts.replacements = vec![("/backups/", shared.clone()), ("/etc/outrigger/", shared)];
@@ -24,7 +24,7 @@ pub(crate) fn site(shared: &TempDir, (agents, listed): (u8, u8), keys: &str) -> 
 /// Returns a cluster of two contents with rows, and the folder of its archive.
 pub(crate) fn source(agents: u8, keys: &str) -> (TempDir, Hosts) {
     let shared = tempfile::tempdir().unwrap();
-    let mut cluster = site(&shared, (agents, 2), keys);
+    let mut cluster = site(&shared, agents, 2, keys);
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
     (shared, cluster)
@@ -87,7 +87,7 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
     settings.run(&mut old, "--off");
 
     let mut new =
-        site(&shared, (2, 2), "archive = 'file:///backups/next'\narchive_interval = '200ms'");
+        site(&shared, 2, 2, "archive = 'file:///backups/next'\narchive_interval = '200ms'");
     new.rows.clone_from(&old.rows);
     new.replacements.push(moment);
     let old_id = old.state().unwrap()["cluster"].clone();
@@ -133,7 +133,7 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     let mut book = situation("Verify the archive");
     book.run(&mut old, "verify");
     book.run(&mut old, "--deep");
-    let mut new = site(&shared, (2, 2), "");
+    let mut new = site(&shared, 2, 2, "");
     // A moment is provable only up to the last sound block of each content.
     let sound = old.rows.len();
     old.write(20);
@@ -175,14 +175,14 @@ fn an_encrypted_archive_needs_its_key() {
     cluster.shell("mv /backups/both /etc/outrigger/archive.key").ok();
     let follow =
         "follow = 'file:///backups/secret'\nfollow_key_file = '/etc/outrigger/archive.key'";
-    let mut second = site(&shared, (2, 2), follow);
+    let mut second = site(&shared, 2, 2, follow);
     second.ask("init site2.toml -a").ok();
     cluster.write(50);
     cluster.ask("stop -a").ok();
     second.ask("backup promote -a").ok();
     let from = "--from file:///backups/secret --key-file /etc/outrigger/archive.key";
     cluster.assert_rows_of(&format!("backup export {from}"));
-    let mut new = site(&shared, (2, 2), "");
+    let mut new = site(&shared, 2, 2, "");
     new.ask(&format!("restore {from} --to latest new.toml -a")).ok();
     for restored in [&mut second, &mut new] {
         restored.rows.clone_from(&cluster.rows);
@@ -241,7 +241,7 @@ fn a_content_that_the_archive_has_lost_is_named_and_spares_the_others() {
 #[test]
 fn a_second_site_follows_through_failovers_and_is_promoted() {
     let (shared, mut first) = source(2, ARCHIVED);
-    let mut second = site(&shared, (2, 2), "follow = 'file:///backups/prod'");
+    let mut second = site(&shared, 2, 2, "follow = 'file:///backups/prod'");
     let mut book = situation("Follow an archive");
     for command in ["init", "state", "count", "put"] {
         book.run(&mut second, command);

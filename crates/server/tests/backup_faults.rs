@@ -73,7 +73,7 @@ fn lag_bytes(cluster: &Hosts) -> Option<f64> {
 #[test]
 fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
     let shared = tempfile::tempdir().unwrap();
-    let mut cluster = site(&shared, (2, 2), ARCHIVED);
+    let mut cluster = site(&shared, 2, 2, ARCHIVED);
     cluster.shell("echo metrics_port_offset = 10000 >> data/sdw1/etc/agent.toml").ok();
     cluster.kill_host(1);
     cluster.start_agent(1);
@@ -113,7 +113,7 @@ fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
 fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
     let (shared, mut old) = source(2, ARCHIVED);
     wait_archived(&old);
-    let mut new = site(&shared, (3, 3), "");
+    let mut new = site(&shared, 3, 3, "");
     new.rows.clone_from(&old.rows);
     new.shell("mkdir -p /data/sdw2/mirror/gpseg0 && touch /data/sdw2/mirror/gpseg0/photo").ok();
     new.expect_refusal(RESTORE, "is not empty");
@@ -154,7 +154,7 @@ fn wait_expanded(cluster: &Hosts) {
 #[test]
 fn a_state_between_two_moves_of_rows_is_restored_whole() {
     let (shared, mut old) = source(4, ARCHIVED);
-    let mut second = site(&shared, (2, 2), "follow = 'file:///backups/prod'");
+    let mut second = site(&shared, 2, 2, "follow = 'file:///backups/prod'");
     second.ask("init site2.toml -a").ok();
     second.rows.clone_from(&old.rows);
     // The restart also gives the moves a higher epoch than a new coordinator has.
@@ -192,7 +192,7 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     second.assert_all_rows();
     drop(second);
 
-    let mut new = site(&shared, (4, 4), "");
+    let mut new = site(&shared, 4, 4, "");
     new.rows.clone_from(&old.rows);
     new.ask(RESTORE).ok();
     new.write(50);
@@ -272,7 +272,7 @@ fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
     set_mode("");
     wait_archived(&old);
     old.ask("backup create last").ok();
-    let mut new = site(&shared, (2, 2), "");
+    let mut new = site(&shared, 2, 2, "");
     new.rows.clone_from(&old.rows);
     old.write(50);
     wait_archived(&old);

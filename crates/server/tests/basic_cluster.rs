@@ -41,7 +41,7 @@ fn acknowledged(cluster: &Hosts, shard: usize) -> Vec<Value> {
 
 #[test]
 fn every_acknowledged_row_is_in_both_logs() {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     let kv = |line: &str| cluster.ask(&format!("kv {line}"));
     assert!(kv("put a 1").ok().starts_with("committed: epoch 1, LSN "));
     assert_eq!(kv("get a").ok(), "1\n");
@@ -99,7 +99,7 @@ fn every_acknowledged_row_is_in_both_logs() {
 #[test]
 fn a_failed_load_still_records_every_acknowledged_row() {
     // The file is valid when it is checked, and gets a bad line while its rows are being loaded.
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     let (file, acks) = (cluster.path("rows.csv"), cluster.path("acks"));
     // Larger than the read-ahead, so that the end is only read when the last row is due.
     let pad = "x".repeat(128 << 10);
@@ -118,7 +118,7 @@ fn a_failed_load_still_records_every_acknowledged_row() {
 
 #[test]
 fn a_killed_primary_is_replaced_and_catches_up() {
-    let mut cluster = Hosts::cluster((2, 2), PATIENT);
+    let mut cluster = Hosts::cluster(2, 2, PATIENT);
     cluster.kill(2);
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(20);
@@ -134,7 +134,7 @@ fn a_killed_primary_is_replaced_and_catches_up() {
 #[test]
 fn a_store_failure_stops_the_instance() {
     // The store's directory is gone, so its memory cannot be written to disk once it has grown.
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     let primary = cluster.pid(2);
     std::fs::remove_dir_all(cluster.path(PRIMARY).join("store")).unwrap();
     let pad = "x".repeat(200 << 10);
@@ -148,7 +148,7 @@ fn a_store_failure_stops_the_instance() {
 
 #[test]
 fn a_load_keeps_the_order_of_equal_keys_and_ends_at_a_refused_row() {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     let file = cluster.path("rows.csv");
     let rows: String = (0..20_000).map(|n| format!("{},{n}\n", n % 10)).collect();
     std::fs::write(&file, format!("id,n\n{rows}")).unwrap();
@@ -162,7 +162,7 @@ fn a_load_keeps_the_order_of_equal_keys_and_ends_at_a_refused_row() {
 
 #[test]
 fn all_processes_killed_at_once_come_back_with_every_row() {
-    let mut cluster = Hosts::cluster((2, 2), PATIENT);
+    let mut cluster = Hosts::cluster(2, 2, PATIENT);
     (1..=2).for_each(|host| cluster.kill_host(host));
     (1..=2).for_each(|host| cluster.start_agent(host));
     cluster.assert_all_rows();
@@ -171,7 +171,7 @@ fn all_processes_killed_at_once_come_back_with_every_row() {
 
 #[test]
 fn a_process_that_cannot_start_says_why_and_what_to_do() {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     for (verb, dbid, port) in [("coordinator", 1, "sdw1:7000"), ("instance", 2, "sdw1:6000")] {
         // Each attempt uses the file of a running process, with the changes of a sed script.
         let attempt = |script: &str, environment: &str| {
@@ -222,7 +222,7 @@ fn an_unreachable_coordinator_is_an_error_within_the_timeout() {
 
 #[test]
 fn every_shard_can_be_read_directly_without_a_coordinator() {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.ask(&format!("{} --ack-log acks", cluster.wide_rows(0..100))).ok();
     assert_eq!(cluster.ask("kv count").ok(), "100\n");
     let scanned = cluster.ask("kv scan").ok();

@@ -11,7 +11,7 @@ const KEYS: &str = "coordinator_failover = 'automatic'\n\
 
 #[test]
 fn a_standby_takes_over_by_itself_and_the_cluster_still_fails_over() {
-    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.write(50);
     // The first host has the coordinator, too.
     cluster.kill_host(1);
@@ -22,7 +22,7 @@ fn a_standby_takes_over_by_itself_and_the_cluster_still_fails_over() {
 
 #[test]
 fn a_coordinator_whose_disk_fails_makes_way_for_its_standby() {
-    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.ask("stop -a").ok();
     cluster.shell("cd data/sdw1/coordinator && rm probe && mkdir probe").ok();
     cluster.ask("start --cluster cluster.toml");

@@ -14,7 +14,7 @@ fn assert_kept(cluster: &Hosts, name: &str) {
 
 #[test]
 fn a_directory_that_is_not_free_is_refused_when_it_is_named() {
-    let mut cluster = Hosts::cluster((3, 3), PATIENT);
+    let mut cluster = Hosts::cluster(3, 3, PATIENT);
     put_file(&cluster, "data/other/store/photo");
     cluster.shell("ln -s /data/sdw2/primary/gpseg1 /data/link").ok();
     for (dir, reason) in [
@@ -70,7 +70,7 @@ fn a_cluster_is_neither_created_nor_enlarged_over_other_files() {
 
 #[test]
 fn a_removed_instance_takes_only_its_own_files_with_it() {
-    let cluster = Hosts::cluster((2, 2), PATIENT);
+    let cluster = Hosts::cluster(2, 2, PATIENT);
     let create = "init-standby --host sdw2 --data-dir /data/sdw2/standby -a";
     cluster.ask(create).ok();
     cluster.ask("remove-standby -a").ok();

@@ -21,7 +21,7 @@ const REBUILD: &str =
 
 #[test]
 fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
-    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
     let witness = cluster.path(MIRROR).join("wal");
     let inode = witness.metadata().unwrap().ino();
@@ -48,7 +48,7 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
 
 #[test]
 fn an_idle_primary_whose_directory_is_deleted_fails_over_and_is_recovered() {
-    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    let mut cluster = Hosts::cluster(2, 2, KEYS);
     wait_until(|| fs::remove_dir_all(cluster.path("data/sdw2/primary/gpseg1")).is_ok());
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(20);
@@ -60,7 +60,7 @@ fn an_idle_primary_whose_directory_is_deleted_fails_over_and_is_recovered() {
 #[test]
 fn recover_restarts_processes_that_hang() {
     let standby = "standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
-    let mut cluster = Hosts::cluster((3, 3), &format!("{KEYS}\n{standby}"));
+    let mut cluster = Hosts::cluster(3, 3, &format!("{KEYS}\n{standby}"));
     let suspend = |cluster: &Hosts, dbid: u16| {
         cluster
             .shell(&format!("kill -STOP $(cut -d' ' -f1 data/*/agent/instances/{dbid}.pid)"))
@@ -80,7 +80,7 @@ fn recover_restarts_processes_that_hang() {
 
 #[test]
 fn a_primary_ends_when_an_old_copy_takes_the_place_of_its_directory() {
-    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    let mut cluster = Hosts::cluster(2, 2, KEYS);
     let (dir, copy) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("copy"));
     wait_until(|| cluster.shell("cp -aT data/sdw2/primary/gpseg1 copy").code == Some(0));
     cluster.write(20);
@@ -113,7 +113,7 @@ fn a_coordinator_whose_log_output_hangs_still_fails_over() {
 
 #[test]
 fn replaced_data_stays_aside_until_the_replica_is_in_sync() {
-    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
     cluster.write(20);
     // As an agent runs it, but without the start that follows.
@@ -143,7 +143,7 @@ fn processes_start_with_the_last_known_addresses_of_a_name_that_does_not_resolve
 
 #[test]
 fn a_direct_write_without_a_coordinator_goes_only_to_the_owner_of_the_row() {
-    let cluster = Hosts::cluster((2, 2), KEYS);
+    let cluster = Hosts::cluster(2, 2, KEYS);
     let put = "kv put key000001 new --coordinator sdw2:7000 --direct --content";
     let results =
         ["0 --at sdw1:6000", "1 --at sdw2:6000"].map(|to| cluster.ask(&format!("{put} {to}")));
@@ -219,7 +219,7 @@ fn a_rebuild_by_root_leaves_files_of_the_owner() {
         // Nobody else can give files away.
         return;
     }
-    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
     cluster.write(20);
     cluster.shell("chmod 755 . && chown -R 65534:65534 data/sdw2").ok();
@@ -245,7 +245,7 @@ fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
 
 #[test]
 fn instances_whose_disks_are_swapped_say_so_and_keep_their_data() {
-    let mut cluster = Hosts::cluster((2, 2), KEYS);
+    let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.write(20);
     cluster.ask("stop --host sdw2 -a").ok();
     let (one, other) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path(MIRROR));

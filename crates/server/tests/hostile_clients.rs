@@ -181,16 +181,10 @@ fn put(sequence: u64, key: &str) -> Bytes {
 /// Attacks the primary with all clients at once, with the given kinds of flood in turn.
 fn attack(cluster: &Hosts, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
     let who = Replica::read_identity(&cluster.path(PRIMARY)).unwrap();
-    flood(&cluster.localize("sdw1:6000"), &who, (who.shard, CONNECTIONS), kinds, bytes)
+    flood(&cluster.localize("sdw1:6000"), &who, who.shard, CONNECTIONS, kinds, bytes)
 }
 
-fn flood(
-    address: &str,
-    who: &Identity,
-    (shard, count): (ShardId, usize),
-    kinds: &[Flood],
-    bytes: usize,
-) -> Vec<Hostile> {
+fn flood(address: &str, who: &Identity, shard: ShardId, count: usize, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
     // Connections of an earlier round may still be closing.
     let mut clients = Vec::new();
     wait_until(|| {
@@ -206,7 +200,7 @@ fn flood(
 }
 
 fn cluster() -> Hosts {
-    let cluster = Hosts::empty_cluster((2, 2), &format!("{PATIENT}\nsegment_bytes = 67108864"));
+    let cluster = Hosts::empty_cluster(2, 2, &format!("{PATIENT}\nsegment_bytes = 67108864"));
     // The row to read is as large as a row may be.
     let pad = "x".repeat(VALUE_BYTES - 64);
     std::fs::write(cluster.path("rows.csv"), format!("id,pad\n{},{pad}\n", large_row())).unwrap();
@@ -240,7 +234,7 @@ fn coordinator_memory_is_bounded_with_clients_that_never_read() {
     let peaks = Peaks::of(&cluster, [1, 2]);
     let who = Replica::read_identity(&cluster.path("data/sdw1/coordinator")).unwrap();
     let kinds = [Flood::Gets, Flood::Puts, Flood::Nonsense];
-    let clients = flood(&cluster.localize("sdw1:7000"), &who, (ShardId(-1), 64), &kinds, 4 << 20);
+    let clients = flood(&cluster.localize("sdw1:7000"), &who, ShardId(-1), 64, &kinds, 4 << 20);
     let mib: Vec<_> = peaks.bytes().iter().map(|bytes| bytes >> 20).collect();
     println!("coordinator {} MiB, primary {} MiB", mib[0], mib[1]);
     assert!(peaks.bytes().iter().all(|bytes| *bytes < LIMIT), "{mib:?} MiB");

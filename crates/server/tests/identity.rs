@@ -22,7 +22,7 @@ use crate::support::{BINARY, agent, wait_until};
 const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
 
 fn production() -> Hosts {
-    Hosts::cluster((3, 3), &format!("{PATIENT}\n{STANDBY}"))
+    Hosts::cluster(3, 3, &format!("{PATIENT}\n{STANDBY}"))
 }
 
 fn nameless(cluster: &Hosts, address: &str, shard: i32, role: Role) -> RpcTarget {
@@ -203,7 +203,7 @@ impl OldAddresses {
 #[test]
 fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     let (shared, keys) = (tempfile::tempdir().unwrap(), format!("{ARCHIVED}\n{STANDBY}"));
-    let mut cluster = site(&shared, (3, 3), &keys);
+    let mut cluster = site(&shared, 3, 3, &keys);
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
     wait_archived(&cluster);
@@ -239,7 +239,7 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
 /// A coordinator that ran on a copy leaves such backups with the agents of the original.
 #[tokio::test]
 async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the_voters() {
-    let mut cluster = Hosts::cluster((3, 3), PATIENT);
+    let mut cluster = Hosts::cluster(3, 3, PATIENT);
     let target = nameless(&cluster, "sdw1:7070", -1, Role::Operator);
     let agent = RpcClient::new(None).connect(&target).await.unwrap();
     let stop = AgentRequest::SetRunning { dbid: Dbid(1), up: false };

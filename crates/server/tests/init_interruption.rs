@@ -61,7 +61,7 @@ fn back_to(step: usize, dir: &Path) {
 
 /// Returns a stopped cluster, whose agents have written the files that the tests start from.
 fn stopped_cluster() -> Hosts {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.ask("stop -a").ok();
     cluster
 }

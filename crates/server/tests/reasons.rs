@@ -39,7 +39,7 @@ fn assert_says(said: &(impl ToString + ?Sized), text: &str) {
 
 #[test]
 fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
-    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let mut cluster = Hosts::cluster(3, 3, KEYS);
     let line = "cat /proc/$(cut -d' ' -f1 data/sdw2/agent/instances/3.pid)/cmdline";
     assert!(!cluster.shell(line).ok().contains("--init"));
     cluster.expect_refusal("recover --content 99 -a", "there is no content 99");
@@ -113,7 +113,7 @@ fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
 
 #[test]
 fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
-    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.kill_host(2);
     cluster.ask("config --set fts_probe_interval=90ms --timeout 60").ok();
     cluster.kill_host(1);
@@ -137,7 +137,7 @@ fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
 
 #[test]
 fn a_coordinator_reports_its_failed_disk_before_a_failover_is_due() {
-    let cluster = Hosts::cluster((3, 3), KEYS);
+    let cluster = Hosts::cluster(3, 3, KEYS);
     cluster.shell("cd data/sdw1/coordinator && rm probe && mkdir probe").ok();
     cluster.kill(1);
     let failure = finding(&cluster, "what", "the coordinator's disk accepts no writes");

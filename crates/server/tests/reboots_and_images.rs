@@ -15,7 +15,7 @@ fn wait_for_standby(cluster: &Hosts) {
 
 #[test]
 fn everything_comes_back_without_a_person() {
-    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let mut cluster = Hosts::cluster(3, 3, KEYS);
     (1..=3).for_each(|host| cluster.kill_host(host));
     (1..=3).for_each(|host| cluster.start_agent(host));
     cluster.write(20);
@@ -29,7 +29,7 @@ fn everything_comes_back_without_a_person() {
 
 #[test]
 fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vote_back() {
-    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let mut cluster = Hosts::cluster(3, 3, KEYS);
     // The catalog has recycled the start of its log, as it does after minutes under load.
     wait_until(|| {
         cluster.ask(&format!("config {}", "--set switchover_timeout=1000ms ".repeat(50))).ok();
@@ -52,7 +52,7 @@ fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vo
 
 #[test]
 fn a_second_host_may_be_lost_as_soon_as_the_first_one_is_replaced() {
-    let mut cluster = Hosts::cluster((4, 3), KEYS);
+    let mut cluster = Hosts::cluster(4, 3, KEYS);
     cluster.write_cluster_file("cluster4.toml", 4, KEYS);
     cluster.kill_host(3);
     cluster.write(20);
@@ -64,7 +64,7 @@ fn a_second_host_may_be_lost_as_soon_as_the_first_one_is_replaced() {
 
 #[test]
 fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
-    let mut cluster = Hosts::cluster((5, 3), KEYS);
+    let mut cluster = Hosts::cluster(5, 3, KEYS);
     cluster.write_cluster_file("cluster5.toml", 5, KEYS);
     cluster.kill_host(3);
     cluster.write(20);
@@ -89,7 +89,7 @@ fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
 /// The old coordinator once commanded again in this situation, and acknowledged rows were lost.
 #[test]
 fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {
-    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.shell("mkdir image && cp data/sdw3/agent/agent-? data/sdw3/agent/voter-? image").ok();
     let restore = |cluster: &mut Hosts| {
         cluster.kill_host(3);
@@ -119,7 +119,7 @@ fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {
 
 #[test]
 fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
-    let mut cluster = Hosts::cluster((3, 3), KEYS);
+    let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.kill_host(2);
     cluster.shell("cp -a data/sdw2/standby image").ok();
     // Until its loss is recorded, the state would pass for that of the restarted standby.

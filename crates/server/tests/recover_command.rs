@@ -116,7 +116,7 @@ fn recover_with_kills(cluster: &Hosts, dbid: u16, kills: u64) -> Value {
 }
 
 fn recovers_from_every_fault(kills: u64) {
-    let mut cluster = Hosts::cluster((2, 2), PATIENT);
+    let mut cluster = Hosts::cluster(2, 2, PATIENT);
     for setting in FRUGAL {
         cluster.ask(&format!("config --set {setting}")).ok();
     }

@@ -18,7 +18,7 @@ use crate::support::{CommandResult, flip_bit, wait_until};
 
 /// Returns a cluster whose shard 0 has more than 3 MB of log.
 fn loaded_cluster(keys: &str) -> Hosts {
-    let cluster = Hosts::empty_cluster((2, 2), keys);
+    let cluster = Hosts::empty_cluster(2, 2, keys);
     cluster.ask(&cluster.wide_rows(0..18_000)).ok();
     cluster
 }

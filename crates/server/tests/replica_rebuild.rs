@@ -56,7 +56,7 @@ fn assert_mirror_catches_up(cluster: &Hosts) {
 fn a_wiped_mirror_is_rebuilt_under_load_and_gets_in_sync() {
     // Log is recycled as early as possible, so only log that is retained for the mirror is still
     // there when it returns.
-    let cluster = Hosts::empty_cluster((2, 2), &format!("{PATIENT}\nretain_bytes = 0"));
+    let cluster = Hosts::empty_cluster(2, 2, &format!("{PATIENT}\nretain_bytes = 0"));
     cluster.ask("config --set memtable_bytes=1048576").ok();
     cluster.ask("restart -a").ok();
     stop_mirror_after(&cluster, 18_000);
@@ -81,7 +81,7 @@ fn a_wiped_mirror_is_rebuilt_under_load_and_gets_in_sync() {
 
 #[test]
 fn a_mirror_with_a_corrupt_log_refuses_to_start_until_it_is_rebuilt() {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     stop_mirror_after(&cluster, 24_000);
     let dir = cluster.path(MIRROR);
     flip_bit(&dir, 0);
@@ -111,7 +111,7 @@ fn fetched_bytes(dir: &Path) -> u64 {
 
 #[test]
 fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     stop_mirror_after(&cluster, 24_000);
     let dir = cluster.path(MIRROR);
     let mut slow =
@@ -135,7 +135,7 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
 
 #[test]
 fn running_and_in_sync_replicas_are_not_rebuilt_and_a_mirror_is_no_source() {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.expect_refusal(&rebuild_command("-a --timeout 1"), "in use by process");
     // The same instances in other directories.
     for (file, source, reason) in [
@@ -152,7 +152,7 @@ fn running_and_in_sync_replicas_are_not_rebuilt_and_a_mirror_is_no_source() {
 
 #[test]
 fn a_rebuild_does_not_replace_files_that_merely_have_our_names() {
-    let cluster = Hosts::empty_cluster((2, 2), PATIENT);
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.ask("stop --host sdw2 -a").ok();
     cluster.shell(&format!("rm -r {MIRROR} && mkdir -p {MIRROR}/store")).ok();
     cluster.expect_refusal(&rebuild_command("--timeout 1"), "is not empty");

@@ -58,7 +58,7 @@ fn two_releases_work_together_and_a_downgrade_is_refused() {
 
 #[test]
 fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
-    let mut cluster = Hosts::cluster((3, 3), "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
+    let mut cluster = Hosts::cluster(3, 3, "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
     let primary = |cluster: &Hosts| {
         cluster.replicas(1).into_iter().find(|it| it["role"] == "primary").unwrap()["dbid"].clone()
     };
@@ -84,7 +84,7 @@ fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
 
 #[test]
 fn a_coordinator_logs_its_last_events_before_it_stops() {
-    let cluster = Hosts::cluster((2, 2), "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
+    let cluster = Hosts::cluster(2, 2, "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
     let files = "data/sdw1/agent/instances/1";
     cluster.ask(&format!("switchover --content 1 -a && kill $(cut -d' ' -f1 {files}.pid)")).ok();
     wait_until(|| cluster.shell(&format!("grep 'over from dbid 3' {files}.log")).code == Some(0));

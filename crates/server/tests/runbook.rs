@@ -121,7 +121,7 @@ fn lost_replicas_are_recovered() {
 
 #[test]
 fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
-    let mut cluster = Hosts::cluster((4, 4), &mirrored());
+    let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let mut look = situation("Check the cluster");
     for (letter, says) in [
         ("state", "sdw1"),
@@ -195,7 +195,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
 
 #[test]
 fn the_standby_takes_over() {
-    let mut cluster = Hosts::cluster((4, 4), &mirrored());
+    let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let mut gone = situation("The coordinator has failed");
     cluster.kill(1);
     gone.run(&mut cluster, "state");
@@ -263,7 +263,7 @@ fn corrupt(dir: &Path, how: &str) {
 
 #[test]
 fn a_lost_or_corrupt_standby_is_replaced() {
-    let mut cluster = Hosts::cluster((4, 4), &mirrored());
+    let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let standby = 10;
     let refused_to_open = "it ended with code 2";
     let mut gone = situation("Replace the standby");
@@ -337,7 +337,7 @@ fn commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(cluster: &Hosts,
 
 #[test]
 fn all_addresses_can_change() {
-    let mut cluster = Hosts::cluster((3, 3), &mirrored());
+    let mut cluster = Hosts::cluster(3, 3, &mirrored());
     let mut moved = situation("The addresses change");
     moved.run(&mut cluster, "stop -a");
     (1..=3).for_each(|host| cluster.kill_host(host));
@@ -358,7 +358,7 @@ fn all_addresses_can_change() {
 
 #[test]
 fn a_lost_catalog_is_rebuilt() {
-    let mut cluster = Hosts::cluster((4, 4), &mirrored());
+    let mut cluster = Hosts::cluster(4, 4, &mirrored());
     cluster.expect_refusal("rebuild-catalog --agent sdw3:7070 -a", "serves");
     cluster.ask("remove-standby -a").ok();
     cluster.kill(1);
@@ -375,7 +375,7 @@ fn a_lost_catalog_is_rebuilt() {
 
 #[test]
 fn a_standby_can_be_forced_without_a_voter_majority() {
-    let mut cluster = Hosts::cluster((4, 4), &mirrored());
+    let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let mut none = situation("The voters have no majority");
     for host in [1, 3, 4] {
         cluster.kill_host(host);
@@ -399,7 +399,7 @@ fn a_standby_can_be_forced_without_a_voter_majority() {
 
 #[test]
 fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
-    let mut cluster = Hosts::cluster((6, 4), &mirrored());
+    let mut cluster = Hosts::cluster(6, 4, &mirrored());
     cluster.write_cluster_file("cluster6.toml", 6, &mirrored());
     let mut lost = situation("The coordinator has lost its majority");
     cluster.kill_host(4);
@@ -454,7 +454,7 @@ fn added_hosts_have_their_rows_and_votes_when_expand_ends() {
 
 #[test]
 fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
-    let mut cluster = Hosts::cluster((4, 4), &mirrored());
+    let mut cluster = Hosts::cluster(4, 4, &mirrored());
     // The mirror of shard 1 misses some writes; then its primary is lost with its disk.
     cluster.kill(7);
     cluster.wait_for_state("-Q", "Down");
@@ -479,7 +479,7 @@ fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
 
 #[test]
 fn a_cluster_without_mirrors_shuts_down_and_can_add_mirrors() {
-    let mut cluster = Hosts::cluster((3, 3), &format!("{PATIENT}\nmirroring = \"none\""));
+    let mut cluster = Hosts::cluster(3, 3, &format!("{PATIENT}\nmirroring = \"none\""));
     let mut none = situation("The cluster has no mirrors");
     let (dir, away) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("away"));
     cluster.kill(3);

@@ -28,7 +28,7 @@ fn fetch(hosts: &Hosts, port: u16, path: &str, host: &str) -> String {
 #[test]
 fn only_the_owner_can_read_what_a_cluster_writes() {
     let shared = tempfile::tempdir().unwrap();
-    let mut cluster = site(&shared, (2, 2), ARCHIVED);
+    let mut cluster = site(&shared, 2, 2, ARCHIVED);
     cluster.shell("mkdir -m 755 /backups/prod out").ok();
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(20);
@@ -101,7 +101,7 @@ fn no_password_in_a_url_is_printed_or_logged() {
 
 #[test]
 fn a_url_with_a_password_never_enters_the_catalog() {
-    let cluster = Hosts::cluster((2, 2), "");
+    let cluster = Hosts::cluster(2, 2, "");
     cluster.expect_refusal("backup configure --archive s3://id:HUSH@bucket/a", "environment");
     assert_eq!(cluster.shell("grep -rl HUSH data").out, "");
 }

@@ -107,7 +107,7 @@ impl std::ops::Deref for Caller {
 
 impl FromArgMatches for Caller {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let dir = matches.get_one::<PathBuf>("tls").map(PathBuf::as_path);
+        let dir = matches.try_get_one::<PathBuf>("tls").ok().flatten().map(PathBuf::as_path);
         let certificates = Certificates::load(dir, ProcessKind::Command)
             .map_err(|error| clap::Error::raw(clap::error::ErrorKind::InvalidValue, error))?;
         Ok(Self { client: certificates.client(), certificates })

@@ -39,7 +39,7 @@ pub(super) async fn check(
     }
     for (host, view) in &views {
         if let Some(fault) =
-            views.iter().find_map(|(other, seen)| fault((host, view), (other, seen)))
+            views.iter().find_map(|(other, seen)| fault(host, view, other, seen))
         {
             return Err(Error::refused(format!("{fault}; nothing was changed")));
         }
@@ -69,10 +69,7 @@ fn with_advice(host: &Host, error: outrigger_node::Error) -> outrigger_node::Err
 }
 
 /// Returns why `other` would not reach the instances of `host`.
-fn fault(
-    (host, own): (&Host, &NetworkView),
-    (other, seen): (&Host, &NetworkView),
-) -> Option<String> {
+fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Option<String> {
     let (name, viewer) = (&host.name, &other.name);
     let of = |view: &NetworkView| {
         let found = view.addresses.iter().filter(|at| host.addresses.contains(&at.name));
@@ -124,7 +121,7 @@ mod tests {
             };
             NetworkView { addresses: ips.iter().map(entry).collect(), ..NetworkView::default() }
         };
-        fault((&host("sdw3"), &view(own, true)), (&host("sdw1"), &view(seen, false)))
+        fault(&host("sdw3"), &view(own, true), &host("sdw1"), &view(seen, false))
             .unwrap_or_default()
     }
 

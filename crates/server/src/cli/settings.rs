@@ -87,6 +87,6 @@ mod tests {
             Ok(("switchover_timeout".to_owned(), 2_000))
         );
         assert!(parse_assignment("slot_at_limit=drop").is_ok());
-        assert!(parse_assignment("slot_at_limit=drop").is_err());
+        assert!(parse_assignment("slot_at_limit=0").is_err());
     }
 }

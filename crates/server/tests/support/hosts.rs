@@ -60,7 +60,7 @@ impl Hosts {
     }
 
     /// Returns a running cluster that is in sync and holds no rows.
-    pub(crate) fn empty_cluster((hosts, listed): (u8, u8), keys: &str) -> Self {
+    pub(crate) fn empty_cluster(hosts: u8, listed: u8, keys: &str) -> Self {
         let mut cluster = Self::new((hosts, listed), keys);
         (1..=hosts).for_each(|host| cluster.start_agent(host));
         cluster.ask("init cluster.toml -a").ok();
@@ -69,8 +69,8 @@ impl Hosts {
     }
 
     /// Returns a running cluster that is in sync and holds rows.
-    pub(crate) fn cluster((hosts, listed): (u8, u8), keys: &str) -> Self {
-        let mut cluster = Self::empty_cluster((hosts, listed), keys);
+    pub(crate) fn cluster(hosts: u8, listed: u8, keys: &str) -> Self {
+        let mut cluster = Self::empty_cluster(hosts, listed, keys);
         cluster.write(200);
         cluster
     }

@@ -20,7 +20,7 @@ fn overview(state: &ClusterState) -> Overview {
     Overview::new(state, &Diagnostics::default(), &[], &Rates::default())
 }
 
-fn draw(screen: &mut Screen, now: Instant, (width, height): (u16, u16)) -> String {
+fn draw(screen: &mut Screen, now: Instant, width: u16, height: u16) -> String {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| screen.draw(now, frame)).unwrap();
     terminal.backend().to_string()
@@ -51,10 +51,10 @@ fn a_new_coordinator_does_not_count_the_whole_log_as_a_rate() {
 fn top_does_not_call_a_cluster_healthy_that_does_not_answer() {
     let (mut screen, now) = (Screen::default(), Instant::now());
     screen.update(now, Ok(overview(&healthy())));
-    assert!(draw(&mut screen, now, (80, 24)).contains("healthy"));
-    assert!(draw(&mut screen, now + Duration::from_secs(5), (80, 24)).contains("5 s ago"));
+    assert!(draw(&mut screen, now, 80, 24).contains("healthy"));
+    assert!(draw(&mut screen, now + Duration::from_secs(5), 80, 24).contains("5 s ago"));
     screen.update(now, Err("connection refused".to_owned()));
-    let text = draw(&mut screen, now + Duration::from_secs(7), (80, 24));
+    let text = draw(&mut screen, now + Duration::from_secs(7), 80, 24);
     assert!(["7 s old", "connection refused", "sdw2"].iter().all(|it| text.contains(it)), "{text}");
     assert!(!text.contains("healthy"));
 }
@@ -63,12 +63,12 @@ fn top_does_not_call_a_cluster_healthy_that_does_not_answer() {
 fn top_reaches_the_last_row_on_a_small_terminal() {
     let (mut screen, now) = (Screen::default(), Instant::now());
     screen.update(now, Ok(overview(&healthy())));
-    draw(&mut screen, now, (1, 1));
-    assert!(!draw(&mut screen, now, (40, 6)).contains("standby"));
+    draw(&mut screen, now, 1, 1);
+    assert!(!draw(&mut screen, now, 40, 6).contains("standby"));
     for key in [Key::Right, Key::Right, Key::PageDown] {
         screen.press(key);
     }
-    assert!(draw(&mut screen, now, (40, 6)).contains("standby"));
+    assert!(draw(&mut screen, now, 40, 6).contains("standby"));
 }
 
 #[test]
