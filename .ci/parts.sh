@@ -244,6 +244,6 @@ rules() {
   done
   for rule in FailoverUnproved ObeyLower RunAgain ForgetForce ForgetVersion TrustImage TrustStandby \
     AbandonEpoch; do
-    finds_a_seed --cluster --seeds 500 --bug "$rule"
+    finds_a_seed --cluster --seeds 2000 --bug "$rule"
   done
 }

@@ -28,8 +28,8 @@ pub(crate) fn run_inputs(
 ) -> u64 {
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR"))
         .ancestors()
-        .map(|folder| folder.join("fuzz"))
-        .find(|folder| folder.join("corpus").is_dir())
+        .map(|directory| directory.join("fuzz"))
+        .find(|directory| directory.join("corpus").is_dir())
         .expect("the repository has a directory of corpora");
     let mut files: Vec<PathBuf> = fs::read_dir(fuzz.join("corpus").join(target))
         .expect("the target has a corpus")
@@ -74,9 +74,9 @@ pub(crate) fn run_inputs(
         }
     };
     let (n, input) = tried.lock().expect("no thread panics while it holds the lock").clone();
-    let folder = fuzz.join("artifacts").join(target);
-    let path = folder.join(format!("stable-{n}"));
-    let saved = fs::create_dir_all(&folder).and_then(|()| fs::write(&path, &input));
+    let directory = fuzz.join("artifacts").join(target);
+    let path = directory.join(format!("stable-{n}"));
+    let saved = fs::create_dir_all(&directory).and_then(|()| fs::write(&path, &input));
     panic!("input {n} of {target} ({}, {saved:?}): {ended}", path.display());
 }
 

@@ -53,13 +53,13 @@ fn small() -> Files {
 }
 
 /// Returns the files of a log whose segments are stored compressed.
-fn packed(folder: &str, now: Files) -> Files {
+fn packed(directory: &str, now: Files) -> Files {
     let mut files = Files::new();
     for (file, now) in now {
         let bytes = if file == "clean" {
-            fixture(&format!("{folder}/clean"), || now)
+            fixture(&format!("{directory}/clean"), || now)
         } else {
-            let name = format!("{folder}/{file}.zst");
+            let name = format!("{directory}/{file}.zst");
             let packed = fixture(&name, || zstd::bulk::compress(&now, 19).unwrap());
             zstd::bulk::decompress(&packed, 64 << 20).unwrap()
         };

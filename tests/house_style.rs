@@ -1,6 +1,6 @@
 //! The house style of CONTRIBUTING.md, as far as a machine can check it.
 //!
-//! Clippy and rustfmt check the rest; their settings are in the root folder.
+//! Clippy and rustfmt check the rest; their settings are in the root directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -35,11 +35,14 @@ const SLEEPS: [(&str, &str); 3] = [
     ("crates/server/tests/support/mod.rs", "waits for real processes, between two looks"),
 ];
 
-/// Where files may get names, because nothing else syncs the folder after that, and why.
+/// Where files may get names, because nothing else syncs the directory after that, and why.
 const RENAMES: [(&str, &str); 4] = [
     ("crates/wal/src/disk/", "the helper, and the disks below it"),
-    ("crates/wal/src/log/segments/", "steps that cannot wait: the next one is the folder's sync"),
-    ("crates/replica/src/config/dual_slot_file.rs", "files that lie in no instance's folders"),
+    (
+        "crates/wal/src/log/segments/",
+        "steps that cannot wait: the next one is the directory's sync",
+    ),
+    ("crates/replica/src/config/dual_slot_file.rs", "files that lie in no instance's directories"),
     ("crates/sim/", "a disk, and its tests"),
 ];
 
@@ -61,14 +64,14 @@ impl Source {
         name.starts_with("tests/") || name.contains("/tests/") || name.ends_with("tests.rs")
     }
 
-    /// The crate's folder, if this is what the crate is made of, not its tests.
+    /// The crate's directory, if this is what the crate is made of, not its tests.
     fn shipped_in(&self) -> Option<&str> {
         if self.name.starts_with("src/") {
             return Some(".");
         }
-        let (folder, rest) =
+        let (directory, rest) =
             self.name.match_indices('/').nth(1).map(|(at, _)| self.name.split_at(at))?;
-        (folder.starts_with("crates/") && rest.starts_with("/src/")).then_some(folder)
+        (directory.starts_with("crates/") && rest.starts_with("/src/")).then_some(directory)
     }
 }
 
@@ -79,9 +82,9 @@ fn root() -> &'static Path {
 /// Every file with this ending that belongs to the tree.
 fn files(ending: &str) -> io::Result<Vec<Source>> {
     let mut found = Vec::new();
-    let mut folders: Vec<PathBuf> = vec![root().to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder)? {
+    let mut directories: Vec<PathBuf> = vec![root().to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if entry.file_type()?.is_dir() {
@@ -89,7 +92,7 @@ fn files(ending: &str) -> io::Result<Vec<Source>> {
                     && name != "artifacts"
                     && (!name.starts_with('.') || name == ".ci")
                 {
-                    folders.push(entry.path());
+                    directories.push(entry.path());
                 }
             } else if name.ends_with(ending) {
                 let path = entry.path();
@@ -128,8 +131,8 @@ fn places<'a>(
 }
 
 /// The names under `[dependencies]` and what is for one target alone; those for tests aside.
-fn dependencies(folder: &str) -> io::Result<BTreeSet<String>> {
-    let manifest = fs::read_to_string(root().join(folder).join("Cargo.toml"))?;
+fn dependencies(directory: &str) -> io::Result<BTreeSet<String>> {
+    let manifest = fs::read_to_string(root().join(directory).join("Cargo.toml"))?;
     let mut names = BTreeSet::new();
     let mut listing = false;
     for line in manifest.lines().map(str::trim) {
@@ -333,12 +336,12 @@ fn libraries_create_files_only_for_their_owner() -> io::Result<()> {
 #[test]
 fn arrows_between_crates_run_one_way() -> io::Result<()> {
     let mut found = Vec::new();
-    for (folder, may) in ARROWS {
-        for name in dependencies(folder)? {
+    for (directory, may) in ARROWS {
+        for name in dependencies(directory)? {
             let ours =
                 name.strip_prefix("outrigger-").or_else(|| (name == "outrigger").then_some(&*name));
             if ours.is_some_and(|short| !may.contains(&short)) {
-                found.push(format!("{folder} depends on {name}"));
+                found.push(format!("{directory} depends on {name}"));
             }
         }
     }
@@ -348,12 +351,12 @@ fn arrows_between_crates_run_one_way() -> io::Result<()> {
 
 #[test]
 fn every_crate_has_its_place_among_the_arrows() -> io::Result<()> {
-    let known: BTreeSet<_> = ARROWS.iter().map(|(folder, _)| *folder).collect();
+    let known: BTreeSet<_> = ARROWS.iter().map(|(directory, _)| *directory).collect();
     let mut found = Vec::new();
     for entry in fs::read_dir(root().join("crates"))? {
-        let folder = format!("crates/{}", entry?.file_name().to_string_lossy());
-        if !known.contains(folder.as_str()) {
-            found.push(folder);
+        let directory = format!("crates/{}", entry?.file_name().to_string_lossy());
+        if !known.contains(directory.as_str()) {
+            found.push(directory);
         }
     }
     none(&found);
@@ -370,7 +373,7 @@ fn everything_is_in_the_lints_of_the_workspace() -> io::Result<()> {
 
 /// Paths in backquotes and targets of links, of one page: where they should be in the tree.
 fn named_paths(page: &Source) -> Vec<String> {
-    let folder = Path::new(&page.name).parent().unwrap_or(Path::new(""));
+    let directory = Path::new(&page.name).parent().unwrap_or(Path::new(""));
     let mut paths = Vec::new();
     for quoted in page.text.split('`').skip(1).step_by(2) {
         let top = ["crates/", "docs/", "tests/", "fuzz/", "benches/", "examples/", ".ci/", "src/"];
@@ -382,7 +385,7 @@ fn named_paths(page: &Source) -> Vec<String> {
     for link in page.text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
         let file = link.split('#').next().unwrap_or_default();
         if !file.is_empty() && !file.contains("://") && !file.contains(char::is_whitespace) {
-            paths.push(folder.join(file).to_string_lossy().into_owned());
+            paths.push(directory.join(file).to_string_lossy().into_owned());
         }
     }
     paths
@@ -628,8 +631,8 @@ fn programs_do_not_decide_by_the_wording_of_messages() -> io::Result<()> {
 }
 
 /// The top modules of a crate that each top module names, without doc links and tests.
-fn module_uses(folder: &str) -> io::Result<BTreeMap<String, BTreeSet<String>>> {
-    let start = format!("{folder}/src/");
+fn module_uses(directory: &str) -> io::Result<BTreeMap<String, BTreeSet<String>>> {
+    let start = format!("{directory}/src/");
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for file in files(".rs")?.iter().filter(|file| file.name.starts_with(&start)) {
         if file.is_test() {
@@ -659,8 +662,8 @@ fn module_uses(folder: &str) -> io::Result<BTreeMap<String, BTreeSet<String>>> {
 #[test]
 fn modules_of_a_crate_depend_on_each_other_in_one_direction() -> io::Result<()> {
     let mut found = Vec::new();
-    for (folder, _) in ARROWS.iter().filter(|(folder, _)| folder.starts_with("crates/")) {
-        let mut uses = module_uses(folder)?;
+    for (directory, _) in ARROWS.iter().filter(|(directory, _)| directory.starts_with("crates/")) {
+        let mut uses = module_uses(directory)?;
         // Modules that need no other one are taken away, until nothing or a cycle is left.
         while let Some(leaf) =
             uses.iter().find(|(_, named)| named.is_empty()).map(|(module, _)| module.clone())
@@ -671,7 +674,7 @@ fn modules_of_a_crate_depend_on_each_other_in_one_direction() -> io::Result<()> 
             }
         }
         if !uses.is_empty() {
-            found.push(format!("{folder}: a cycle among {uses:?}"));
+            found.push(format!("{directory}: a cycle among {uses:?}"));
         }
     }
     none(&found);

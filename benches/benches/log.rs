@@ -6,9 +6,9 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use outrigger_wal::{Lsn, Wal, WalOptions};
 
 fn log(criterion: &mut Criterion) {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let options = WalOptions { create: true, ..WalOptions::default() };
-    let wal = Wal::open(folder.path(), &options).expect("a log");
+    let wal = Wal::open(directory.path(), &options).expect("a log");
     let record = [7; 128];
 
     let mut group = criterion.benchmark_group("log");

@@ -1,6 +1,6 @@
 //! Accounts on a group of nodes. Each line from a client is a command, and gets the reply.
 //!
-//! README.md in this folder starts three nodes and kills one.
+//! README.md in this directory starts three nodes and kills one.
 
 use std::collections::BTreeMap;
 

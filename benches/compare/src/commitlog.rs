@@ -33,8 +33,8 @@ struct Committed {
     led: Condvar,
 }
 
-pub(crate) fn open(folder: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
-    let dir = CommitLogDir::from_path_unchecked(folder);
+pub(crate) fn open(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
+    let dir = CommitLogDir::from_path_unchecked(directory);
     let log = Commitlog::open(dir, Options::default())?;
     Ok(Box::new(Committed { log, group: Mutex::default(), led: Condvar::new() }))
 }

@@ -68,9 +68,9 @@ pub(crate) static ENGINES: [Kind; 5] = [
 ];
 
 /// Creates an empty directory, or empties an existing one.
-pub(crate) fn empty(folder: &Path) -> Result<(), AnyError> {
-    if folder.exists() {
-        fs::remove_dir_all(folder)?;
+pub(crate) fn empty(directory: &Path) -> Result<(), AnyError> {
+    if directory.exists() {
+        fs::remove_dir_all(directory)?;
     }
-    Ok(fs::create_dir_all(folder)?)
+    Ok(fs::create_dir_all(directory)?)
 }

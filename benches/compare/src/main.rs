@@ -60,12 +60,12 @@ fn run(args: &Args) -> Result<(), AnyError> {
         let names: Vec<_> = ENGINES.iter().map(|kind| kind.name).collect();
         return Err(format!("--engines: unknown engine {name}; the engines are {}", names.join(", ")).into());
     }
-    let folder = tempfile::Builder::new()
+    let directory = tempfile::Builder::new()
         .prefix("outrigger-compare-")
         .tempdir_in(args.dir.clone().unwrap_or_else(std::env::temp_dir))?;
     let mut table = Table::new(args.rounds);
     for case in CASES.iter().filter(|c| args.only.as_ref().is_none_or(|t| c.name.contains(t))) {
-        let results = measure(case, &peers, args.rounds, folder.path())?;
+        let results = measure(case, &peers, args.rounds, directory.path())?;
         if args.json {
             eprintln!("{}", case.name);
         } else {

@@ -38,18 +38,18 @@ impl LogManager for ByteCounter {
 struct Okay {
     /// `None` while the log is reopened.
     log: Option<WriteAheadLog>,
-    folder: PathBuf,
+    directory: PathBuf,
     purpose: Purpose,
 }
 
-pub(crate) fn open(folder: &Path, purpose: Purpose) -> Result<Box<dyn Engine>, AnyError> {
-    let log = configuration(folder, purpose).open(ByteCounter::default())?;
-    Ok(Box::new(Okay { log: Some(log), folder: folder.to_owned(), purpose }))
+pub(crate) fn open(directory: &Path, purpose: Purpose) -> Result<Box<dyn Engine>, AnyError> {
+    let log = configuration(directory, purpose).open(ByteCounter::default())?;
+    Ok(Box::new(Okay { log: Some(log), directory: directory.to_owned(), purpose }))
 }
 
 /// Entries must not be checkpointed before they are read.
-fn configuration(folder: &Path, purpose: Purpose) -> Configuration {
-    let configuration = Configuration::default_for(folder).buffer_bytes(1 << 20);
+fn configuration(directory: &Path, purpose: Purpose) -> Configuration {
+    let configuration = Configuration::default_for(directory).buffer_bytes(1 << 20);
     match purpose {
         Purpose::Durable => {
             configuration.preallocate_bytes(64 << 20).checkpoint_after_bytes(60 << 20)
@@ -92,7 +92,7 @@ impl Engine for Okay {
         }
         let read = Arc::new(AtomicU64::new(0));
         let count = ByteCounter(Arc::clone(&read));
-        self.log = Some(configuration(&self.folder, self.purpose).open(count)?);
+        self.log = Some(configuration(&self.directory, self.purpose).open(count)?);
         Ok(read.load(Ordering::Relaxed))
     }
 

@@ -10,11 +10,11 @@ use crate::engine::{Engine, AnyError, Purpose};
 
 struct Ours(Wal);
 
-pub(crate) fn open(folder: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
+pub(crate) fn open(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
     let mut options = WalOptions { create: true, ..WalOptions::default() };
     // Each turn overwrites the segments of the previous one.
     options.log.spare_segments = 8;
-    Ok(Box::new(Ours(Wal::open(folder, &options)?)))
+    Ok(Box::new(Ours(Wal::open(directory, &options)?)))
 }
 
 impl Engine for Ours {

@@ -30,9 +30,9 @@ struct Raft {
     next: Vec<AtomicU64>,
 }
 
-pub(crate) fn open(folder: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
+pub(crate) fn open(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
     let config = Config {
-        dir: folder.display().to_string(),
+        dir: directory.display().to_string(),
         // As much as Outrigger keeps between two turns. Old files are overwritten.
         purge_threshold: ReadableSize::mb(512),
         ..Config::default()

@@ -17,8 +17,8 @@ struct Fjall {
     next: AtomicU64,
 }
 
-pub(crate) fn open_fjall(folder: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
-    let store = fjall::Database::builder(folder).open()?;
+pub(crate) fn open_fjall(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
+    let store = fjall::Database::builder(directory).open()?;
     let log = store.keyspace("log", KeyspaceCreateOptions::default)?;
     Ok(Box::new(Fjall { store, log, next: AtomicU64::new(0) }))
 }
@@ -56,8 +56,8 @@ struct Redb {
     next: AtomicU64,
 }
 
-pub(crate) fn open_redb(folder: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
-    let store = redb::Database::create(folder.join("log.redb"))?;
+pub(crate) fn open_redb(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
+    let store = redb::Database::create(directory.join("log.redb"))?;
     Ok(Box::new(Redb { store, next: AtomicU64::new(0) }))
 }
 

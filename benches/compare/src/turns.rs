@@ -29,7 +29,7 @@ struct EngineResult {
 /// An engine with its own directory.
 struct Candidate {
     kind: &'static Kind,
-    folder: PathBuf,
+    directory: PathBuf,
     /// `None` while the engine is reopened.
     engine: Option<Box<dyn Engine>>,
     figures: Vec<f64>,
@@ -40,11 +40,11 @@ pub(crate) fn measure(
     case: &Case,
     peers: &[&'static Kind],
     rounds: u32,
-    folder: &Path,
+    directory: &Path,
 ) -> Result<Results, AnyError> {
     let mut candidates = Vec::new();
     for kind in [&OURS].into_iter().chain(peers.iter().copied()) {
-        let candidate = Candidate::new(kind, folder, case);
+        let candidate = Candidate::new(kind, directory, case);
         candidates.push(candidate.map_err(|error| format!("{}: {error}", kind.name))?);
     }
     let count = candidates.len();
@@ -58,17 +58,17 @@ pub(crate) fn measure(
     let ours = candidates.first().map(|candidate| candidate.figures.clone()).unwrap_or_default();
     let engines = candidates.iter().map(|candidate| candidate.result(&ours)).collect();
     drop(candidates);
-    fs::remove_dir_all(folder)?;
+    fs::remove_dir_all(directory)?;
     Ok(Results { case: case.name, unit: case.unit, engines })
 }
 
 impl Candidate {
-    fn new(kind: &'static Kind, folder: &Path, case: &Case) -> Result<Self, AnyError> {
-        let folder = folder.join(kind.name);
-        empty(&folder)?;
-        let engine = (kind.open)(&folder, case.purpose())?;
+    fn new(kind: &'static Kind, directory: &Path, case: &Case) -> Result<Self, AnyError> {
+        let directory = directory.join(kind.name);
+        empty(&directory)?;
+        let engine = (kind.open)(&directory, case.purpose())?;
         case.prepare(&*engine)?;
-        Ok(Self { kind, folder, engine: Some(engine), figures: Vec::new() })
+        Ok(Self { kind, directory, engine: Some(engine), figures: Vec::new() })
     }
 
     fn turn(&mut self, case: &Case) -> Result<(), AnyError> {
@@ -87,8 +87,8 @@ impl Candidate {
             return Ok(());
         }
         self.engine = None;
-        empty(&self.folder)?;
-        self.engine = Some((self.kind.open)(&self.folder, case.purpose())?);
+        empty(&self.directory)?;
+        self.engine = Some((self.kind.open)(&self.directory, case.purpose())?);
         Ok(())
     }
 

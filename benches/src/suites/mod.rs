@@ -32,7 +32,7 @@ use outrigger_testkit::{Error, error_at};
 
 /// How often a benchmark that waits for something checks for Ctrl-C.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Attempts to remove a folder in which files appear meanwhile.
+/// Attempts to remove a directory in which files appear meanwhile.
 const REMOVE_ATTEMPTS: u32 = 5;
 
 /// Whether Ctrl-C was received. A thread of its own listens for it, because the callers of a
@@ -91,20 +91,20 @@ fn load_average() -> String {
     std::fs::read_to_string("/proc/loadavg").unwrap_or_default().trim().to_owned()
 }
 
-/// Returns the folder of this run in `dir`, which is created if necessary. The path is absolute and
-/// canonical, as configuration files need it.
+/// Returns the directory of this run in `dir`, which is created if necessary. The path is absolute
+/// and canonical, as configuration files need it.
 fn run_dir(dir: &Path) -> Result<PathBuf, Error> {
     let absolute = std::fs::create_dir_all(dir).and_then(|()| dir.canonicalize());
     let absolute = absolute.map_err(|cause| error_at(dir, cause))?;
     Ok(absolute.join(format!("outrigger-bench-{}", std::process::id())))
 }
 
-/// Folder that is removed when this is dropped.
+/// Directory that is removed when this is dropped.
 #[derive(Debug)]
 struct ScratchDir(PathBuf);
 
 impl ScratchDir {
-    /// Creates the folder in `dir`, which is created if necessary.
+    /// Creates the directory in `dir`, which is created if necessary.
     fn new(dir: &Path) -> Result<Self, Error> {
         let path = run_dir(dir)?;
         let created = std::fs::create_dir_all(&path);
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_folder_has_an_absolute_path() {
+    fn a_run_directory_has_an_absolute_path() {
         let home = tempfile::tempdir().unwrap();
         let roundabout = home.path().join("one").join("..").join("two");
         for named in [Path::new("."), roundabout.as_path()] {

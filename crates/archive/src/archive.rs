@@ -85,7 +85,7 @@ impl Archive {
     ///
     /// # Errors
     /// [`ArchiveError::Config`] if the location is not valid.
-    #[cfg(feature = "folder")]
+    #[cfg(feature = "directory")]
     pub fn open(location: &crate::options::Location) -> Result<Self> {
         location.check()?;
         let backend = crate::backend::Backend::open(&location.url)?;

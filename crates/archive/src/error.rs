@@ -17,7 +17,9 @@ pub enum ArchiveError {
     #[error("the archive is not available: {0}; check its address, credentials and free space")]
     Unavailable(String),
     /// The location has no archive.
-    #[error("there is no archive at this location; check the URL, and mount a folder on all hosts")]
+    #[error(
+        "there is no archive at this location; check the URL, and mount a directory on all hosts"
+    )]
     NoArchive,
     /// The archive that was written here is gone. It is not started again silently.
     #[error("the archive has vanished; mount it again, or archive to another URL")]

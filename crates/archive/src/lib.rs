@@ -1,4 +1,4 @@
-//! Continuous archiving of replicas to a folder or an object store, and point-in-time restore.
+//! Continuous archiving of replicas to a directory or an object store, and point-in-time restore.
 //!
 //! An archive consists of immutable objects and of manifests that name them. No lock protects it:
 //! the [`Rule`]s make old primaries, late requests and repeated ones harmless. All functions block,
@@ -8,7 +8,7 @@
 
 mod archive;
 mod archiver;
-#[cfg(feature = "folder")]
+#[cfg(feature = "directory")]
 mod backend;
 mod clock;
 mod cluster_manifest;
@@ -32,7 +32,7 @@ mod snapshot;
 mod source;
 mod target;
 #[cfg(test)]
-#[cfg(feature = "folder")]
+#[cfg(feature = "directory")]
 mod tests;
 mod timeline;
 mod uploader;

@@ -196,8 +196,8 @@ impl Maintenance {
         }
         let mut garbage = Vec::new();
         for kind in ["log", "state", "index"] {
-            let folder = format!("{}/{kind}", Manifest::folder(manifest.shard));
-            self.archive.objects.list(&folder, &mut |name| {
+            let directory = format!("{}/{kind}", Manifest::directory(manifest.shard));
+            self.archive.objects.list(&directory, &mut |name| {
                 let is_old = Manifest::generation_of(&name)
                     .is_some_and(|it| spared < it && it < manifest.generation);
                 if is_old && !needed.contains(&xxh3_64(name.as_bytes())) {

@@ -65,16 +65,16 @@ impl Checked for Manifest {
 
 impl Manifest {
     pub(crate) fn name(shard: i32) -> String {
-        format!("{}/manifest", Self::folder(shard))
+        format!("{}/manifest", Self::directory(shard))
     }
 
-    pub(crate) fn folder(shard: i32) -> String {
+    pub(crate) fn directory(shard: i32) -> String {
         format!("shards/{shard}")
     }
 
     /// Returns the name of the object whose log starts at this position.
     pub(crate) fn log_name(&self, Position { epoch, lsn, .. }: Position) -> String {
-        format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::folder(self.shard), self.generation)
+        format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::directory(self.shard), self.generation)
     }
 
     /// Returns the generation in which an object was uploaded, or `None` for a name that no
@@ -154,7 +154,7 @@ impl Archive {
     ) -> Result<ObjectRef> {
         let object = ObjectRef::new(String::new(), payload);
         let (directory, hash) =
-            (Manifest::folder(manifest.shard), self.keys()?.name(&object.hash)?);
+            (Manifest::directory(manifest.shard), self.keys()?.name(&object.hash)?);
         Ok(ObjectRef {
             name: format!("{directory}/{kind}/{hash}.{}", manifest.generation),
             ..object

@@ -46,8 +46,8 @@ pub trait Objects: Send + Sync {
         names.iter().map(|(name, _)| Ok(self.read(name)?.map(|(bytes, _)| bytes))).collect()
     }
 
-    /// Passes the names of all objects below a folder to `found`.
-    fn list(&self, folder: &str, found: &mut dyn FnMut(String)) -> Result<()>;
+    /// Passes the names of all objects below a directory to `found`.
+    fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()>;
 
     /// Deletes objects. Missing ones are no error.
     fn delete(&self, names: Vec<String>) -> Result<()>;

@@ -16,7 +16,7 @@ pub(crate) const MAX_LOG_INDEX_ENTRIES: usize = 4096;
 /// The place of an archive, and its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Location {
-    /// `file:///folder`, `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+    /// `file:///directory`, `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
     pub url: String,
     /// A file with keys of 64 hexadecimal digits, one in each line. The first one encrypts. `None`:
     /// no encryption.
@@ -54,7 +54,7 @@ impl Location {
             }
             _ => {
                 return invalid(
-                    "is no URL of an archive; use file:///FOLDER, s3://BUCKET/PREFIX, gs:// or az://",
+                    "is no URL of an archive; use file:///DIRECTORY, s3://BUCKET/PREFIX, gs:// or az://",
                 );
             }
         }

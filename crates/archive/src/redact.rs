@@ -16,14 +16,14 @@ pub(crate) fn url(url: &str) -> String {
 }
 
 /// Applies [`url`] to each URL in the message of another crate.
-#[cfg(feature = "folder")]
+#[cfg(feature = "directory")]
 pub(crate) fn message(text: &str) -> String {
     let word = |word: &str| if word.contains("://") { url(word) } else { word.to_owned() };
     text.split(' ').map(word).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
-#[cfg(feature = "folder")]
+#[cfg(feature = "directory")]
 mod tests {
     #[test]
     fn a_message_keeps_hosts_and_paths_and_loses_secrets() {

@@ -43,9 +43,11 @@ pub(crate) fn upload(
         known.into_iter().map(|it| (it.object.hash, it.object)).collect();
     // An earlier attempt may have uploaded most of the state.
     let mut present = BTreeSet::new();
-    archive.objects.list(&format!("{}/state", Manifest::folder(manifest.shard)), &mut |name| {
-        present.extend([name])
-    })?;
+    archive
+        .objects
+        .list(&format!("{}/state", Manifest::directory(manifest.shard)), &mut |name| {
+            present.extend([name])
+        })?;
     known.retain(|_, object| present.contains(&object.name));
     let mut chunks = Vec::new();
     let mut add = |place, payload: Vec<u8>| {

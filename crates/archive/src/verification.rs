@@ -142,7 +142,7 @@ impl Verification {
             for (index, window) in timeline.windows().enumerate() {
                 let plan = |lsn| ShardPlan::new(manifest, &window, timeline.tip.position(lsn));
                 let dir = scratch.join(restores.to_string());
-                let store = restore::into_folder(
+                let store = restore::into_directory(
                     archive,
                     &plan(window.snapshot.at),
                     &dir,

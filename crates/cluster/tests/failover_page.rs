@@ -13,9 +13,9 @@ fn read(path: &str) -> String {
 }
 
 /// Returns the names of all tests in a directory.
-fn tests_below(folder: &Path) -> BTreeSet<String> {
+fn tests_below(directory: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.append(&mut tests_below(&path));

@@ -39,20 +39,22 @@ const BACKLOG: u64 = 3_000;
 /// The time limit of any operation after the file system was shut down.
 const MAX_WAIT: Duration = Duration::from_secs(20);
 
-const USAGE: &str = "usage: power_cut run IMAGE FOLDER CYCLES SEED [early]\n\
+const USAGE: &str = "usage: power_cut run IMAGE DIRECTORY CYCLES SEED [early]\n\
                      (early: acknowledges before anything is durable; the test must then fail)";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let ended = match words.as_slice() {
-        ["run", image, folder, cycles, seed, rest @ ..] => match (cycles.parse(), seed.parse()) {
-            (Ok(cycles), Ok(seed)) => {
-                PowerCuts::new(image, folder, seed, rest == ["early"]).run(cycles)
+        ["run", image, directory, cycles, seed, rest @ ..] => {
+            match (cycles.parse(), seed.parse()) {
+                (Ok(cycles), Ok(seed)) => {
+                    PowerCuts::new(image, directory, seed, rest == ["early"]).run(cycles)
+                }
+                _ => Err(USAGE.into()),
             }
-            _ => Err(USAGE.into()),
-        },
-        ["write", folder, how] => write(Path::new(folder), *how == "early").map(|()| true),
+        }
+        ["write", directory, how] => write(Path::new(directory), *how == "early").map(|()| true),
         _ => Err(USAGE.into()),
     };
     match ended {
@@ -71,7 +73,7 @@ type Numbers = BTreeMap<(String, u8), u64>;
 /// The parent process, which shuts one file system down repeatedly.
 struct PowerCuts<'a> {
     image: &'a str,
-    folder: &'a str,
+    directory: &'a str,
     early: bool,
     random_state: u64,
     /// The acknowledged numbers, which must survive.
@@ -81,10 +83,10 @@ struct PowerCuts<'a> {
 }
 
 impl<'a> PowerCuts<'a> {
-    const fn new(image: &'a str, folder: &'a str, seed: u64, early: bool) -> Self {
+    const fn new(image: &'a str, directory: &'a str, seed: u64, early: bool) -> Self {
         Self {
             image,
-            folder,
+            directory,
             early,
             random_state: seed,
             acked: Numbers::new(),
@@ -101,7 +103,7 @@ impl<'a> PowerCuts<'a> {
     fn run(&mut self, cycles: u64) -> Result<bool, Failure> {
         let mut opening = 0;
         for cycle in 0..=cycles {
-            command("mount", &["-o", "loop", self.image, self.folder])?;
+            command("mount", &["-o", "loop", self.image, self.directory])?;
             // The last child only reads. Some power cuts happen while the log is being opened.
             let moment = if cycle == cycles {
                 CutMoment::Never
@@ -128,7 +130,7 @@ impl<'a> PowerCuts<'a> {
     /// Runs one child until the file system is shut down.
     fn run_child(&mut self, moment: &CutMoment) -> Result<(), Failure> {
         let how = if self.early { "early" } else { "durable" };
-        let data = format!("{}/data", self.folder);
+        let data = format!("{}/data", self.directory);
         let mut child = Command::new(std::env::current_exe()?)
             .args(["write", &data, how])
             .stdout(Stdio::piped())
@@ -188,7 +190,7 @@ impl<'a> PowerCuts<'a> {
     fn unmount(&self) -> Result<(), Failure> {
         let began = Instant::now();
         loop {
-            match command("umount", &[self.folder]) {
+            match command("umount", &[self.directory]) {
                 Err(error) if began.elapsed() < MAX_WAIT && error.to_string().contains("busy") => {
                     thread::sleep(Duration::from_millis(5));
                 }
@@ -198,7 +200,7 @@ impl<'a> PowerCuts<'a> {
     }
 
     fn cut_power(&self) -> Result<bool, Failure> {
-        command("xfs_io", &["-x", "-c", "shutdown", self.folder]).map(|()| true)
+        command("xfs_io", &["-x", "-c", "shutdown", self.directory]).map(|()| true)
     }
 }
 
@@ -242,10 +244,10 @@ fn number_of(body: &[u8]) -> Option<u64> {
 }
 
 /// Runs the child: it prints what it finds, and then writes until the disk fails.
-fn write(folder: &Path, early: bool) -> Result<(), Failure> {
+fn write(directory: &Path, early: bool) -> Result<(), Failure> {
     let (ended, all) = channel();
-    let (wal, logged) = open_log(&folder.join("log"))?;
-    let (replica, rows) = open_store(&folder.join("instance"))?;
+    let (wal, logged) = open_log(&directory.join("log"))?;
+    let (replica, rows) = open_store(&directory.join("instance"))?;
     for (what, numbers) in [("log", &logged), ("row", &rows)] {
         for (writer, number) in numbers {
             println!("found {what} {writer} {number}");
@@ -315,10 +317,10 @@ fn wait_for_writers(all: &Receiver<()>) {
 }
 
 /// Opens the log, verifies its records, and removes old ones.
-fn open_log(folder: &Path) -> Result<(Wal, BTreeMap<u8, u64>), Failure> {
+fn open_log(directory: &Path) -> Result<(Wal, BTreeMap<u8, u64>), Failure> {
     let options =
         WalOptions { create: true, segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
-    let wal = Wal::open(folder, &options)?;
+    let wal = Wal::open(directory, &options)?;
     let mut reader = wal.reader(wal.start_lsn()?)?;
     // If old segments were removed, the numbers of a writer start at the marker record of a later
     // child.
@@ -367,16 +369,16 @@ fn key(writer: u8, number: u64) -> Vec<u8> {
 }
 
 /// Opens the only replica of a key-value store and verifies its rows.
-fn open_store(folder: &Path) -> Result<(Replica, BTreeMap<u8, u64>), Failure> {
-    if !folder.join("control-0").exists() && !folder.join("control-1").exists() {
+fn open_store(directory: &Path) -> Result<(Replica, BTreeMap<u8, u64>), Failure> {
+    if !directory.join("control-0").exists() && !directory.join("control-1").exists() {
         // An instance whose creation was interrupted has acknowledged nothing.
-        drop(std::fs::remove_dir_all(folder));
-        Replica::init(folder, IDENTITY)?;
+        drop(std::fs::remove_dir_all(directory));
+        Replica::init(directory, IDENTITY)?;
     }
-    let control = Replica::read_control(folder)?;
+    let control = Replica::read_control(directory)?;
     let limits = LsmOptions { memtable_bytes: 256 << 10, ..LsmOptions::default() };
-    let store = Arc::new(LsmStore::open(&folder.join("store"), limits)?);
-    let mut options = ReplicaOptions::new(folder, "127.0.0.1:0");
+    let store = Arc::new(LsmStore::open(&directory.join("store"), limits)?);
+    let mut options = ReplicaOptions::new(directory, "127.0.0.1:0");
     options.checkpoint_bytes = 2 * SEGMENT_BYTES;
     let config_store = Arc::new(SingleReplicaConfig::default());
     let replica = Replica::open(options, store.clone(), config_store.clone(), None)?;

@@ -47,8 +47,11 @@ fn store_options(config: &InstanceConfig) -> LsmOptions {
 ///
 /// # Errors
 /// The store cannot be opened.
-pub fn open_application(folder: &Path, config: &InstanceConfig) -> Result<Application, StoreError> {
-    let store = Arc::new(LsmStore::open(folder, store_options(config))?);
+pub fn open_application(
+    directory: &Path,
+    config: &InstanceConfig,
+) -> Result<Application, StoreError> {
+    let store = Arc::new(LsmStore::open(directory, store_options(config))?);
     let requests = Service::new(Arc::clone(&store) as Arc<dyn Rows>);
     Ok(Application { store, requests, follow_marks: Some(store::FOLLOW_MARKS) })
 }
@@ -57,15 +60,17 @@ pub fn open_application(folder: &Path, config: &InstanceConfig) -> Result<Applic
 #[must_use]
 pub fn store_opener(config: &InstanceConfig) -> OpenStore {
     let options = store_options(config);
-    Arc::new(move |folder| Ok(Arc::new(LsmStore::open(folder, options)?) as Arc<dyn StateStore>))
+    Arc::new(move |directory| {
+        Ok(Arc::new(LsmStore::open(directory, options)?) as Arc<dyn StateStore>)
+    })
 }
 
 /// Opens a store outside of an instance, as a restore does.
 ///
 /// # Errors
 /// The store cannot be opened.
-pub fn open_store(folder: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
-    Ok(Arc::new(LsmStore::open(folder, LsmOptions::default())?))
+pub fn open_store(directory: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
+    Ok(Arc::new(LsmStore::open(directory, LsmOptions::default())?))
 }
 
 /// Starts the router of clients at the coordinator's port, and the task that moves rows.

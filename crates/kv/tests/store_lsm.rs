@@ -94,7 +94,7 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
 }
 
 #[test]
-fn the_folder_holds_exactly_the_checkpoint_at_any_time() {
+fn the_directory_holds_exactly_the_checkpoint_at_any_time() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir.path().join("live"));
     let mut expected = store.hash(&KeyRange::all()).unwrap();

@@ -13,7 +13,7 @@ use outrigger_replica::control::{ControlError, Identity};
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::disk::plain::{self, OpenFolder};
+use outrigger_wal::disk::plain::{self, OpenDirectory};
 
 use crate::error::Error;
 use crate::ownership::{self, INIT_MARKER, OWNER_MARKER};
@@ -149,12 +149,13 @@ pub fn finish(dir: &Path) -> Result<(), Error> {
 /// Returns when the log of a running process has been deleted or hidden. Its open files would go on
 /// accepting writes that nobody can read again.
 pub async fn removed(dir: &Path) -> Error {
-    let mut log = OpenFolder::open(&dir.join("wal")).ok();
-    while let Some(folder) = log.take() {
+    let mut log = OpenDirectory::open(&dir.join("wal")).ok();
+    while let Some(directory) = log.take() {
         tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
         let check = move || {
-            let is_gone = folder.is_replaced() || matches!(folder.path().try_exists(), Ok(false));
-            (!is_gone).then_some(folder)
+            let is_gone =
+                directory.is_replaced() || matches!(directory.path().try_exists(), Ok(false));
+            (!is_gone).then_some(directory)
         };
         log = tokio::task::spawn_blocking(check).await.ok().flatten();
     }

@@ -19,16 +19,16 @@ pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
         } => Error::path(
             path,
             "holds no instance",
-"if its disk was lost, rebuild the instance instead of starting it empty",
-),
+            "if its disk was lost, rebuild the instance instead of starting it empty",
+        ),
         ReplicaError::Rebuilding { .. } => Error::path(
             path,
             "a rebuild of this replica was interrupted; a partly rebuilt replica cannot start",
             "run the rebuild again to finish it",
         ),
         // Its message names the directory already.
-error @ ReplicaError::Locked(_) => error.into(),
-error => Error::at(path, error),
+        error @ ReplicaError::Locked(_) => error.into(),
+        error => Error::at(path, error),
     }
 }
 

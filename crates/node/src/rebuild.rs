@@ -162,7 +162,7 @@ pub fn settle_interrupted(dir: &Path, open_store: OpenStore) -> Result<(), Error
     let failed = |error: RebuildError| rebuild_error(dir, &error);
     let staging = StagingDir::new(dir, move |path: &Path| open_store(path));
     let mut staging = staging.map_err(|error| failed(error.into()))?;
-    let identity = Target::folder_identity(&mut staging).map_err(failed)?;
+    let identity = Target::directory_identity(&mut staging).map_err(failed)?;
     let identity = identity.ok_or_else(|| {
         Error::path(
             dir,
@@ -213,7 +213,7 @@ async fn try_log_repair(dir: &Path, tls: Option<&Tls>, options: &Options) -> Res
 
 /// Returns the identity of the replica: the one that was given, or the one in the data directory.
 fn identity(staging: &mut dyn Staging, dir: &Path, options: &Options) -> Result<Identity, Error> {
-    let found = Target::folder_identity(staging).map_err(|error| rebuild_error(dir, &error))?;
+    let found = Target::directory_identity(staging).map_err(|error| rebuild_error(dir, &error))?;
     // An identity that does not match the directory is refused when the target is opened.
     options.identity.or(found).ok_or_else(|| {
         Error::path(
@@ -389,5 +389,5 @@ fn rebuild_error(dir: &Path, error: &RebuildError) -> Error {
     )
 }
 
-/// Opens only the store in a folder.
+/// Opens only the store in a directory.
 pub type OpenStore = Arc<dyn Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync>;

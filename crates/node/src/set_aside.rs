@@ -11,20 +11,20 @@ use outrigger_wal::disk::{FileId, plain, private};
 
 use crate::error::Error;
 
-const FOLDER: &str = "set-aside";
+const DIRECTORY: &str = "set-aside";
 const MARKER: &str = "until-in-sync";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Marks the old data in a data directory for removal.
 pub fn keep_until_in_sync(dir: &Path) {
     // Without the marker the data stays for good.
-    private::write(dir.join(FOLDER).join(MARKER), "").ok();
+    private::write(dir.join(DIRECTORY).join(MARKER), "").ok();
 }
 
 /// Renames old data that is not marked for removal to `set-aside.1` and so on, because rebuilds
 /// and removals empty `set-aside/`. During a rebuild, the directory belongs to that rebuild.
 pub fn preserve_kept(dir: &Path) -> Result<(), Error> {
-    let kept = dir.join(FOLDER);
+    let kept = dir.join(DIRECTORY);
     let is_empty = std::fs::read_dir(&kept).is_ok_and(|mut entries| entries.next().is_none());
     let is_rebuilding = dir.join(FileId::Rebuild.name()).exists();
     if !kept.exists() || is_empty || is_rebuilding || kept.join(MARKER).exists() {
@@ -38,13 +38,13 @@ pub fn preserve_kept(dir: &Path) -> Result<(), Error> {
 
 /// Removes the marked data once the replica is in sync; never returns.
 pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
-    let folder = dir.join(FOLDER);
-    if folder.join(MARKER).exists() {
+    let directory = dir.join(DIRECTORY);
+    if directory.join(MARKER).exists() {
         let own = replica.identity().instance;
         while !replica.status().config.is_some_and(|config| config.is_in_sync(own)) {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        let removal = tokio::task::spawn_blocking(|| std::fs::remove_dir_all(folder));
+        let removal = tokio::task::spawn_blocking(|| std::fs::remove_dir_all(directory));
         if let Ok(Err(error)) = removal.await {
             tracing::warn!(
                 %error,

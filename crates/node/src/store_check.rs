@@ -19,7 +19,7 @@ use outrigger_wal::disk::private;
 
 use crate::error::Error;
 
-/// The name of the marker file. It lies in the store's folder and disappears with it.
+/// The name of the marker file. It lies in the store's directory and disappears with it.
 const MARKER_FILE: &str = "damaged";
 /// Limit of the check before a mirror opens. Its primary waits longer than that for it.
 const STARTUP_CHECK_LIMIT: Duration = Duration::from_secs(1);

@@ -48,7 +48,7 @@ pub trait StoreFactory {
     /// Fails if the store cannot be opened.
     fn crash(&mut self, subject: TestStore) -> Result<TestStore, StoreError>;
 
-    /// Puts the files of a store ([`StateStore::files`]) into an empty folder, and opens a store
+    /// Puts the files of a store ([`StateStore::files`]) into an empty directory, and opens a store
     /// there. Needed only for stores that offer files.
     ///
     /// # Errors

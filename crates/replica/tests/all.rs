@@ -18,7 +18,7 @@ mod parallel_apply;
 mod read_levels;
 mod rebuild;
 mod rebuild_by_files;
-mod rebuild_folder;
+mod rebuild_directory;
 mod rebuild_support;
 mod register;
 mod register_rules;

@@ -78,7 +78,7 @@ fn both_in_sync(status: &Status) -> bool {
 
 #[test]
 fn each_read_level_sees_its_writes_or_reports_why_not() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let homes = [dirs.path().join("a"), dirs.path().join("b")];
     let (a, a_rows) = open(&homes[0], 1, "0", &register);

@@ -18,7 +18,7 @@ use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros};
 
 use crate::rebuild_support::{
-    Folder, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, body, check_rebuilt, identity, plan,
+    Directory, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, body, check_rebuilt, identity, plan,
     unchanged,
 };
 
@@ -30,15 +30,15 @@ fn filled(rows: u32) -> Primary {
 
 #[test]
 fn a_full_rebuild_reproduces_its_source() {
-    let (mut primary, mut folder, mut wire) = (filled(200), Folder::default(), Wire::new(1));
-    let target = wire.run(&mut primary, &mut folder, plan(), unchanged).unwrap();
+    let (mut primary, mut directory, mut wire) = (filled(200), Directory::default(), Wire::new(1));
+    let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     let progress = target.progress();
     assert_eq!(progress.mode, Mode::Full);
     assert_eq!(progress.received_bytes, wire.moved_bytes);
     let given = primary.given[&REPLICA];
     assert!(given < wire.moved_bytes && given > wire.moved_bytes / 10 * 9, "{given}: {progress:?}");
     assert_eq!(progress.done_bytes, progress.total_bytes, "{progress:?}");
-    let log_start = check_rebuilt(&mut primary, &mut folder).0 / SEGMENT * SEGMENT;
+    let log_start = check_rebuilt(&mut primary, &mut directory).0 / SEGMENT * SEGMENT;
     assert!(log_start > 0, "this test needs a log with several segments");
     assert_eq!(primary.held.len(), 1, "the log is retained until the replica streams");
     assert!(primary.held.values().all(|from| from.0 == log_start));
@@ -59,20 +59,20 @@ fn a_client_cannot_make_a_stale_range_pass_for_the_current_one() {
     assert_eq!(xxhash_rust::xxh3::xxh3_128(&old), xxhash_rust::xxh3::xxh3_128(&new));
     let (mut primary, mut wire) = (Primary::new(1), Wire::new(1));
     primary.put("rk", &old[10..]);
-    let mut folder = Folder::replica_of(&mut primary);
+    let mut directory = Directory::replica_of(&mut primary);
     primary.put("rk", &new[10..]);
-    wire.run(&mut primary, &mut folder, plan(), unchanged).unwrap();
-    assert_eq!(folder.store.unwrap().get(b"rk").unwrap(), new[10..]);
+    wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+    assert_eq!(directory.store.unwrap().get(b"rk").unwrap(), new[10..]);
 }
 
 #[test]
 fn ranges_larger_than_a_message_are_reassembled() {
-    let (mut primary, mut folder, mut wire) = (filled(50), Folder::default(), Wire::new(1));
+    let (mut primary, mut directory, mut wire) = (filled(50), Directory::default(), Wire::new(1));
     let mut wide = plan();
     wide.chunk_bytes = 1 << 20;
-    wire.run(&mut primary, &mut folder, wide, unchanged).unwrap();
+    wire.run(&mut primary, &mut directory, wide, unchanged).unwrap();
     assert!(wire.asked["chunk"] > 4 && wire.asked["list"] < 4, "{:?}", wire.asked);
-    check_rebuilt(&mut primary, &mut folder);
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 /// Runs a rebuild that sends requests ahead, so that the source is always some requests further.
@@ -80,15 +80,15 @@ fn ranges_larger_than_a_message_are_reassembled() {
 fn run_with_prefetch(
     wire: &mut Wire,
     primary: &mut Primary,
-    folder: &mut Folder,
+    directory: &mut Directory,
     plan: Plan,
     flipped: Option<usize>,
 ) -> (u32, usize) {
-    let mut target = Target::open(folder, plan).unwrap();
+    let mut target = Target::open(directory, plan).unwrap();
     let mut known: Vec<(TransferRequest, Bytes)> = Vec::new();
     let (mut used, mut chunks) = (0, 0);
     for _ in 0..100_000 {
-        match target.next(wire.now, folder).unwrap() {
+        match target.next(wire.now, directory).unwrap() {
             NextAction::Ready => return (used, known.len()),
             NextAction::Continue => {}
             NextAction::Wait(until) => wire.now = until,
@@ -117,8 +117,8 @@ fn run_with_prefetch(
                     }
                     chunks += 1;
                 }
-                target.process_pending(folder).unwrap();
-                target.handle_response(wire.now, folder, answer).unwrap();
+                target.process_pending(directory).unwrap();
+                target.handle_response(wire.now, directory, answer).unwrap();
             }
         }
     }
@@ -129,12 +129,13 @@ fn run_with_prefetch(
 fn prefetched_requests_match_the_next_requests() {
     for old in [true, false] {
         let (mut primary, mut wire) = (filled(3000), Wire::new(1));
-        let mut folder = if old { Folder::replica_of(&mut primary) } else { Folder::default() };
+        let mut directory =
+            if old { Directory::replica_of(&mut primary) } else { Directory::default() };
         (0..3000).step_by(3).for_each(|row| primary.put(&format!("row-{row:05}"), b"changed"));
-        let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut folder, plan(), None);
+        let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut directory, plan(), None);
         assert!(used > 50, "{used}");
         assert_eq!(left, 0, "a prefetched response that no request used");
-        check_rebuilt(&mut primary, &mut folder);
+        check_rebuilt(&mut primary, &mut directory);
     }
 }
 
@@ -144,20 +145,21 @@ fn prefetched_requests_match_the_next_requests() {
 #[test]
 fn prefetching_the_next_window_does_not_lose_large_ranges() {
     for chunk_bytes in [300 << 10, 512 << 10, 1 << 20, 4 << 20] {
-        let (mut primary, mut folder, mut wire) = (filled(50), Folder::default(), Wire::new(1));
+        let (mut primary, mut directory, mut wire) =
+            (filled(50), Directory::default(), Wire::new(1));
         (0..60).for_each(|row| primary.put(&format!("large-{row:02}"), &[7; 200_000]));
         let mut wide = plan();
         wide.chunk_bytes = chunk_bytes;
-        let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut folder, wide, None);
+        let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut directory, wide, None);
         assert!(used > 30 && left == 0, "{chunk_bytes}: {used} responses used, {left} unused");
         assert_eq!(wire.asked["open"], 1, "{chunk_bytes}");
-        check_rebuilt(&mut primary, &mut folder);
+        check_rebuilt(&mut primary, &mut directory);
     }
 }
 
 #[test]
 fn an_oversized_range_is_refused_before_allocating() {
-    let (mut primary, mut folder, mut wire) = (filled(50), Folder::default(), Wire::new(1));
+    let (mut primary, mut directory, mut wire) = (filled(50), Directory::default(), Wire::new(1));
     let boast = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
         let TransferResponse::Ranges { window, mut ranges, state_hash: whole } =
             TransferResponse::decode(&answer).unwrap()
@@ -167,25 +169,26 @@ fn an_oversized_range_is_refused_before_allocating() {
         ranges[0].bytes = 1 << 40;
         body(&TransferResponse::Ranges { window, ranges, state_hash: whole })
     };
-    let ended = wire.run(&mut primary, &mut folder, plan(), boast);
+    let ended = wire.run(&mut primary, &mut directory, plan(), boast);
     assert!(matches!(ended, Err(RebuildError::InvalidResponse(_))), "{ended:?}");
 }
 
 #[test]
 fn a_corrupt_range_is_refetched_while_prefetching() {
     for flipped in [0, 5, 15, 16, 17, 40] {
-        let (mut primary, mut folder, mut wire) = (filled(3000), Folder::default(), Wire::new(1));
-        run_with_prefetch(&mut wire, &mut primary, &mut folder, plan(), Some(flipped));
+        let (mut primary, mut directory, mut wire) =
+            (filled(3000), Directory::default(), Wire::new(1));
+        run_with_prefetch(&mut wire, &mut primary, &mut directory, plan(), Some(flipped));
         assert!(wire.asked["chunk"] > 50, "{:?}", wire.asked);
-        check_rebuilt(&mut primary, &mut folder);
+        check_rebuilt(&mut primary, &mut directory);
     }
 }
 
 #[test]
 fn a_rebuild_waits_for_disk_space_and_changes_nothing() {
     let mut primary = filled(200);
-    let mut folder = Folder::replica_of(&mut primary);
-    let (room, before) = (Arc::clone(&folder.room_bytes), folder.control());
+    let mut directory = Directory::replica_of(&mut primary);
+    let (room, before) = (Arc::clone(&directory.room_bytes), directory.control());
     room.store(10_000, Ordering::Relaxed);
     let mut refused = 0;
     let make_room = |wire: &mut Wire, _: &mut Primary, target: &mut Target, answer: Bytes| {
@@ -199,44 +202,47 @@ fn a_rebuild_waits_for_disk_space_and_changes_nothing() {
         answer
     };
     let mut wire = Wire::new(1);
-    wire.run(&mut primary, &mut folder, plan(), make_room).unwrap();
+    wire.run(&mut primary, &mut directory, plan(), make_room).unwrap();
     assert_eq!((refused, wire.asked["open"]), (3, 4));
-    assert_ne!(folder.control(), before);
-    check_rebuilt(&mut primary, &mut folder);
+    assert_ne!(directory.control(), before);
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 #[test]
 fn an_empty_state_and_log_can_be_rebuilt() {
-    let (mut primary, mut folder, mut wire) = (Primary::new(1), Folder::default(), Wire::new(1));
-    wire.run(&mut primary, &mut folder, plan(), unchanged).unwrap();
-    check_rebuilt(&mut primary, &mut folder);
+    let (mut primary, mut directory, mut wire) =
+        (Primary::new(1), Directory::default(), Wire::new(1));
+    wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 #[test]
 fn a_rebuild_killed_at_any_operation_resumes_and_never_starts_half_done() {
-    // Once with an old replica in the folder, and once with an empty folder. The process is killed
-    // at its first write operation, continued and killed at its second one, and so on, until it
-    // reaches the end.
+    // Once with an old replica in the directory, and once with an empty directory. The process is
+    // killed at its first write operation, continued and killed at its second one, and so on, until
+    // it reaches the end.
     for old in [true, false] {
         let mut primary = filled(60);
-        let mut folder = if old { Folder::replica_of(&mut primary) } else { Folder::default() };
+        let mut directory =
+            if old { Directory::replica_of(&mut primary) } else { Directory::default() };
         primary.put("row-00007", b"changed");
         primary.put("row-00050", b"changed");
-        let (before, had) = (folder.store.clone(), old.then(|| folder.control()));
+        let (before, had) = (directory.store.clone(), old.then(|| directory.control()));
         let mut came_through = false;
         for operations in 0..4000 {
             let fuse = Fuse::of(operations);
-            folder.with_fuse(&fuse);
+            directory.with_fuse(&fuse);
             // Each process finds a source that does not know the earlier sessions.
             let mut wire = Wire::new(1000 * u64::try_from(operations).unwrap());
-            let end = wire.run(&mut primary, &mut folder, plan(), unchanged);
+            let end = wire.run(&mut primary, &mut directory, plan(), unchanged);
             if end.is_ok() {
                 came_through = true;
                 break;
             }
             assert!(fuse.is_used_up(), "{:?}", end.err());
-            let placed = folder.store.as_ref().map(Arc::as_ptr) != before.as_ref().map(Arc::as_ptr);
-            if folder.is_unfinished() {
+            let placed =
+                directory.store.as_ref().map(Arc::as_ptr) != before.as_ref().map(Arc::as_ptr);
+            if directory.is_unfinished() {
                 continue;
             }
             // The replica would start, so it must be the old one, or complete.
@@ -245,13 +251,13 @@ fn a_rebuild_killed_at_any_operation_resumes_and_never_starts_half_done() {
                 break;
             }
             match &had {
-                Some(had) => assert_eq!(folder.control(), *had, "{operations}"),
-                None => assert!(!folder.has_control(), "{operations}"),
+                Some(had) => assert_eq!(directory.control(), *had, "{operations}"),
+                None => assert!(!directory.has_control(), "{operations}"),
             }
         }
         assert!(came_through);
-        folder.with_fuse(&Fuse::of(i64::MAX));
-        check_rebuilt(&mut primary, &mut folder);
+        directory.with_fuse(&Fuse::of(i64::MAX));
+        check_rebuilt(&mut primary, &mut directory);
     }
 }
 
@@ -259,19 +265,19 @@ fn a_rebuild_killed_at_any_operation_resumes_and_never_starts_half_done() {
 fn a_rebuild_killed_once_at_each_operation_reaches_the_same_state() {
     for operations in 0.. {
         let mut primary = filled(40);
-        let mut folder = Folder::replica_of(&mut primary);
+        let mut directory = Directory::replica_of(&mut primary);
         primary.put("row-00011", b"changed");
         let fuse = Fuse::of(operations);
-        folder.with_fuse(&fuse);
-        let first = Wire::new(1).run(&mut primary, &mut folder, plan(), unchanged);
+        directory.with_fuse(&fuse);
+        let first = Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged);
         if first.is_ok() {
             assert!(operations > 20, "no operation was killed");
             break;
         }
-        folder.with_fuse(&Fuse::of(i64::MAX));
+        directory.with_fuse(&Fuse::of(i64::MAX));
         primary.put("row-00012", b"changed meanwhile");
-        Wire::new(2).run(&mut primary, &mut folder, plan(), unchanged).unwrap();
-        check_rebuilt(&mut primary, &mut folder);
+        Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+        check_rebuilt(&mut primary, &mut directory);
     }
 }
 
@@ -280,7 +286,7 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
     // In each round, one response has a flipped bit in its payload.
     let mut flipped = 0;
     for victim in 0.. {
-        let (mut primary, mut folder) = (filled(40), Folder::default());
+        let (mut primary, mut directory) = (filled(40), Directory::default());
         let (mut count, mut done) = (0, false);
         let flip = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
             let payload = match TransferResponse::decode(&answer).unwrap() {
@@ -305,8 +311,8 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
             }
             answer
         };
-        Wire::new(1).run(&mut primary, &mut folder, plan(), flip).unwrap();
-        check_rebuilt(&mut primary, &mut folder);
+        Wire::new(1).run(&mut primary, &mut directory, plan(), flip).unwrap();
+        check_rebuilt(&mut primary, &mut directory);
         if !done {
             break;
         }
@@ -319,7 +325,7 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
 /// retained at the source, for ever.
 #[test]
 fn a_corrupt_source_log_ends_the_rebuild() {
-    let (mut primary, mut folder, mut wire) = (filled(2000), Folder::default(), Wire::new(1));
+    let (mut primary, mut directory, mut wire) = (filled(2000), Directory::default(), Wire::new(1));
     let (mut asked, last) = (0, primary.blocks.last().unwrap().stored().clone());
     let rot = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
         let response = TransferResponse::decode(&answer).unwrap();
@@ -333,16 +339,16 @@ fn a_corrupt_source_log_ends_the_rebuild() {
         }
         bytes.into()
     };
-    let ended = wire.run(&mut primary, &mut folder, plan(), rot);
+    let ended = wire.run(&mut primary, &mut directory, plan(), rot);
     assert!(matches!(ended, Err(RebuildError::ChecksumMismatch(_))), "{ended:?}");
 }
 
 #[test]
 fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
     let mut primary = filled(40);
-    let mut folder = Folder::replica_of(&mut primary);
+    let mut directory = Directory::replica_of(&mut primary);
     primary.put("row-00000", b"changed");
-    let before = folder.control();
+    let before = directory.control();
     let lie = |_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes| {
         match TransferResponse::decode(&answer).unwrap() {
             TransferResponse::ChunkPart { window, index, offset, bytes } => {
@@ -352,34 +358,34 @@ fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
             _ => answer,
         }
     };
-    let end = Wire::new(1).run(&mut primary, &mut folder, plan(), lie);
+    let end = Wire::new(1).run(&mut primary, &mut directory, plan(), lie);
     assert!(matches!(end, Err(RebuildError::ChecksumMismatch(_))), "{end:?}");
-    assert_eq!(folder.control(), before);
-    assert!(folder.is_unfinished());
+    assert_eq!(directory.control(), before);
+    assert!(directory.is_unfinished());
     // A correct source completes the rebuild.
-    Wire::new(2).run(&mut primary, &mut folder, plan(), unchanged).unwrap();
-    check_rebuilt(&mut primary, &mut folder);
+    Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 #[test]
 fn a_backup_of_a_changing_source_is_consistent() {
-    let (mut primary, mut folder) = (filled(100), Folder::default());
+    let (mut primary, mut directory) = (filled(100), Directory::default());
     let mut row = 0;
     let change = |_: &mut Wire, primary: &mut Primary, _: &mut Target, answer: Bytes| {
         row += 1;
         primary.put(&format!("row-{:05}", row * 7 % 150), b"changed while it was copied");
         answer
     };
-    Wire::new(1).run(&mut primary, &mut folder, plan(), change).unwrap();
-    let at = check_rebuilt(&mut primary, &mut folder);
+    Wire::new(1).run(&mut primary, &mut directory, plan(), change).unwrap();
+    let at = check_rebuilt(&mut primary, &mut directory);
     assert!(primary.store.applied() > at);
 }
 
 #[test]
 fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
-    let (mut primary, mut folder) = (filled(2000), Folder::default());
+    let (mut primary, mut directory) = (filled(2000), Directory::default());
     let mut full = Wire::new(1);
-    full.run(&mut filled(2000), &mut Folder::default(), plan(), unchanged).unwrap();
+    full.run(&mut filled(2000), &mut Directory::default(), plan(), unchanged).unwrap();
     let (mut chunks, mut died) = (0, false);
     let mut wire = Wire::new(1);
     let die = |wire: &mut Wire, primary: &mut Primary, target: &mut Target, answer: Bytes| {
@@ -396,9 +402,9 @@ fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
         }
         answer
     };
-    wire.run(&mut primary, &mut folder, plan(), die).unwrap();
+    wire.run(&mut primary, &mut directory, plan(), die).unwrap();
     assert!(died && wire.asked["open"] == 2, "{:?}", wire.asked);
-    check_rebuilt(&mut primary, &mut folder);
+    check_rebuilt(&mut primary, &mut directory);
     // The existing data is compared by hash. Only the changed range and the current window are
     // fetched again.
     let (again, once) = (wire.asked["chunk"], full.asked["chunk"]);
@@ -408,16 +414,16 @@ fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
 #[test]
 fn differential_moves_only_the_ranges_that_differ() {
     let mut primary = filled(3000);
-    let mut folder = Folder::replica_of(&mut primary);
+    let mut directory = Directory::replica_of(&mut primary);
     let mut full = Wire::new(1);
-    full.run(&mut primary, &mut Folder::default(), plan(), unchanged).unwrap();
+    full.run(&mut primary, &mut Directory::default(), plan(), unchanged).unwrap();
     for row in [5, 1500, 2999] {
         primary.put(&format!("row-{row:05}"), b"changed");
     }
     let mut wire = Wire::new(2);
-    let target = wire.run(&mut primary, &mut folder, plan(), unchanged).unwrap();
+    let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     assert_eq!(target.progress().mode, Mode::Differential);
-    check_rebuilt(&mut primary, &mut folder);
+    check_rebuilt(&mut primary, &mut directory);
     assert!(wire.asked["chunk"] <= 4, "{:?}", wire.asked);
     assert!(full.asked["chunk"] > 80, "{:?}", full.asked);
 }
@@ -428,11 +434,11 @@ fn a_store_ahead_of_its_source_is_rebuilt_differentially() {
     // So its commit LSN is after the divergence point. The hashes at the source's LSN decide, and
     // the lost writes disappear.
     let mut old = filled(300);
-    let fork_disk = Folder::replica_of(&mut old);
+    let fork_disk = Directory::replica_of(&mut old);
     let fork = old.log.durable();
     old.put("row-00001", b"lost");
     old.put("row-99999", b"lost");
-    let mut folder = Folder::replica_of(&mut old);
+    let mut directory = Directory::replica_of(&mut old);
     let store = fork_disk.store.clone().unwrap();
     let mut primary = Primary::open(log_disk(fork_disk), store, 2);
     assert_eq!(primary.log.epochs().last().unwrap().start, fork);
@@ -440,25 +446,26 @@ fn a_store_ahead_of_its_source_is_rebuilt_differentially() {
     let known: Vec<_> = old.blocks.iter().filter(|at| at.end() <= fork).cloned().collect();
     primary.blocks.splice(0..0, known);
 
-    assert!(folder.control().commit.lsn > fork);
+    assert!(directory.control().commit.lsn > fork);
     let mut wire = Wire::new(1);
-    let target = wire.run(&mut primary, &mut folder, plan(), unchanged).unwrap();
+    let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     assert_eq!(target.progress().mode, Mode::Differential);
-    check_rebuilt(&mut primary, &mut folder);
+    check_rebuilt(&mut primary, &mut directory);
     assert!(wire.asked["chunk"] <= 6, "{:?}", wire.asked);
-    let control = folder.control();
+    let control = directory.control();
     assert_eq!(control.epoch, primary.log.epoch());
     assert_eq!(control.durable, DurableMark { epoch: 2, lsn: primary.log.durable() });
 }
 
-/// Returns the log of a folder on a disk of its own.
-fn log_disk(mut folder: Folder) -> outrigger_wal::disk::memory::MemoryDisk {
+/// Returns the log of a directory on a disk of its own.
+fn log_disk(mut directory: Directory) -> outrigger_wal::disk::memory::MemoryDisk {
     let mut disk = outrigger_wal::disk::memory::MemoryDisk::new();
-    let (files, _) = folder.instance_dir().blocking().list(outrigger_wal::disk::Dir::Log).unwrap();
+    let (files, _) =
+        directory.instance_dir().blocking().list(outrigger_wal::disk::Dir::Log).unwrap();
     for file in files {
-        let len = folder.instance_dir().blocking().len(file).unwrap().unwrap();
+        let len = directory.instance_dir().blocking().len(file).unwrap().unwrap();
         let bytes =
-            folder.instance_dir().blocking().read(file, 0, u32::try_from(len).unwrap()).unwrap();
+            directory.instance_dir().blocking().read(file, 0, u32::try_from(len).unwrap()).unwrap();
         disk.blocking().run(DiskOp::Create(file)).unwrap();
         let write = DiskOp::Write { file, at: 0, parts: vec![bytes], dsync: true };
         disk.blocking().run(write).unwrap();
@@ -469,59 +476,61 @@ fn log_disk(mut folder: Folder) -> outrigger_wal::disk::memory::MemoryDisk {
 #[test]
 fn an_unreadable_old_store_forces_a_full_rebuild_unless_differential_was_requested() {
     let mut primary = filled(40);
-    let mut folder = Folder::replica_of(&mut primary);
-    folder.old_store_is_corrupt = true;
+    let mut directory = Directory::replica_of(&mut primary);
+    directory.old_store_is_corrupt = true;
     let mut asked_for = plan();
     asked_for.mode = Some(Mode::Differential);
-    let end = Wire::new(1).run(&mut primary, &mut folder, asked_for, unchanged);
+    let end = Wire::new(1).run(&mut primary, &mut directory, asked_for, unchanged);
     assert!(matches!(end, Err(RebuildError::Store(_))), "{end:?}");
-    let target = Wire::new(2).run(&mut primary, &mut folder, plan(), unchanged).unwrap();
+    let target = Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     assert_eq!(target.progress().mode, Mode::Full);
-    check_rebuilt(&mut primary, &mut folder);
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 #[test]
 fn a_corrupt_stored_chunk_is_refetched() {
-    let (mut primary, mut folder) = (filled(100), Folder::default());
+    let (mut primary, mut directory) = (filled(100), Directory::default());
     // The rebuild is killed after a few chunks.
     let fuse = Fuse::of(60);
-    folder.with_fuse(&fuse);
-    assert!(Wire::new(1).run(&mut primary, &mut folder, plan(), unchanged).is_err());
-    folder.with_fuse(&Fuse::of(i64::MAX));
+    directory.with_fuse(&fuse);
+    assert!(Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged).is_err());
+    directory.with_fuse(&Fuse::of(i64::MAX));
     let file = FileId::Chunk(0);
-    let len = folder.staging_dir().blocking().len(file).unwrap().expect("the chunk was fetched");
-    let mut bytes = folder.staging_dir().blocking().read(file, len / 2, 1).unwrap().to_vec();
+    let len = directory.staging_dir().blocking().len(file).unwrap().expect("the chunk was fetched");
+    let mut bytes = directory.staging_dir().blocking().read(file, len / 2, 1).unwrap().to_vec();
     bytes[0] ^= 0x20;
     let write = DiskOp::Write { file, at: len / 2, parts: vec![bytes.into()], dsync: true };
-    folder.staging_dir().blocking().run(write).unwrap();
-    Wire::new(2).run(&mut primary, &mut folder, plan(), unchanged).unwrap();
-    check_rebuilt(&mut primary, &mut folder);
+    directory.staging_dir().blocking().run(write).unwrap();
+    Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 #[test]
 fn an_in_sync_replica_is_not_rebuilt_until_it_has_left_the_in_sync_set() {
     let mut primary = filled(20);
-    let mut folder = Folder::replica_of(&mut primary);
-    let before = folder.control();
+    let mut directory = Directory::replica_of(&mut primary);
+    let before = directory.control();
     for refusal in [BackupRefused::InSync, BackupRefused::Connected, BackupRefused::NotServing] {
         primary.refuses = Some(refusal.clone());
-        let mut target = Target::open(&mut folder, plan()).unwrap();
+        let mut target = Target::open(&mut directory, plan()).unwrap();
         let mut wire = Wire::new(1);
-        let NextAction::Send(body) = target.next(Micros(0), &mut folder).unwrap() else { panic!() };
+        let NextAction::Send(body) = target.next(Micros(0), &mut directory).unwrap() else {
+            panic!()
+        };
         let answer = wire.carry(&mut primary, body);
-        target.handle_response(Micros(0), &mut folder, answer).unwrap();
+        target.handle_response(Micros(0), &mut directory, answer).unwrap();
         assert_eq!(target.waiting_for(), Some(refusal.to_string().as_str()));
-        let NextAction::Wait(until) = target.next(Micros(0), &mut folder).unwrap() else {
+        let NextAction::Wait(until) = target.next(Micros(0), &mut directory).unwrap() else {
             panic!()
         };
         assert!(until > Micros(0));
-        assert_eq!(folder.control(), before);
-        assert!(!folder.is_unfinished(), "a replica whose rebuild is refused can still start");
+        assert_eq!(directory.control(), before);
+        assert!(!directory.is_unfinished(), "a replica whose rebuild is refused can still start");
     }
     assert!(primary.held.is_empty());
     primary.refuses = None;
-    Wire::new(2).run(&mut primary, &mut folder, plan(), unchanged).unwrap();
-    check_rebuilt(&mut primary, &mut folder);
+    Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 #[test]
@@ -529,8 +538,8 @@ fn a_source_behind_the_accepted_configuration_is_refused() {
     // A deposed primary that does not know it offers a backup in good faith (S0). So does a source
     // that is behind.
     let mut primary = filled(20);
-    let folder = Folder::replica_of(&mut primary);
-    let accepted = folder.control();
+    let directory = Directory::replica_of(&mut primary);
+    let accepted = directory.control();
     let above = DurableMark { epoch: 1, lsn: primary.log.durable().saturating_add(4096) };
     let controls = [
         outrigger_replica::control::ControlFile { version: ConfigVersion(6), ..accepted.clone() },
@@ -542,52 +551,57 @@ fn a_source_behind_the_accepted_configuration_is_refused() {
         outrigger_replica::control::ControlFile { commit: above, ..accepted.clone() },
     ];
     for control in controls {
-        let mut folder = Folder::replica_of(&mut primary);
-        control.create(&mut folder.instance_dir().blocking()).unwrap();
-        let mut target = Target::open(&mut folder, plan()).unwrap();
+        let mut directory = Directory::replica_of(&mut primary);
+        control.create(&mut directory.instance_dir().blocking()).unwrap();
+        let mut target = Target::open(&mut directory, plan()).unwrap();
         let mut wire = Wire::new(1);
-        let NextAction::Send(body) = target.next(Micros(0), &mut folder).unwrap() else { panic!() };
+        let NextAction::Send(body) = target.next(Micros(0), &mut directory).unwrap() else {
+            panic!()
+        };
         let answer = wire.carry(&mut primary, body);
-        target.handle_response(Micros(0), &mut folder, answer).unwrap();
+        target.handle_response(Micros(0), &mut directory, answer).unwrap();
         assert!(target.waiting_for().is_some(), "{control:?}");
-        assert!(matches!(target.next(Micros(0), &mut folder), Ok(NextAction::Wait(_))));
+        assert!(matches!(target.next(Micros(0), &mut directory), Ok(NextAction::Wait(_))));
     }
-    let mut folder = Folder::replica_of(&mut primary);
+    let mut directory = Directory::replica_of(&mut primary);
     let foreign = Epoch { nonce: 666, ..accepted.epoch };
     outrigger_replica::control::ControlFile { epoch: foreign, ..accepted }
-        .create(&mut folder.instance_dir().blocking())
+        .create(&mut directory.instance_dir().blocking())
         .unwrap();
-    let end = Wire::new(1).run(&mut primary, &mut folder, plan(), unchanged);
+    let end = Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged);
     assert!(matches!(end, Err(RebuildError::EpochConflict { .. })), "{end:?}");
 }
 
 #[test]
-fn a_folder_or_source_of_another_replica_is_refused() {
+fn a_directory_or_source_of_another_replica_is_refused() {
     let mut primary = filled(5);
-    let mut folder = Folder::replica_of(&mut primary);
+    let mut directory = Directory::replica_of(&mut primary);
     let mut other = plan();
     other.identity.instance = InstanceId(99);
-    let end = Target::open(&mut folder, other);
+    let end = Target::open(&mut directory, other);
     assert!(matches!(end, Err(RebuildError::IdentityMismatch { .. })), "{end:?}");
-    assert!(!folder.is_unfinished(), "a refused rebuild changes nothing");
+    assert!(!directory.is_unfinished(), "a refused rebuild changes nothing");
 
     let mut other = plan();
     other.identity.log = LogId(99);
-    let end = Wire::new(1).run(&mut primary, &mut Folder::default(), other, unchanged);
+    let end = Wire::new(1).run(&mut primary, &mut Directory::default(), other, unchanged);
     assert!(matches!(end, Err(RebuildError::Refused(_))), "{end:?}");
 }
 
 #[test]
 fn resuming_a_rebuild_as_another_instance_is_refused() {
-    let (mut primary, mut folder) = (filled(5), Folder::default());
-    folder.with_fuse(&Fuse::of(20));
-    assert!(Wire::new(1).run(&mut primary, &mut folder, plan(), unchanged).is_err());
-    folder.with_fuse(&Fuse::of(i64::MAX));
+    let (mut primary, mut directory) = (filled(5), Directory::default());
+    directory.with_fuse(&Fuse::of(20));
+    assert!(Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged).is_err());
+    directory.with_fuse(&Fuse::of(i64::MAX));
     let mut other = plan();
     other.identity.instance = InstanceId(99);
-    assert!(matches!(Target::open(&mut folder, other), Err(RebuildError::IdentityMismatch { .. })));
+    assert!(matches!(
+        Target::open(&mut directory, other),
+        Err(RebuildError::IdentityMismatch { .. })
+    ));
     assert_eq!(
-        Target::folder_identity(&mut folder).unwrap().map(|who| who.instance),
+        Target::directory_identity(&mut directory).unwrap().map(|who| who.instance),
         Some(REPLICA)
     );
 }
@@ -710,47 +724,47 @@ fn invalid_requests_are_refused_and_do_not_block() {
 
 #[test]
 fn the_rate_limit_of_the_target_is_kept_by_waiting() {
-    let (mut primary, mut folder, mut wire) = (filled(200), Folder::default(), Wire::new(1));
+    let (mut primary, mut directory, mut wire) = (filled(200), Directory::default(), Wire::new(1));
     let mut slowly = plan();
     slowly.bytes_per_second = Some(100_000);
-    wire.run(&mut primary, &mut folder, slowly, unchanged).unwrap();
+    wire.run(&mut primary, &mut directory, slowly, unchanged).unwrap();
     // The rebuild has waited for all responses except the last one.
     let least = (wire.moved_bytes - 1000) * 1_000_000 / 100_000;
     assert!(wire.now.0 >= least, "{} us for {} bytes", wire.now.0, wire.moved_bytes);
-    check_rebuilt(&mut primary, &mut folder);
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 #[test]
 fn the_old_files_are_kept_when_requested() {
     let mut primary = filled(20);
-    let mut folder = Folder::replica_of(&mut primary);
-    let old = folder.store.clone().unwrap();
+    let mut directory = Directory::replica_of(&mut primary);
+    let old = directory.store.clone().unwrap();
     primary.put("row-00000", b"changed");
     let mut keep = plan();
     keep.keep_old = true;
-    Wire::new(1).run(&mut primary, &mut folder, keep, unchanged).unwrap();
-    assert!(Arc::ptr_eq(folder.aside_store.as_ref().unwrap(), &old));
-    assert!(folder.aside.blocking().len(FileId::Segment(0)).unwrap().is_some());
-    assert_ne!(old.applied(), folder.store.as_ref().unwrap().applied());
-    check_rebuilt(&mut primary, &mut folder);
+    Wire::new(1).run(&mut primary, &mut directory, keep, unchanged).unwrap();
+    assert!(Arc::ptr_eq(directory.aside_store.as_ref().unwrap(), &old));
+    assert!(directory.aside.blocking().len(FileId::Segment(0)).unwrap().is_some());
+    assert_ne!(old.applied(), directory.store.as_ref().unwrap().applied());
+    check_rebuilt(&mut primary, &mut directory);
 }
 
 #[test]
 fn the_old_files_are_kept_if_an_interrupted_attempt_was_told_to_keep_them() {
     for step in [Step::Fetching, Step::Placing, Step::Clearing] {
         let (mut primary, mut wire) = (filled(20), Wire::new(1));
-        let mut folder = Folder::replica_of(&mut primary);
+        let mut directory = Directory::replica_of(&mut primary);
         let mut keep = plan();
         keep.keep_old = true;
-        let mut target = Target::open(&mut folder, keep).unwrap();
+        let mut target = Target::open(&mut directory, keep).unwrap();
         while target.progress().step < step {
-            if let NextAction::Send(request) = target.next(wire.now, &mut folder).unwrap() {
+            if let NextAction::Send(request) = target.next(wire.now, &mut directory).unwrap() {
                 let answer = wire.carry(&mut primary, request);
-                target.handle_response(wire.now, &mut folder, answer).unwrap();
+                target.handle_response(wire.now, &mut directory, answer).unwrap();
             }
         }
-        Wire::new(2).run(&mut primary, &mut folder, plan(), unchanged).unwrap();
-        assert!(folder.aside_store.is_some(), "interrupted while {step:?}");
+        Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+        assert!(directory.aside_store.is_some(), "interrupted while {step:?}");
     }
 }
 
@@ -765,7 +779,7 @@ fn a_corrupt_block_of_the_source_is_named_and_the_rebuild_stops() {
         .blocking()
         .run(DiskOp::Write { file, at: at.0 % SEGMENT, parts, dsync: true })
         .unwrap();
-    let ended = Wire::new(1).run(&mut primary, &mut Folder::default(), plan(), unchanged);
+    let ended = Wire::new(1).run(&mut primary, &mut Directory::default(), plan(), unchanged);
     let Err(RebuildError::Refused(reason)) = ended else { panic!("{ended:?}") };
     assert!(reason.contains(&at.to_string()), "{reason}");
 }

@@ -12,10 +12,10 @@ use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_replica::transfer::TransferResponse;
 
-use crate::rebuild_support::folder::{check, live, open_store, run_in};
+use crate::rebuild_support::directory::{check, live, open_store, run_in};
 use crate::rebuild_support::{Primary, REPLICA, Wire, body, plan};
 
-/// A primary whose store is on disk, and the folder of a replica.
+/// A primary whose store is on disk, and the directory of a replica.
 struct Fixture {
     home: tempfile::TempDir,
     primary: Primary,
@@ -148,16 +148,16 @@ fn valid_files_of_an_earlier_attempt_are_reused_and_others_removed() {
     check(&dir, &fixture.primary);
 }
 
-/// A faulty source used to leave a file in place of the folder of tables. After that, no correct
+/// A faulty source used to leave a file in place of the directory of tables. After that, no correct
 /// source could send its files.
 #[test]
 fn leftovers_of_an_earlier_attempt_do_not_block_a_rebuild() {
-    for broken in ["file for a folder", "folder for a file"] {
+    for broken in ["file for a directory", "directory for a file"] {
         let mut fixture = Fixture::new(50);
         let (dir, made) = (fixture.target_dir(), fixture.target_dir().join("rebuilding/store"));
         let logging = |target: &Target| target.progress().step == Step::FetchingLog;
         assert!(!live(&dir, &mut Wire::new(1), &mut fixture.primary, &plan(), logging));
-        if broken == "file for a folder" {
+        if broken == "file for a directory" {
             std::fs::remove_dir_all(made.join("tables")).unwrap();
             std::fs::write(made.join("tables"), "a file").unwrap();
         } else {

@@ -43,7 +43,7 @@ fn open(dir: &Path, port: &str, register: &Arc<Register>) -> (Replica, Arc<PairS
     (replica, store)
 }
 
-/// Creates the folders of two replicas.
+/// Creates the directories of two replicas.
 fn homes(dir: &Path) -> [PathBuf; 2] {
     let homes = [dir.join("a"), dir.join("b")];
     for (at, home) in homes.iter().enumerate() {
@@ -93,7 +93,7 @@ fn put(key: &str, value: &str, sequence: u64) -> Vec<u8> {
 
 #[test]
 fn an_acknowledged_commit_survives_a_promotion_and_the_old_primary_returns() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let homes = homes(dirs.path());
     let (a, _) = open(&homes[0], "0", &register);
@@ -147,7 +147,7 @@ fn a_mirror_grants_no_base_backup() {
 
 #[test]
 fn a_replica_with_a_corrupt_store_stops_following_and_requests_a_rebuild() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let homes = homes(dirs.path());
     let [a, b] = mirrored(&homes, &register);
@@ -182,7 +182,7 @@ fn a_replica_with_a_corrupt_store_stops_following_and_requests_a_rebuild() {
 fn a_replica_with_a_corrupt_store_serves_if_no_other_can() {
     // Its log has every commit. Refusing to serve because of a corrupt table would lose all of
     // them.
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let homes = homes(dirs.path());
     let [a, b] = mirrored(&homes, &register);
@@ -202,7 +202,7 @@ fn a_replica_with_a_corrupt_store_serves_if_no_other_can() {
 /// all of them.
 #[test]
 fn repeated_switchovers_leave_no_write_in_doubt() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let homes = homes(dirs.path());
     let progress = Arc::new(AtomicU64::new(u64::MAX));
@@ -286,7 +286,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
 #[test]
 fn catching_up_over_several_connections_is_counted_in_full() {
     // A mirror that has missed much is stopped while it catches up, and started again.
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let homes = homes(dirs.path());
     let (a, _) = open(&homes[0], "0", &register);
@@ -329,7 +329,7 @@ fn catching_up_over_several_connections_is_counted_in_full() {
 /// address was never tried.
 #[test]
 fn a_replica_is_reached_at_its_second_address_if_the_first_never_answers() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let [a, b] = homes(dirs.path()).map(|home| open(&home, "0", &register).0);
     let hole = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");

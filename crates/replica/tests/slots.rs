@@ -98,13 +98,13 @@ fn try_append(replica: &Replica, sequence: u64) -> Option<PendingCommit> {
 
 /// Returns the disk usage of the log.
 fn log_bytes(home: &Path) -> u64 {
-    let files = std::fs::read_dir(home.join("wal")).expect("a folder").flatten();
+    let files = std::fs::read_dir(home.join("wal")).expect("a directory").flatten();
     files.filter_map(|file| file.metadata().ok()).map(|data| data.len()).sum()
 }
 
 #[test]
 fn an_absent_mirror_never_fills_the_disk_of_its_primary_and_is_told_to_rebuild() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let budget = SlotBudget { max_bytes: 8 * SEGMENT, min_free_bytes: 0, ..SlotBudget::default() };
     let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
     let mut most = 0;
@@ -139,7 +139,7 @@ fn an_absent_mirror_never_fills_the_disk_of_its_primary_and_is_told_to_rebuild()
 
 #[test]
 fn with_hold_writes_the_primary_waits_until_its_mirror_has_caught_up() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let at_limit = AtLimit::PauseWrites;
     let (max_bytes, min_free_bytes) = (4 * SEGMENT, 0);
     let budget = SlotBudget { max_bytes, min_free_bytes, at_limit, ..SlotBudget::default() };
@@ -171,7 +171,7 @@ fn with_hold_writes_the_primary_waits_until_its_mirror_has_caught_up() {
 /// backup.
 #[test]
 fn a_primary_with_held_writes_serves_after_a_restart() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (max_bytes, at_limit) = (4 * SEGMENT, AtLimit::PauseWrites);
     let budget = SlotBudget { max_bytes, min_free_bytes: 0, at_limit, ..SlotBudget::default() };
     let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
@@ -197,7 +197,7 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
 /// caught up under load.
 #[test]
 fn a_mirror_whose_log_was_retained_can_catch_up() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let budget = SlotBudget { max_bytes: 4 * SEGMENT, min_free_bytes: 0, ..SlotBudget::default() };
     let (first, _, port, register) = primary_without_mirror(dir.path(), budget);
     first.close().expect("closes");

@@ -156,7 +156,7 @@ fn put(sequence: u64) -> Vec<u8> {
 /// for a mirror that is gone and stays in the in-sync set.
 #[test]
 fn a_primary_whose_store_fails_steps_down_in_order() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let (a, store) = open(&dirs.path().join("a"), 1, &register);
     let (b, _) = open(&dirs.path().join("b"), 2, &register);
@@ -215,7 +215,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
 /// full.
 #[test]
 fn a_replica_waits_for_a_store_whose_disk_is_full() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let (a, store) = open(&dirs.path().join("a"), 1, &register);
     *register.config.lock() = Some(ShardConfig {
@@ -254,7 +254,7 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
 /// The store is released after the last handle. Until then nobody else may open it.
 #[test]
 fn a_dropped_replica_locks_its_directory_until_its_store_is_released() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let (home, register) = (dirs.path().join("a"), Arc::new(Register::default()));
     let (a, store) = open(&home, 1, &register);
     register.serve_alone(&a);
@@ -278,7 +278,7 @@ fn a_dropped_replica_locks_its_directory_until_its_store_is_released() {
 /// Nobody waits for the record, so only the shutdown can write it.
 #[test]
 fn a_closed_replica_has_committed_what_was_appended() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let (a, _) = open(&dirs.path().join("a"), 1, &register);
     register.serve_alone(&a);
@@ -295,7 +295,7 @@ fn a_closed_replica_has_committed_what_was_appended() {
 /// Its mirror is gone and stays in the in-sync set, so the last record cannot be committed.
 #[test]
 fn a_closed_replica_reports_records_in_doubt() {
-    let dirs = tempfile::tempdir().expect("a folder");
+    let dirs = tempfile::tempdir().expect("a directory");
     let register = Arc::new(Register::default());
     let (a, _) = open(&dirs.path().join("a"), 1, &register);
     register.serve_alone(&a);

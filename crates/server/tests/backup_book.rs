@@ -21,7 +21,7 @@ pub(crate) fn site(shared: &TempDir, agents: u8, listed: u8, keys: &str) -> Host
     hosts
 }
 
-/// Returns a cluster of two contents with rows, and the folder of its archive.
+/// Returns a cluster of two contents with rows, and the directory of its archive.
 pub(crate) fn source(agents: u8, keys: &str) -> (TempDir, Hosts) {
     let shared = tempfile::tempdir().unwrap();
     let mut cluster = site(&shared, agents, 2, keys);

@@ -223,7 +223,7 @@ fn retention_deletes_old_objects_and_keeps_restore_points() {
     cluster.assert_rows_of("backup export --from file:///backups/prod --to kept");
 }
 
-/// An S3 server that keeps its objects in a folder. It is killed when this is dropped.
+/// An S3 server that keeps its objects in a directory. It is killed when this is dropped.
 struct S3Server(Child);
 
 impl S3Server {

@@ -22,19 +22,19 @@ fn address(host: u8) -> String {
 
 /// A cluster of three hosts, each with an agent that takes its instances with it when it is killed.
 struct TestCluster {
-    /// Dropped before the folder in which they write.
+    /// Dropped before the directory in which they write.
     agents: BTreeMap<u8, Process>,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
     home: PathBuf,
     rows: Vec<String>,
 }
 
 impl TestCluster {
     fn create() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let home = folder.path().to_owned();
+        let directory = tempfile::tempdir().unwrap();
+        let home = directory.path().to_owned();
         let agents = BTreeMap::new();
-        let mut world = Self { _folder: folder, home, agents, rows: Vec::new() };
+        let mut world = Self { _directory: directory, home, agents, rows: Vec::new() };
         (1..=HOSTS).for_each(|host| world.start_agent(host));
         let hosts: Vec<_> = (1..=HOSTS).map(|host| vec![address(host)]).collect();
         let file = cluster_file(&world.home, &hosts, None);

@@ -35,8 +35,8 @@ fn expanding() -> Option<Option<(u64, u64)>> {
 
 #[test]
 fn an_expansion_keeps_every_acknowledged_row_exactly_once_despite_crashes() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let home = directory.path();
     let agents = (1..=6).map(|host| start_agent(home, host, &format!("127.0.8.{host}")));
     let _agents: Vec<_> = agents.collect();
     let small = file(home, 4);

@@ -11,14 +11,14 @@ use crate::support::{BINARY, Running, begin, run, wait_until};
 /// A small cluster, which also starts quickly on a busy machine.
 const SMALL: [&str; 4] = ["--hosts", "3", "--segments-per-host", "1"];
 
-/// Starts a demo in a new folder, two levels below an existing one.
+/// Starts a demo in a new directory, two levels below an existing one.
 fn demo(home: &Path, more: &[&str]) -> (Running, PathBuf) {
     let dir = home.join("new/demo");
     let path = dir.display().to_string();
     (begin(&[&["demo", "--dir", &path], more].concat(), home), dir)
 }
 
-/// Returns the processes of the demo in this folder: the demo itself, agents and instances.
+/// Returns the processes of the demo in this directory: the demo itself, agents and instances.
 fn processes(dir: &Path) -> Vec<u32> {
     let all = fs::read_dir("/proc").unwrap().flatten();
     let ids = all.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -30,8 +30,8 @@ fn processes(dir: &Path) -> Vec<u32> {
     ids.filter(ours).collect()
 }
 
-/// Interrupts a demo with at least this many processes, and checks that neither they nor its folder
-/// remain.
+/// Interrupts a demo with at least this many processes, and checks that neither they nor its
+/// directory remain.
 fn assert_interrupt_cleans_up(demo: Running, dir: &Path, at_least: usize) {
     let found = processes(dir);
     assert!(found.len() > at_least, "{found:?}");
@@ -40,7 +40,7 @@ fn assert_interrupt_cleans_up(demo: Running, dir: &Path, at_least: usize) {
     assert_eq!(ran.code, Some(130), "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("everything was stopped and cleared away"), "{}", ran.err);
     assert_eq!(processes(dir), [0_u32; 0]);
-    assert!(!dir.parent().unwrap().exists(), "the folders that it made are gone");
+    assert!(!dir.parent().unwrap().exists(), "the directories that it made are gone");
 }
 
 /// Runs a small demo to its end, and returns its report.
@@ -48,7 +48,7 @@ fn run_demo(more: &[&str]) -> Value {
     run_disturbed_demo(more, |_| {})
 }
 
-/// Runs a small demo, and meanwhile a function that gets the demo's folder.
+/// Runs a small demo, and meanwhile a function that gets the demo's directory.
 fn run_disturbed_demo(more: &[&str], disturb: impl FnOnce(&Path)) -> Value {
     let home = tempfile::tempdir().unwrap();
     let (demo, dir) = demo(home.path(), &[&SMALL[..], &["--json"], more].concat());
@@ -56,7 +56,7 @@ fn run_disturbed_demo(more: &[&str], disturb: impl FnOnce(&Path)) -> Value {
     let ran = demo.end();
     assert_eq!(ran.code, Some(0), "{}{}", ran.out, ran.err);
     assert_eq!(processes(&dir), [0_u32; 0]);
-    assert!(!dir.parent().unwrap().exists(), "the folders that it made are gone");
+    assert!(!dir.parent().unwrap().exists(), "the directories that it made are gone");
     let found: Value = serde_json::from_str(ran.out.lines().last().unwrap()).unwrap();
     assert_eq!((number(&found, "rows_lost"), &found["logs_identical"]), (0, &true.into()));
     assert!(number(&found, "rows_acked") > number(&found, "acked_before_kill"), "{found}");

@@ -184,7 +184,14 @@ fn attack(cluster: &Hosts, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
     flood(&cluster.localize("sdw1:6000"), &who, who.shard, CONNECTIONS, kinds, bytes)
 }
 
-fn flood(address: &str, who: &Identity, shard: ShardId, count: usize, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
+fn flood(
+    address: &str,
+    who: &Identity,
+    shard: ShardId,
+    count: usize,
+    kinds: &[Flood],
+    bytes: usize,
+) -> Vec<Hostile> {
     // Connections of an earlier round may still be closing.
     let mut clients = Vec::new();
     wait_until(|| {

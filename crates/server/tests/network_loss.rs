@@ -22,8 +22,8 @@ fn are_down(count: u8, coordinators: &str) -> bool {
 
 #[test]
 fn the_cluster_works_with_one_of_two_networks() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = folder.path();
+    let directory = tempfile::tempdir().unwrap();
+    let home = directory.path();
     let start = |host, network| start_agent(home, host, &address(network, host));
     // On the second network, so nobody answers at the first address of any agent.
     let mut agents: Vec<_> = (1..=HOSTS).map(|host| start(host, 2)).collect();

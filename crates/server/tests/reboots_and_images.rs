@@ -1,4 +1,4 @@
-//! Real processes: hosts that are rebooted, replaced in place, or put back from images.
+//! Real processes: hosts that are rebooted, replaced in place, or rolled back to disk snapshots.
 
 use crate::support::hosts::Hosts;
 use crate::support::wait_until;

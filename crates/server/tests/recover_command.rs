@@ -31,15 +31,15 @@ enum Fault {
     Wiped,
 }
 
-/// Returns the largest file with this ending below a folder.
-fn largest(folder: &Path, ending: &str) -> Option<PathBuf> {
-    let mut folders = vec![folder.to_owned()];
+/// Returns the largest file with this ending below a directory.
+fn largest(directory: &Path, ending: &str) -> Option<PathBuf> {
+    let mut directories = vec![directory.to_owned()];
     let mut found: Vec<(u64, PathBuf)> = Vec::new();
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap().flatten() {
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory).unwrap().flatten() {
             let meta = entry.metadata().unwrap();
             if meta.is_dir() {
-                folders.push(entry.path());
+                directories.push(entry.path());
             } else if entry.file_name().to_string_lossy().ends_with(ending) {
                 found.push((meta.len(), entry.path()));
             }

@@ -37,7 +37,7 @@ fn a_dump_has_every_record_with_its_lsn_and_bytes() {
     let dir = home.path().join("wal");
     let bodies: [&[u8]; 4] = [b"one", b"", b"\xFF\x00", &[7; 5000]];
     let places = log(&dir, &bodies);
-    // A data directory and the log's own folder give the same result.
+    // A data directory and the log's own directory give the same result.
     for given in [home.path(), &dir] {
         let given = given.to_str().unwrap();
         let blocks = run(&["wal", "dump", given, "--json", "--data"]).json();

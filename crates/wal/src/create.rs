@@ -28,7 +28,7 @@ pub struct CreateOptions {
 ///
 /// # Errors
 /// - [`Error::Config`]: the segment size is invalid.
-/// - [`Error::Foreign`]: the folder already holds a log.
+/// - [`Error::Foreign`]: the directory already holds a log.
 /// - Disk errors.
 pub fn create(disk: &mut dyn Disk, options: &CreateOptions) -> Result<(), Error> {
     create_with_blocks(disk, options, &[])
@@ -57,7 +57,7 @@ pub(crate) fn create_with_blocks(
             file => {
                 return Err(Error::Foreign {
                     name: file.name(),
-                    cause: "the folder of a new log must be empty".to_owned(),
+                    cause: "the directory of a new log must be empty".to_owned(),
                 });
             }
         }

@@ -40,7 +40,7 @@ pub enum Error {
         /// Source of `durable`, in words.
         evidence: &'static str,
     },
-    /// A file does not belong in a log folder.
+    /// A file does not belong in a log directory.
     #[error("{name} does not belong in a log directory: {cause}; move it away")]
     Foreign {
         /// File name.
@@ -116,11 +116,13 @@ pub enum Error {
         /// Problem, in words.
         cause: String,
     },
-    /// The folder holds no log, and the caller did not ask to create one.
-    #[error("{folder} holds no log; check that its disk is mounted, or create the log explicitly")]
+    /// The directory holds no log, and the caller did not ask to create one.
+    #[error(
+        "{directory} holds no log; check that its disk is mounted, or create the log explicitly"
+    )]
     NoLog {
-        /// Path of the folder.
-        folder: String,
+        /// Path of the directory.
+        directory: String,
     },
     /// The record or batch is larger than the limit.
     #[error(
@@ -199,11 +201,11 @@ pub enum Error {
     /// The log is closed.
     #[error("the log is closed")]
     Closed,
-    /// Another process has the folder open.
-    #[error("{folder} is in use by another process{holder}; only one process may open it")]
+    /// Another process has the directory open.
+    #[error("{directory} is in use by another process{holder}; only one process may open it")]
     Locked {
-        /// Path of the folder.
-        folder: String,
+        /// Path of the directory.
+        directory: String,
         /// Process id as ` (1234)`, or empty if unknown.
         holder: String,
     },

@@ -172,7 +172,7 @@ impl Files {
                 self.files.insert(to, file_bytes);
             }
             DiskOp::Remove(file) => drop(self.files.remove(&file)),
-            // A sync of a file or folder.
+            // A sync of a file or directory.
             _ => return Ok(DiskOutput::Done),
         }
         self.is_changed = true;

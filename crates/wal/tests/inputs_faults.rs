@@ -1,4 +1,4 @@
-//! Faults around a running log: a full disk, a missing folder, dropped handles and waits, clocks
+//! Faults around a running log: a full disk, a missing directory, dropped handles and waits, clocks
 //! that jump.
 //!
 //! No acknowledged record is lost, and no caller waits forever.

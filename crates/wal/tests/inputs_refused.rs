@@ -1,4 +1,4 @@
-//! Input that a log refuses: records over its limit, files of another log, a read-only folder.
+//! Input that a log refuses: records over its limit, files of another log, a read-only directory.
 //!
 //! The error names the cause, and nothing is changed.
 
@@ -77,7 +77,7 @@ fn log_of_another_shard_is_refused_and_left_unchanged() {
 }
 
 #[test]
-fn read_only_folder_is_refused_until_it_is_writable() {
+fn read_only_directory_is_refused_until_it_is_writable() {
     let Some(place) = Mount::of_kib(16 << 10) else { return };
     let dir = place.path().join("log");
     put(&Wal::open(&dir, &options()).unwrap(), b"kept");

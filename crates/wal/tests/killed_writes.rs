@@ -14,9 +14,9 @@ use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, OpId};
 const FILE: FileId = FileId::Segment(0);
 const WRITES: u64 = 16;
 const WRITE_BYTES: u64 = 4 << 20;
-/// If this variable is set, the test process is the one that gets killed. It names the folder to
+/// If this variable is set, the test process is the one that gets killed. It names the directory to
 /// write in.
-const FOLDER: &str = "OUTRIGGER_TEST_KILLED_IN";
+const DIRECTORY: &str = "OUTRIGGER_TEST_KILLED_IN";
 
 fn open(dir: &Path) -> PlainDisk {
     let method = WriteMethod {
@@ -36,7 +36,7 @@ fn last_pages(disk: &mut PlainDisk) -> Vec<Bytes> {
 
 #[test]
 fn recovery_waits_for_writes_of_a_killed_process() {
-    if let Some(dir) = std::env::var_os(FOLDER) {
+    if let Some(dir) = std::env::var_os(DIRECTORY) {
         let mut disk = open(Path::new(&dir));
         for n in 0..WRITES {
             let parts = vec![Bytes::from(vec![7; usize::try_from(WRITE_BYTES).unwrap()])];
@@ -57,7 +57,7 @@ fn recovery_waits_for_writes_of_a_killed_process() {
         disk.blocking().run(DiskOp::Zero { file: FILE, at: 0, len: WRITES * WRITE_BYTES }).unwrap();
         disk.blocking().run(DiskOp::Sync(FILE)).unwrap();
         let status = Command::new(std::env::current_exe().unwrap())
-            .env(FOLDER, dir.path())
+            .env(DIRECTORY, dir.path())
             .output()
             .unwrap()
             .status;

@@ -229,7 +229,7 @@ fn unsynced_segment_name_is_made_durable() {
 fn unsynced_name_of_an_empty_log_is_made_durable() {
     for seed in 0..40 {
         let mut disk = SimDisk::new(SimDiskOptions::immediate(seed));
-        // The first sync is that of the file, the second that of the folder.
+        // The first sync is that of the file, the second that of the directory.
         disk.fail_nth(OpKind::Sync, 2);
         let made = CreateOptions { log: LOG, shard: CONTENT, segment_bytes: SEGMENT };
         assert!(create(&mut disk, &made).is_err());
@@ -243,7 +243,7 @@ fn unsynced_name_of_an_empty_log_is_made_durable() {
 
 // R32
 #[test]
-fn recovery_with_a_failed_folder_sync_is_repeated_in_full() {
+fn recovery_with_a_failed_directory_sync_is_repeated_in_full() {
     for seed in 0..10 {
         for nth in 1.. {
             let (log, mut disk) = half_synced_log(seed);

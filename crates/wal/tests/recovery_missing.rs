@@ -30,7 +30,7 @@ fn log_without_segments(missing: &[u64], keep: Lsn) -> (Sealer, MemoryDisk, Reco
 #[test]
 fn recycled_leftovers_before_an_unneeded_gap_are_removed() {
     // Segments 0 to 2 were recycled. A power cut has restored the name of 0 or 1, because a sync of
-    // the folder was lost. None of them is needed.
+    // the directory was lost. None of them is needed.
     for missing in [vec![1, 2], vec![0, 2], vec![2]] {
         for keep in [3 * SEGMENT, 3 * SEGMENT + 5_000, 5 * SEGMENT] {
             let (log, mut disk, options) = log_without_segments(&missing, Lsn(keep));

@@ -52,7 +52,7 @@ fn new_log_is_recovered_only_if_its_identity_is_given() {
 
 // R3
 #[test]
-fn a_folder_without_segments_is_no_log() {
+fn a_directory_without_segments_is_no_log() {
     let mut disk = MemoryDisk::new();
     let known = options(HERE, DurabilityEvidence::default());
     assert_eq!(recover(&mut disk, &known).unwrap(), None);

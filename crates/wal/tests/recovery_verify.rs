@@ -1,4 +1,4 @@
-//! Verification of a folder without its instance, and the listing of its blocks. The row ids are
+//! Verification of a directory without its instance, and the listing of its blocks. The row ids are
 //! those of docs/recovery.md.
 
 use std::collections::BTreeMap;

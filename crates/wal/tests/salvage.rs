@@ -185,7 +185,7 @@ fn garbage_is_reported_as_a_gap() {
 
 // G6
 #[test]
-fn an_empty_folder_is_an_error_and_an_empty_log_is_whole() {
+fn an_empty_directory_is_an_error_and_an_empty_log_is_whole() {
     let mut disk = SimDisk::new(SimDiskOptions::immediate(1));
     let nothing = salvage(&mut disk, &mut |_, _| ControlFlow::Continue(()));
     assert!(matches!(nothing, Err(Error::NoLog { .. })));

@@ -78,7 +78,7 @@ fn assert_stays_poisoned(mut story: Story, of: &str) {
 
 #[test]
 fn error_while_creating_a_segment_poisons_the_log() {
-    // The creation and the rename fail, then the sync of the file and of the folder. A sync that
+    // The creation and the rename fail, then the sync of the file and of the directory. A sync that
     // failed once proves nothing when it succeeds the next time. Blocks after it would be written
     // without being safe.
     for (kind, nth) in [(OpKind::Name, 1), (OpKind::Name, 2), (OpKind::Sync, 1), (OpKind::Sync, 2)]
@@ -96,7 +96,7 @@ fn error_while_creating_a_segment_poisons_the_log() {
 
 #[test]
 fn error_while_recycling_a_segment_poisons_the_log() {
-    // The rename fails, the sync of the folder, or the write of the block that marks the file as
+    // The rename fails, the sync of the directory, or the write of the block that marks the file as
     // old.
     for kind in [OpKind::Name, OpKind::Sync, OpKind::Write] {
         let mut story = Story::new(7);

@@ -1,4 +1,4 @@
-//! Opening a log in a folder, after every way in which it can have ended.
+//! Opening a log in a directory, after every way in which it can have ended.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -99,14 +99,14 @@ fn closed_log_refuses_every_call() {
 }
 
 #[test]
-fn folder_can_be_opened_only_once() {
+fn directory_can_be_opened_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let wal = Wal::open(dir.path(), &options()).unwrap();
     let refused = Wal::open(dir.path(), &options()).unwrap_err();
     assert!(matches!(refused, Error::Locked { .. }), "{refused}");
     assert!(refused.to_string().contains(&std::process::id().to_string()), "{refused}");
     wal.close().unwrap();
-    // The closed handle still exists, but the folder is free.
+    // The closed handle still exists, but the directory is free.
     let again = Wal::open(dir.path(), &options()).unwrap();
     drop(wal);
     put(&again, b"one");
@@ -118,13 +118,13 @@ fn folder_can_be_opened_only_once() {
 }
 
 #[test]
-fn a_lost_folder_does_not_become_an_empty_log() {
+fn a_lost_directory_does_not_become_an_empty_log() {
     let dir = tempfile::tempdir().unwrap();
     let strict = WalOptions { create: false, ..options() };
     for path in [dir.path().to_owned(), dir.path().join("missing")] {
         let refused = Wal::open(&path, &strict).unwrap_err();
         assert!(
-            matches!(&refused, Error::NoLog { folder } if *folder == path.display().to_string())
+            matches!(&refused, Error::NoLog { directory } if *directory == path.display().to_string())
         );
     }
     assert!(!dir.path().join("missing").exists());

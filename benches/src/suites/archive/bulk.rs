@@ -69,9 +69,15 @@ pub(super) fn run(
         let rate = rate(&|| {
             let archive = open(archive)?;
             let plan = Inventory::read(&archive)?.plan(&Target::Latest)?;
-            Ok(restore::into_folder(&archive, &plan.shards[0], &output, &open_store, &mut |_| {})?
-                .checkpoint()
-                .map(drop)?)
+            Ok(restore::into_directory(
+                &archive,
+                &plan.shards[0],
+                &output,
+                &open_store,
+                &mut |_| {},
+            )?
+            .checkpoint()
+            .map(drop)?)
         })?;
         let is_equal = open_store(&output.join("store"))?.hash(&KeyRange::all())?.hash == expected;
         Ok(is_equal.then_some(rate).ok_or("the restored rows differ")?)

@@ -34,7 +34,8 @@ pub(super) async fn restore_all(cluster: &Cluster, location: Location) -> Result
         let mut restored = Vec::new();
         for plan in found.sound.plan(&Target::Latest)?.shards {
             let dir = scratch.join(format!("shard{}", plan.shard));
-            restore::into_folder(&archive, &plan, &dir, &open_store, &mut |_| {})?.checkpoint()?;
+            restore::into_directory(&archive, &plan, &dir, &open_store, &mut |_| {})?
+                .checkpoint()?;
             restored.push((ShardId(plan.shard), dir));
         }
         Ok(restored)

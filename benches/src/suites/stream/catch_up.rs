@@ -58,7 +58,7 @@ pub(super) fn from_cold_segments(pair: &ReplicaPair) -> Result<Vec<Row>, Error> 
     Ok(vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.8))])
 }
 
-/// Removes the files of a folder from the page cache.
+/// Removes the files of a directory from the page cache.
 pub(super) fn drop_page_cache(dir: &Path) -> Result<(), Error> {
     let failed = |cause| error_at(dir, cause);
     for entry in std::fs::read_dir(dir).map_err(failed)? {

@@ -59,11 +59,11 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
 
 /// Opens a primary without a mirror, and waits until it serves.
 fn open(home: &Path, checkpoint_bytes: u64) -> Result<Replica, Error> {
-    let folder = home.join("store");
+    let directory = home.join("store");
     let options =
         LsmOptions { memtable_bytes: checkpoint_bytes.min(256 << 20), ..LsmOptions::default() };
     std::fs::create_dir_all(home).map_err(|cause| error_at(home, cause))?;
-    let store = LsmStore::open(&folder, options).map_err(|error| error_at(&folder, error))?;
+    let store = LsmStore::open(&directory, options).map_err(|error| error_at(&directory, error))?;
     test_replica::open_alone(home, Arc::new(store), checkpoint_bytes)
 }
 

@@ -36,12 +36,12 @@ pub(super) struct FileStore {
 }
 
 impl FileStore {
-    /// Creates an empty store in this folder.
+    /// Creates an empty store in this directory.
     pub(super) fn new(dir: &Path) -> Self {
         Self { path: dir.join(ROWS_FILE), lsn: AtomicU64::new(0) }
     }
 
-    /// Opens the store in this folder.
+    /// Opens the store in this directory.
     pub(super) fn open(dir: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
         let store = Self::new(dir);
         match std::fs::read(dir.join(LSN_FILE)) {

@@ -141,7 +141,7 @@ pub(super) fn into_lsm_store(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     ])
 }
 
-/// Runs `work` with a folder that exists only meanwhile.
+/// Runs `work` with a directory that exists only meanwhile.
 pub(super) fn with_dir<T>(dir: &Path, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
     std::fs::create_dir_all(dir).map_err(|cause| error_at(dir, cause))?;
     let done = work()?;

@@ -43,8 +43,9 @@ impl Fixture {
         let interrupts = InterruptFlag::new()?;
         let scratch = ScratchDir::new(dir)?;
         let device = Device::new(scratch.path(), RAW_BYTES)?;
-        let folder = scratch.path().join("wal");
-        let wal = Wal::open(&folder, &wal_options()).map_err(|error| error_at(&folder, error))?;
+        let directory = scratch.path().join("wal");
+        let wal =
+            Wal::open(&directory, &wal_options()).map_err(|error| error_at(&directory, error))?;
         let runtime = Builder::new_current_thread().build()?;
         let fixture = Self { interrupts, device, wal, runtime, rounds, scratch };
         fixture.fill(WARM_BYTES)?;
@@ -56,7 +57,7 @@ impl Fixture {
         self.case_dir("wal")
     }
 
-    /// Adds the log's folder to its error.
+    /// Adds the log's directory to its error.
     pub(super) fn failed(&self, error: outrigger_wal::Error) -> Error {
         error_at(&self.log_dir(), error)
     }
@@ -79,7 +80,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// Returns the folder for the files of a case.
+    /// Returns the directory for the files of a case.
     pub(super) fn case_dir(&self, name: &str) -> PathBuf {
         self.scratch.path().join(name)
     }
@@ -157,9 +158,9 @@ pub(super) fn wal_options() -> WalOptions {
     WalOptions { create: true, ..WalOptions::default() }
 }
 
-/// Waits until the log in this folder has created the segment with this number.
-pub(super) fn wait_for_segment(folder: &Path, number: u64) -> Result<(), Error> {
-    let path = folder.join(format!("{number:016x}.seg"));
+/// Waits until the log in this directory has created the segment with this number.
+pub(super) fn wait_for_segment(directory: &Path, number: u64) -> Result<(), Error> {
+    let path = directory.join(format!("{number:016x}.seg"));
     let began = Instant::now();
     while !path.exists() {
         if began.elapsed() > MAX_WAIT {

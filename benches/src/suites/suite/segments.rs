@@ -22,9 +22,9 @@ const ONE_SEGMENT_BYTES: u64 = 512 << 20;
 /// Measures the 99.9th percentile over all rounds together, because slow appends are few.
 pub(super) fn crossings(fixture: &Fixture) -> Result<Row, Error> {
     let (many_dir, one_dir) = (fixture.case_dir("many-segments"), fixture.case_dir("one-segment"));
-    let open = |folder: &Path, segment_bytes| {
-        let opened = Wal::open(folder, &WalOptions { segment_bytes, ..wal_options() });
-        opened.map_err(|error| error_at(folder, error))
+    let open = |directory: &Path, segment_bytes| {
+        let opened = Wal::open(directory, &WalOptions { segment_bytes, ..wal_options() });
+        opened.map_err(|error| error_at(directory, error))
     };
     let (crossing, staying) = (open(&many_dir, SEGMENT_BYTES)?, open(&one_dir, ONE_SEGMENT_BYTES)?);
     // ORDER: a log prepares its next segment after it was opened. Wait for that before anything is
@@ -41,9 +41,9 @@ pub(super) fn crossings(fixture: &Fixture) -> Result<Row, Error> {
         recycle(&crossing, &many_dir)?;
         append(&staying, &one_dir, SEGMENT_BYTES, &mut raw)?;
     }
-    for (wal, folder) in [(crossing, &many_dir), (staying, &one_dir)] {
-        wal.close().map_err(|error| error_at(folder, error))?;
-        fixture.remove_dir(folder)?;
+    for (wal, directory) in [(crossing, &many_dir), (staying, &one_dir)] {
+        wal.close().map_err(|error| error_at(directory, error))?;
+        fixture.remove_dir(directory)?;
     }
     let (ours, raw) = (ours.stats().p999_us, raw.stats().p999_us);
     let row = Row {
@@ -61,21 +61,21 @@ pub(super) fn crossings(fixture: &Fixture) -> Result<Row, Error> {
 
 fn append(
     wal: &Wal,
-    folder: &Path,
+    directory: &Path,
     bytes: u64,
     measurement: &mut Measurement,
 ) -> Result<(), Error> {
     let record = vec![b'a'; RECORD_BYTES];
     for _ in 0..bytes / RECORD_BYTES as u64 {
         let began = Instant::now();
-        let _at = wal.append_durable(&record).map_err(|error| error_at(folder, error))?;
+        let _at = wal.append_durable(&record).map_err(|error| error_at(directory, error))?;
         measurement.record(began.elapsed());
     }
     Ok(())
 }
 
 /// Recycles what is more than two segments old.
-fn recycle(wal: &Wal, folder: &Path) -> Result<(), Error> {
+fn recycle(wal: &Wal, directory: &Path) -> Result<(), Error> {
     let keep_from = Lsn(wal.durable().0.saturating_sub(2 * SEGMENT_BYTES));
-    wal.recycle_below(keep_from).map(drop).map_err(|error| error_at(folder, error))
+    wal.recycle_below(keep_from).map(drop).map_err(|error| error_at(directory, error))
 }

@@ -1,8 +1,8 @@
-//! Folders and object stores, through the crate `object_store`.
+//! Directories and object stores, through the crate `object_store`.
 
 #[cfg(feature = "cloud")]
 mod cloud;
-mod folder;
+mod directory;
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ use crate::redact;
 
 pub(crate) struct Backend {
     store: PrefixStore<Box<dyn ObjectStore>>,
-    folder: Option<PathBuf>,
+    directory: Option<PathBuf>,
     /// `None` only while this is dropped.
     runtime: Option<Runtime>,
     is_interrupted: watch::Sender<bool>,
@@ -45,7 +45,7 @@ impl Backend {
         let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build();
         Ok(Self {
             store: PrefixStore::new(store, prefix),
-            folder: (scheme == "file").then(|| rest.into()),
+            directory: (scheme == "file").then(|| rest.into()),
             runtime: Some(runtime.map_err(ArchiveError::local)?),
             is_interrupted: watch::Sender::new(false),
         })
@@ -90,9 +90,9 @@ impl Backend {
 
 impl Objects for Backend {
     fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
-        if let Some(root) = self.folder.clone() {
+        if let Some(root) = self.directory.clone() {
             let name = name.to_owned();
-            return self.run_blocking(move || folder::write(&root, &name, &bytes, &condition));
+            return self.run_blocking(move || directory::write(&root, &name, &bytes, &condition));
         }
         let mode = match condition {
             Condition::Always => PutMode::Overwrite,
@@ -111,7 +111,8 @@ impl Objects for Backend {
 
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
         Ok(self.run(self.fetch(name, MAX_OBJECT_BYTES))?.map(|(bytes, version)| {
-            let version = if self.folder.is_some() { folder::version(&bytes) } else { version };
+            let version =
+                if self.directory.is_some() { directory::version(&bytes) } else { version };
             (bytes, version)
         }))
     }
@@ -123,9 +124,9 @@ impl Objects for Backend {
         results.unwrap_or_else(|error| vec![Err(error); names.len()])
     }
 
-    fn list(&self, folder: &str, found: &mut dyn FnMut(String)) -> Result<()> {
+    fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()> {
         self.run(async {
-            let mut listing = self.store.list(Some(&folder.into()));
+            let mut listing = self.store.list(Some(&directory.into()));
             while let Some(object) = listing.next().await {
                 found(object.map_err(unavailable)?.location.into());
             }

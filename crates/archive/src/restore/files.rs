@@ -30,9 +30,9 @@ pub(super) fn download(
         let (name, offset) =
             place.as_ref().ok_or_else(|| ArchiveError::corrupt(&object.name, "is in no file"))?;
         let path = dir.join(name);
-        let folder = path.parent().unwrap_or(dir);
-        if paths.insert(folder.to_owned()) {
-            make_dir(folder).map_err(ArchiveError::local)?;
+        let directory = path.parent().unwrap_or(dir);
+        if paths.insert(directory.to_owned()) {
+            make_dir(directory).map_err(ArchiveError::local)?;
         }
         paths.insert(path.clone());
         if existing_hash(&path, *offset, object) == Some(object.hash) {

@@ -33,16 +33,17 @@ const RUN_BYTES: u64 = 1 << 20;
 /// Log space that a restore replays again after it was killed.
 const CHECKPOINT_BYTES: u64 = 1 << 30;
 
-/// Opens a store in a folder, and creates the folder if it is missing.
+/// Opens a store in a directory, and creates the directory if it is missing.
 pub type OpenStore<'a> = &'a dyn Fn(&Path) -> std::result::Result<Arc<dyn StateStore>, StoreError>;
 
 /// Restores a shard into `dir/store`. `progress` gets how much of [`ShardPlan::bytes`] is done.
 ///
-/// The folder must be missing, empty, or left by this function. Work for another plan is removed.
+/// The directory must be missing, empty, or left by this function. Work for another plan is
+/// removed.
 ///
 /// # Errors
 /// An object is corrupt or cannot be read, the directory has other files, or the local disk fails.
-pub fn into_folder(
+pub fn into_directory(
     archive: &Archive,
     plan: &ShardPlan,
     dir: &Path,
@@ -50,8 +51,8 @@ pub fn into_folder(
     progress: &mut dyn FnMut(u64),
 ) -> Result<Arc<dyn StateStore>> {
     prepare(dir, &encode(plan, MAX_MANIFEST_BYTES)?)?;
-    let (folder, download) = (dir.join("store"), dir.join("download"));
-    if !folder.exists() {
+    let (directory, download) = (dir.join("store"), dir.join("download"));
+    if !directory.exists() {
         let chunks = archive.chunks(&plan.snapshot)?;
         if chunks.iter().all(|chunk| chunk.place.is_some()) {
             files::download(archive, &chunks, &download, progress)?;
@@ -62,9 +63,9 @@ pub fn into_folder(
             load_pairs(archive, plan, &*open(&download)?, progress)?;
         }
         // ORDER: the snapshot is complete and durable before it has the store's name.
-        move_to(&download, &folder).map_err(ArchiveError::local)?;
+        move_to(&download, &directory).map_err(ArchiveError::local)?;
     }
-    let store = open(&folder)?;
+    let store = open(&directory)?;
     // A store in memory has forgotten the pairs.
     if store.applied() == Lsn::ZERO {
         load_pairs(archive, plan, &*store, progress)?;
@@ -76,7 +77,7 @@ pub fn into_folder(
 /// Restores a shard whose snapshots consist of pairs into an empty store.
 ///
 /// # Errors
-/// As [`into_folder`].
+/// As [`into_directory`].
 pub fn into_store(archive: &Archive, plan: &ShardPlan, store: &dyn StateStore) -> Result<()> {
     load_pairs(archive, plan, store, &mut |_| {})?;
     replay(archive, plan, store, &mut |_| {})

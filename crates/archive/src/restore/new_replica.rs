@@ -18,13 +18,13 @@ use outrigger_wal::format::{
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
 
-use super::{OpenStore, claim, has_begun, into_folder, not_empty, prepare, write_durably};
+use super::{OpenStore, claim, has_begun, into_directory, not_empty, prepare, write_durably};
 use crate::archive::Archive;
 use crate::error::{ArchiveError, Result};
 use crate::inventory::ShardPlan;
 use crate::timeline::Position;
 
-/// The folder of an unfinished restore in a data directory.
+/// The directory of an unfinished restore in a data directory.
 pub const STAGING_DIR: &str = "restore";
 /// The file in it that has the end of the restored log, once the store is durable.
 pub(super) const COMPLETE: &str = "complete";
@@ -46,7 +46,7 @@ pub fn is_staged(data_dir: &Path) -> bool {
 /// after the archived ones.
 ///
 /// # Errors
-/// As [`into_folder`], or the directory holds other files.
+/// As [`into_directory`], or the directory holds other files.
 ///
 /// # Durability
 /// The store is durable when this returns.
@@ -74,7 +74,7 @@ pub fn stage(
         prepare(&dir, b"no plan")?;
         write_durably(&path, &wanted)?;
     }
-    let store = into_folder(archive, plan, &dir, open, progress)?;
+    let store = into_directory(archive, plan, &dir, open, progress)?;
     let mut end = Lsn(plan.end.lsn);
     for body in last_records {
         let lsn = end;
@@ -99,7 +99,7 @@ fn read_end(path: &Path) -> Result<Position> {
 }
 
 /// Turns a staged data directory into a replica with these ids, in the place of `Replica::init`.
-/// Its store is in the folder `store`. The call can be repeated after a crash.
+/// Its store is in the directory `store`. The call can be repeated after a crash.
 ///
 /// # Errors
 /// Nothing is staged, or the disk fails.

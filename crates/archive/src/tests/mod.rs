@@ -292,7 +292,7 @@ fn a_restore_removes_no_file_that_it_has_not_written() {
         std::fs::create_dir(file.parent().unwrap()).unwrap();
         std::fs::write(&file, "precious").unwrap();
         assert!(restore::stage(&site.archive, &plan, dir, open, &[], &mut |_| {}).is_err());
-        assert!(restore::into_folder(&site.archive, &plan, dir, open, &mut |_| {}).is_err());
+        assert!(restore::into_directory(&site.archive, &plan, dir, open, &mut |_| {}).is_err());
         assert!(file.exists(), "{name}");
     }
 }

@@ -66,8 +66,8 @@ impl Objects for Bucket {
         Ok(self.objects.lock().get(name).map(|bytes| (bytes.clone(), version(bytes))))
     }
 
-    fn list(&self, folder: &str, found: &mut dyn FnMut(String)) -> Result<()> {
-        self.names(folder).into_iter().for_each(found);
+    fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()> {
+        self.names(directory).into_iter().for_each(found);
         Ok(())
     }
 

@@ -395,7 +395,12 @@ fn layout_keys() -> Vec<Key> {
             "[]",
             "the path of your program for the contents, without arguments; if empty, the key-value server",
         ),
-        key("archive", "URL", "none", "the folder or object store that gets the log and the state"),
+        key(
+            "archive",
+            "URL",
+            "none",
+            "the directory or object store that gets the log and the state",
+        ),
         key("archive_key_file", "path", "none", "the key that encrypts the archive, on every host"),
         key("archive_interval", "duration", "\"5s\"", "the pause between two uploads of log"),
         key("archive_keep", "duration", "\"14d\"", "how far back any moment can be restored"),

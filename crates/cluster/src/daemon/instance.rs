@@ -186,9 +186,9 @@ fn open(
         .transpose()?;
     let (age, read) = (Some(locked.probe_age()), Arc::clone(&progress));
     let heartbeat = HeartbeatResponder::start(listen, identity, incarnation, age, read, keys)?;
-    let folder = locked.store_dir();
+    let directory = locked.store_dir();
     let Application { store, requests, follow_marks } =
-        open_application(&folder, config).map_err(|error| Error::at(folder, error))?;
+        open_application(&directory, config).map_err(|error| Error::at(directory, error))?;
     let coordinator =
         CoordinatorClient::new(identity, Replica::read_accepted_version(dir).map_err(failed)?);
     coordinator.answer_heartbeats(heartbeat.over_connections());

@@ -199,15 +199,15 @@ fn movable(layout: &Layout, dbid: Dbid) -> Result<&PlacedInstance, PlacementErro
 /// Returns the mirror's data directory on another host.
 fn data_dir(layout: &Layout, mirror: &PlacedInstance, onto: &HostSpec) -> String {
     let path = &mirror.location.data_dir;
-    let folders = layout.directories.mirrors.iter().chain(&layout.directories.primaries);
-    let here = |folder: &str, host: &str| {
-        format!("{}/", folder.replace(HOST_PLACEHOLDER, host).trim_end_matches('/'))
+    let directories = layout.directories.mirrors.iter().chain(&layout.directories.primaries);
+    let here = |directory: &str, host: &str| {
+        format!("{}/", directory.replace(HOST_PLACEHOLDER, host).trim_end_matches('/'))
     };
-    folders
-        .filter(|folder| folder.contains(HOST_PLACEHOLDER))
-        .find_map(|folder| {
-            let rest = path.strip_prefix(&here(folder, &mirror.location.host))?;
-            Some(format!("{}{rest}", here(folder, &onto.name)))
+    directories
+        .filter(|directory| directory.contains(HOST_PLACEHOLDER))
+        .find_map(|directory| {
+            let rest = path.strip_prefix(&here(directory, &mirror.location.host))?;
+            Some(format!("{}{rest}", here(directory, &onto.name)))
         })
         .unwrap_or_else(|| path.clone())
 }

@@ -183,13 +183,14 @@ impl HostSpec {
 impl Directories {
     /// Returns the data directory of a shard in this slot of a host.
     pub(super) fn of(&self, role: Role, slot: usize, host: &str, shard: ShardId) -> String {
-        let folders = match role {
+        let directories = match role {
             Role::Primary => &self.primaries,
             Role::Mirror => &self.mirrors,
         };
-        let folder = folders.get(slot).or_else(|| folders.first()).map_or("", String::as_str);
-        let folder = folder.replace(HOST_PLACEHOLDER, host);
-        format!("{}/gpseg{shard}", folder.trim_end_matches('/'))
+        let directory =
+            directories.get(slot).or_else(|| directories.first()).map_or("", String::as_str);
+        let directory = directory.replace(HOST_PLACEHOLDER, host);
+        format!("{}/gpseg{shard}", directory.trim_end_matches('/'))
     }
 }
 

@@ -36,7 +36,7 @@ pub trait ApplicationRequests: Send + Sync {
     fn services(self: Arc<Self>) -> Services;
 }
 
-/// Opens the application in the folder `store/` of a data directory.
+/// Opens the application in the directory `store/` of a data directory.
 pub type OpenApplication<'a> =
     &'a dyn Fn(&Path, &InstanceConfig) -> Result<Application, StoreError>;
 

@@ -225,7 +225,7 @@ impl Arguments {
         if self.restores {
             return restore::run(
                 &self.config,
-                &|folder| Ok(Arc::new(S::open_store(folder)?)),
+                &|directory| Ok(Arc::new(S::open_store(directory)?)),
                 None,
             )
             .map(|()| Stop::Terminated);
@@ -235,8 +235,8 @@ impl Arguments {
             return crate::daemon::rebuild::run(&config, &self.rebuild_options::<S>(&config));
         }
         let serve: Arc<Mutex<Option<Serve<S>>>> = Arc::new(Mutex::new(Some(Box::new(serve))));
-        let open = |folder: &Path, _: &InstanceConfig| {
-            let store = Arc::new(S::open_store(folder)?);
+        let open = |directory: &Path, _: &InstanceConfig| {
+            let store = Arc::new(S::open_store(directory)?);
             let requests = Requests { store: Arc::clone(&store), serve: Arc::clone(&serve) };
             Ok(Application { store, requests: Arc::new(requests), follow_marks: None })
         };
@@ -260,8 +260,8 @@ impl Arguments {
                     total_bytes: progress.total_bytes,
                 });
             }),
-            open_store: Arc::new(|folder: &Path| {
-                S::open_store(folder).map(|store| Arc::new(store) as Arc<dyn StateStore>)
+            open_store: Arc::new(|directory: &Path| {
+                S::open_store(directory).map(|store| Arc::new(store) as Arc<dyn StateStore>)
             }),
         }
     }

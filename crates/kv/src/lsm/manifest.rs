@@ -1,4 +1,4 @@
-//! The manifest of the tree's folder, as the crate `lsm-tree` 3.1.10 writes it. It is verified
+//! The manifest of the tree's directory, as the crate `lsm-tree` 3.1.10 writes it. It is verified
 //! before the tree is opened or sent in a base backup.
 //!
 //! | name | purpose |
@@ -83,7 +83,7 @@ pub(super) fn read_manifest(path: &Path) -> Result<Option<(CurrentVersion, Bytes
     Ok(Some((current, list.into())))
 }
 
-/// Checks whether the crate can safely open the folder.
+/// Checks whether the crate can safely open the directory.
 pub(super) fn check(path: &Path) -> Result<(), StoreError> {
     if read_manifest(path)?.is_none() {
         return Ok(());

@@ -94,9 +94,9 @@ impl StoreFactory for Lsm {
 
     fn open_files(&mut self, mut files: StoreFiles) -> Result<TestStore, StoreError> {
         self.made += 1;
-        let folder = self.path(self.made);
+        let directory = self.path(self.made);
         while let Some(FileChunk { position: place, bytes }) = files.next_chunk(1000)? {
-            let path = folder.join(&place.name);
+            let path = directory.join(&place.name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             let file = std::fs::File::options().create(true).append(true).open(path).unwrap();
             assert_eq!(file.metadata().unwrap().len(), place.offset, "{place:?}");

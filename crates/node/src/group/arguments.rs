@@ -9,7 +9,7 @@ use super::NodeConfig;
 /// One node of a group that fails over by itself
 #[derive(Parser)]
 struct Arguments {
-    /// The folder of all files of this node
+    /// The directory of all files of this node
     #[arg(long)]
     dir: PathBuf,
     /// The address of this node, as the peers have it
@@ -27,7 +27,7 @@ struct Arguments {
     /// How many of the first peers hold the data; the others only vote
     #[arg(long, default_value_t = 2)]
     replicas: usize,
-    /// The folder with the certificate of this host, as `outrigger cert` makes it
+    /// The directory with the certificate of this host, as `outrigger cert` makes it
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Listen on other addresses than loopback without certificates

@@ -25,7 +25,7 @@ use crate::settings::{ReplicaSettings, Settings};
 #[derive(Clone, Debug, Deserialize)]
 #[non_exhaustive]
 pub struct NodeConfig {
-    /// The folder of all files of this node.
+    /// The directory of all files of this node.
     pub data_dir: PathBuf,
     /// The address of this node, `host:port`, as `peers` has it.
     pub address: String,
@@ -67,8 +67,8 @@ pub struct NodeConfig {
     /// Default: none.
     #[serde(default)]
     pub client_address: Option<String>,
-    /// The folder with the certificate of this host, as `outrigger cert` makes it. Then the nodes
-    /// use TLS 1.3, and accept only each other.  Default: none.
+    /// The directory with the certificate of this host, as `outrigger cert` makes it. Then the
+    /// nodes use TLS 1.3, and accept only each other.  Default: none.
     #[serde(default)]
     pub tls: Option<PathBuf>,
     /// Whether to listen on other addresses than loopback without TLS. Then every host that reaches

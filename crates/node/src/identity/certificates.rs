@@ -10,8 +10,8 @@ use outrigger_net::transport::tls::{Credentials, Tls};
 use parking_lot::Mutex;
 
 use super::ProcessKind;
+use super::directory::{FileStamps, IdentityDirectory};
 use super::expiry::Expiry;
-use super::folder::{FileStamps, IdentityFolder};
 use crate::error::Error;
 
 /// The interval between checks of the files.
@@ -70,8 +70,8 @@ impl Certificates {
 ///
 /// # Errors
 /// The directory has no usable identity.
-pub fn credentials(folder: &Path, kind: ProcessKind) -> Result<Credentials, Error> {
-    IdentityFolder::new(folder).read()?.credentials(kind, CERTIFICATE_LIFETIME)
+pub fn credentials(directory: &Path, kind: ProcessKind) -> Result<Credentials, Error> {
+    IdentityDirectory::new(directory).read()?.credentials(kind, CERTIFICATE_LIFETIME)
 }
 
 impl Loaded {
@@ -93,7 +93,7 @@ impl Loaded {
 /// Renews the certificate of a process while it runs.
 struct CertificateRenewer {
     loaded: Weak<Loaded>,
-    folder: IdentityFolder,
+    directory: IdentityDirectory,
     kind: ProcessKind,
     /// The stamps of the files from which the certificate was made.
     stamp: FileStamps,
@@ -104,16 +104,17 @@ struct CertificateRenewer {
 
 impl CertificateRenewer {
     fn load(dir: &Path, kind: ProcessKind) -> Result<(Arc<Loaded>, Self), Error> {
-        let folder = IdentityFolder::new(dir);
+        let directory = IdentityDirectory::new(dir);
         // ORDER: the stamps are taken before the files are read, so that the next check notices a
         // concurrent change.
-        let stamp = folder.stamp();
-        let files = folder.read()?;
+        let stamp = directory.stamp();
+        let files = directory.read()?;
         let expiry = Mutex::new(files.expiry());
         let tls = Tls::new(files.credentials(kind, CERTIFICATE_LIFETIME)?);
-        let owner = Arc::new(Loaded { tls: tls.map_err(|error| folder.unusable(&error))?, expiry });
+        let owner =
+            Arc::new(Loaded { tls: tls.map_err(|error| directory.unusable(&error))?, expiry });
         let (loaded, created) = (Arc::downgrade(&owner), SystemTime::now());
-        Ok((owner, Self { loaded, folder, kind, stamp, created, last_error: None }))
+        Ok((owner, Self { loaded, directory, kind, stamp, created, last_error: None }))
     }
 
     fn run(mut self) {
@@ -137,16 +138,16 @@ impl CertificateRenewer {
     /// Renews the certificate if it is old or the files have changed. Returns `None` if there is
     /// nothing to log.
     fn renew_if_due(&mut self, loaded: &Loaded) -> Option<Result<(), Error>> {
-        let stamp = self.folder.stamp();
+        let stamp = self.directory.stamp();
         // If the clock was set back, the age is unknown, and the certificate is renewed.
         let is_young = self.created.elapsed().is_ok_and(|age| age < CERTIFICATE_LIFETIME / 2);
         if stamp == self.stamp && is_young {
             return None;
         }
-        let renewed = self.folder.read().and_then(|found| {
+        let renewed = self.directory.read().and_then(|found| {
             let expiry = found.expiry();
             let credentials = found.credentials(self.kind, CERTIFICATE_LIFETIME)?;
-            loaded.tls.renew(credentials).map_err(|error| self.folder.unusable(&error))?;
+            loaded.tls.renew(credentials).map_err(|error| self.directory.unusable(&error))?;
             *loaded.expiry.lock() = expiry;
             Ok(())
         });
@@ -174,7 +175,7 @@ mod tests {
 
     use super::*;
     use crate::identity::dev_ca::{CertificateAuthority, Subject};
-    use crate::identity::folder::IDENTITY_FILE;
+    use crate::identity::directory::IDENTITY_FILE;
 
     #[test]
     fn a_certificate_is_renewed_after_half_of_its_life() -> Result<(), Error> {

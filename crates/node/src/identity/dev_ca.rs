@@ -18,7 +18,7 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::folder::{AUTHORITY_FILE, IDENTITY_FILE, REVOKED_FILE, read_key};
+use super::directory::{AUTHORITY_FILE, IDENTITY_FILE, REVOKED_FILE, read_key};
 use super::issue::{CertificateUse, Signer, create_authority};
 use crate::error::Error;
 
@@ -40,7 +40,7 @@ pub struct Subject {
 
 impl Subject {
     /// Returns the name of its directory.
-    pub fn folder(&self) -> String {
+    pub fn directory(&self) -> String {
         format!("{}-{}", self.kind, self.name)
     }
 }
@@ -89,25 +89,25 @@ impl CertificateAuthority {
                 "use up to 64 letters, digits, dots, dashes and underscores",
             ));
         }
-        let folder = self.dir.join(subject.folder());
+        let directory = self.dir.join(subject.directory());
         let what =
             if subject.kind == "host" { CertificateUse::Host } else { CertificateUse::Client };
         let name = format!("outrigger:{}:{}", subject.kind, subject.name);
         let signed = self.signer.sign(&name, what, DAY * days);
-        let signed = signed.map_err(|error| ca_error(&folder, error.to_string()))?;
+        let signed = signed.map_err(|error| ca_error(&directory, error.to_string()))?;
         // ORDER: the list is written before the certificate. A certificate that is not in the list
         // could not be revoked.
         let mut lines = self.issued()?;
-        lines.push(format!("{} {}", signed.serial, subject.folder()));
+        lines.push(format!("{} {}", signed.serial, subject.directory()));
         self.write_issued(&lines)?;
-        make_private_dir(&folder)?;
+        make_private_dir(&directory)?;
         let own = self.dir.join(CA_DIR).join(AUTHORITY_FILE);
         let authority = fs::read_to_string(&own);
         let authority = authority.map_err(|cause| Error::file("cannot be read", &own, cause))?;
-        write_private_file(&folder, AUTHORITY_FILE, &authority)?;
-        write_private_file(&folder, REVOKED_FILE, &self.revocation_list(&lines)?)?;
-        write_private_file(&folder, IDENTITY_FILE, &signed.pem())?;
-        Ok(folder)
+        write_private_file(&directory, AUTHORITY_FILE, &authority)?;
+        write_private_file(&directory, REVOKED_FILE, &self.revocation_list(&lines)?)?;
+        write_private_file(&directory, IDENTITY_FILE, &signed.pem())?;
+        Ok(directory)
     }
 
     /// Revokes all certificates of a subject, and updates the revocation list in every directory.
@@ -115,11 +115,11 @@ impl CertificateAuthority {
     ///
     /// # Errors
     /// A file cannot be read or written.
-    pub fn revoke(&self, folder: &str) -> Result<bool, Error> {
+    pub fn revoke(&self, directory: &str) -> Result<bool, Error> {
         let mut lines = self.issued()?;
         let mut found = false;
         for line in &mut lines {
-            if line.split(' ').nth(1) == Some(folder) {
+            if line.split(' ').nth(1) == Some(directory) {
                 found = true;
                 if !line.ends_with(" revoked") {
                     line.push_str(" revoked");
@@ -128,14 +128,15 @@ impl CertificateAuthority {
         }
         self.write_issued(&lines)?;
         let list = self.revocation_list(&lines)?;
-        let mut folders: Vec<_> = lines.iter().filter_map(|line| line.split(' ').nth(1)).collect();
-        folders.sort_unstable();
-        folders.dedup();
-        for folder in folders.into_iter().chain([CA_DIR]) {
-            let folder = self.dir.join(folder);
+        let mut directories: Vec<_> =
+            lines.iter().filter_map(|line| line.split(' ').nth(1)).collect();
+        directories.sort_unstable();
+        directories.dedup();
+        for directory in directories.into_iter().chain([CA_DIR]) {
+            let directory = self.dir.join(directory);
             // A directory that was moved elsewhere must be updated there.
-            if folder.is_dir() {
-                write_private_file(&folder, REVOKED_FILE, &list)?;
+            if directory.is_dir() {
+                write_private_file(&directory, REVOKED_FILE, &list)?;
             }
         }
         Ok(found)
@@ -205,7 +206,7 @@ fn ca_error(path: &Path, cause: String) -> Error {
 #[cfg(test)]
 mod tests {
     use super::super::ProcessKind;
-    use super::super::folder::IdentityFolder;
+    use super::super::directory::IdentityDirectory;
     use super::*;
     use outrigger_net::peer_identity::PeerIdentity;
     use outrigger_net::transport::tls::Tls;
@@ -215,10 +216,10 @@ mod tests {
         Subject { kind, name: name.to_owned() }
     }
 
-    fn identity_in(folder: &Path, part: ProcessKind) -> Result<PeerIdentity, Error> {
-        let folder = IdentityFolder::new(folder);
-        let credentials = folder.read()?.credentials(part, DAY)?;
-        Ok(Tls::new(credentials).map_err(|error| folder.unusable(&error))?.identity())
+    fn identity_in(directory: &Path, part: ProcessKind) -> Result<PeerIdentity, Error> {
+        let directory = IdentityDirectory::new(directory);
+        let credentials = directory.read()?.credentials(part, DAY)?;
+        Ok(Tls::new(credentials).map_err(|error| directory.unusable(&error))?.identity())
     }
 
     #[test]
@@ -238,10 +239,10 @@ mod tests {
         );
         assert_eq!(identity_in(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
         assert_eq!(identity_in(&app, ProcessKind::Command)?, PeerIdentity::Client("app".into()));
-        for (folder, part) in
+        for (directory, part) in
             [(&host, ProcessKind::Command), (&ann, ProcessKind::Agent), (&app, ProcessKind::Agent)]
         {
-            assert!(identity_in(folder, part).is_err(), "{folder:?} as {part:?}");
+            assert!(identity_in(directory, part).is_err(), "{directory:?} as {part:?}");
         }
         assert!(authority.sign(&subject("host", "../h1"), 365).is_err());
         Ok(())

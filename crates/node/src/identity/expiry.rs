@@ -88,7 +88,7 @@ fn read_seconds(time: BERReader<'_, '_>) -> yasna::ASN1Result<i64> {
 #[cfg(test)]
 mod tests {
     use super::super::dev_ca::{CertificateAuthority, Subject};
-    use super::super::folder::IdentityFolder;
+    use super::super::directory::IdentityDirectory;
     use super::super::{ProcessKind, credentials};
     use super::*;
 
@@ -98,7 +98,7 @@ mod tests {
         let authority = CertificateAuthority::open(dir.path()).unwrap();
         let sign = |days| authority.sign(&Subject { kind: "host", name: "h1".into() }, days);
         let expiry =
-            |days| IdentityFolder::new(&sign(days).unwrap()).read().unwrap().expiry().unwrap();
+            |days| IdentityDirectory::new(&sign(days).unwrap()).read().unwrap().expiry().unwrap();
         let now = SystemTime::now();
         assert!(expiry(29).is_near(now) && !expiry(31).is_near(now));
         assert!(expiry(29).advice().contains("outrigger cert DIR --host h1"));

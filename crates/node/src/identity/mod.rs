@@ -21,9 +21,9 @@ mod certificates;
 #[cfg(feature = "tls")]
 pub mod dev_ca;
 #[cfg(feature = "tls")]
-mod expiry;
+mod directory;
 #[cfg(feature = "tls")]
-mod folder;
+mod expiry;
 #[cfg(feature = "tls")]
 mod issue;
 
@@ -58,10 +58,10 @@ pub enum ProcessKind {
 /// It would accept plaintext connections from other hosts.
 pub fn check_exposure(
     listen: &[String],
-    folder: Option<&PathBuf>,
+    directory: Option<&PathBuf>,
     plaintext: bool,
 ) -> Result<(), Error> {
-    if folder.is_some() {
+    if directory.is_some() {
         return Ok(());
     }
     let exposed = listen.iter().find(|address| !is_loopback(address));

@@ -84,7 +84,7 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     type Store: StateStore + 'static;
 
-    /// Opens the store in a folder, and creates the folder if it does not exist.
+    /// Opens the store in a directory, and creates the directory if it does not exist.
     ///
     /// # Errors
     /// The state cannot be opened or read.

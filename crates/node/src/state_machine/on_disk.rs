@@ -118,7 +118,7 @@ struct Live {
 }
 
 impl<M: OnDiskStateMachine> OnDiskStore<M> {
-    /// Opens the store in a folder, and creates the folder if it does not exist.
+    /// Opens the store in a directory, and creates the directory if it does not exist.
     ///
     /// # Errors
     /// The state cannot be opened or read, or has rows that no command has written

@@ -32,7 +32,7 @@ pub(super) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Creates the folder if it does not exist.
+    /// Creates the directory if it does not exist.
     pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
         plain::make_dir(dir).map_err(StoreError::other)?;
         Ok(Self { dir: dir.to_owned() })

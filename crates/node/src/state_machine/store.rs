@@ -59,7 +59,7 @@ pub struct MachineStore<S: StateMachine> {
 }
 
 impl<S: StateMachine> MachineStore<S> {
-    /// Opens the store in a folder, and creates the folder if it does not exist.
+    /// Opens the store in a directory, and creates the directory if it does not exist.
     ///
     /// # Errors
     /// The snapshot cannot be read, or a newer release wrote it.

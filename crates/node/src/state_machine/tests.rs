@@ -55,7 +55,7 @@ fn write(
     Ok(ticket.take())
 }
 
-/// The first folder belongs to the store that encodes commands.
+/// The first directory belongs to the store that encodes commands.
 struct Factory(Vec<TempDir>);
 
 impl Factory {

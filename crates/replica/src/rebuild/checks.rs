@@ -1,4 +1,4 @@
-//! Checks before a rebuild: the identity of the folder, and whether the source may be used.
+//! Checks before a rebuild: the identity of the directory, and whether the source may be used.
 //!
 //! A source that may be deposed is refused, and so is one whose log cannot be continued.
 
@@ -54,7 +54,7 @@ pub(super) fn read_old_control(
     }
 }
 
-/// Returns an error if the folder belongs to another replica.
+/// Returns an error if the directory belongs to another replica.
 pub(super) fn check_identity(found: &Identity, expected: &Identity) -> Result<(), RebuildError> {
     let same = Identity { segment_bytes: expected.segment_bytes, ..*found } == *expected;
     let sizes = [found.segment_bytes, expected.segment_bytes];

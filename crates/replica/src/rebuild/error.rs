@@ -49,14 +49,14 @@ pub enum RebuildError {
         /// The epoch of the source.
         theirs: Epoch,
     },
-    /// The folder belongs to another replica.
+    /// The directory belongs to another replica.
     #[error(
         "the directory belongs to instance {} of shard {}, log {}, not to instance {} of shard \
          {}, log {}; check its path",
         found.instance, found.shard, found.log, expected.instance, expected.shard, expected.log
     )]
     IdentityMismatch {
-        /// Identity of the folder.
+        /// Identity of the directory.
         found: Box<Identity>,
         /// Identity of the replica that is to be rebuilt.
         expected: Box<Identity>,

@@ -22,7 +22,7 @@ use crate::transfer::{RangeDigest, TransferRequest};
 
 /// Maximum size of a range, in bytes: a pair of 64 MiB, which is four times the longest record.
 const MAX_RANGE_BYTES: u64 = 64 << 20;
-/// Interval between two updates of the progress in the folder. Each update is synced, and the
+/// Interval between two updates of the progress in the directory. Each update is synced, and the
 /// transfer waits for it.
 const PROGRESS_MICROS: u64 = 1_000_000;
 

@@ -1,7 +1,7 @@
 //! Receiver for a store that is sent as files, for a replica without any state.
 //!
 //! A chunk that does not match its digest is never written. Data from an earlier attempt is reused
-//! if it has the right hash. [`StoreFileSink`] is the folder.
+//! if it has the right hash. [`StoreFileSink`] is the directory.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::store::{StateStore, StoreError};
 use crate::transfer::file_chunks::{FileListHash, decode_key};
 use crate::transfer::{RangeDigest, RangeHash};
 
-/// Folder of a new store, which may have data from an earlier attempt.
+/// Directory of a new store, which may have data from an earlier attempt.
 pub trait StoreFileSink: Send {
     /// Returns the SHA-256 of the `bytes` bytes at this position, or `None` if the file is
     /// shorter. These bytes then belong to the store, as if they had been written.
@@ -52,8 +52,8 @@ impl FileReceiver {
         Self { sink, is_resumed, hasher: FileListHash::default() }
     }
 
-    /// Adds the next range to the hash of the whole state. Returns whether the folder already has
-    /// its data.
+    /// Adds the next range to the hash of the whole state. Returns whether the directory already
+    /// has its data.
     pub(super) fn has(&mut self, digest: &RangeDigest) -> bool {
         self.hasher.add(digest);
         let here = decode_key(&digest.range.from)

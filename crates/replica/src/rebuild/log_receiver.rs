@@ -27,8 +27,8 @@ pub(super) struct LogReceiver {
 }
 
 impl LogReceiver {
-    /// Continues with the log in the folder if it is usable. Otherwise it starts with the segment
-    /// at `from`.
+    /// Continues with the log in the directory if it is usable. Otherwise it starts with the
+    /// segment at `from`.
     pub(super) fn resume(
         disk: &mut dyn Disk,
         identity: &Identity,
@@ -65,7 +65,7 @@ impl LogReceiver {
         Ok(receiver)
     }
 
-    /// Deletes everything in the folder of the log.
+    /// Deletes everything in the directory of the log.
     pub(super) fn remove_log(disk: &mut dyn Disk) -> Result<(), RebuildError> {
         let mut disk = disk.blocking();
         let (files, _) = disk.list(outrigger_wal::disk::Dir::Log)?;

@@ -41,7 +41,7 @@ pub(super) struct Overlay {
 }
 
 impl Overlay {
-    /// Loads the chunks in the folder, and ignores incomplete ones.
+    /// Loads the chunks in the directory, and ignores incomplete ones.
     pub(super) fn load(disk: &mut BlockingDisk<'_>) -> Result<Self, DiskError> {
         let mut overlay = Self::default();
         let (files, _) = disk.list(Dir::Instance)?;

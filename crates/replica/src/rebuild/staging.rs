@@ -1,5 +1,5 @@
-//! Storage of a rebuild: the instance's folder, and the staging folder in which the new replica is
-//! built.
+//! Storage of a rebuild: the instance's directory, and the staging directory in which the new
+//! replica is built.
 //!
 //! | in the data directory | purpose |
 //! |---|---|
@@ -35,13 +35,13 @@ const STORE: &str = "store";
 
 /// Storage of a rebuild. Each call either succeeds or can be repeated, even after a crash.
 pub trait Staging {
-    /// Returns the disk with the instance's folder.
+    /// Returns the disk with the instance's directory.
     fn instance_dir(&mut self) -> &mut dyn Disk;
 
-    /// Returns the disk with the staging folder.
+    /// Returns the disk with the staging directory.
     fn staging_dir(&mut self) -> &mut dyn Disk;
 
-    /// Empties the staging folder, and deletes what an earlier rebuild has set aside.
+    /// Empties the staging directory, and deletes what an earlier rebuild has set aside.
     ///
     /// # Errors
     /// Returns the error of the disk.
@@ -53,7 +53,7 @@ pub trait Staging {
     /// Fails if the store cannot be opened.
     fn old_store(&mut self) -> Result<Option<Arc<dyn StateStore>>, StoreError>;
 
-    /// Creates an empty store in the staging folder.
+    /// Creates an empty store in the staging directory.
     ///
     /// # Errors
     /// Returns the error of the disk or the store.
@@ -66,8 +66,8 @@ pub trait Staging {
     /// Returns the error of the disk or the store.
     fn start_restore(&mut self, at: Lsn) -> Result<Option<Box<dyn RestoreSink>>, StoreError>;
 
-    /// Returns the folder of the new store, to receive files. `None`, the default, means that only
-    /// pairs are accepted.
+    /// Returns the directory of the new store, to receive files. `None`, the default, means that
+    /// only pairs are accepted.
     ///
     /// # Errors
     /// Returns the error of the disk.
@@ -88,7 +88,7 @@ pub trait Staging {
     /// Returns the error of the disk.
     fn install_next(&mut self) -> Result<bool, DiskError>;
 
-    /// Deletes the staging folder. Deletes what was set aside, too, unless `keep_old` is true.
+    /// Deletes the staging directory. Deletes what was set aside, too, unless `keep_old` is true.
     ///
     /// # Errors
     /// Returns the error of the disk.
@@ -114,7 +114,7 @@ impl std::fmt::Debug for StagingDir {
 }
 
 impl StagingDir {
-    /// Opens the data directory `dir`. `open_store` opens the store in a folder, or creates it
+    /// Opens the data directory `dir`. `open_store` opens the store in a directory, or creates it
     /// there.
     ///
     /// # Errors
@@ -134,7 +134,7 @@ impl StagingDir {
                 make_dir(&made)?;
                 open_disk(&made, &made.join("wal"), true)?
             }
-            // Either there is no staging folder yet, or its parts are being moved into place. A
+            // Either there is no staging directory yet, or its parts are being moved into place. A
             // `wal/` created in it now would be taken for a part of the new replica.
             _ => home.clone(),
         };
@@ -172,9 +172,9 @@ fn open_disk(dir: &Path, log: &Path, create: bool) -> Result<PlainDisk, DiskErro
     PlainDisk::open(options)
 }
 
-/// Returns the disk usage of the files below a folder. Unreadable files count as 0.
-fn disk_usage(folder: &Path) -> u64 {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+/// Returns the disk usage of the files below a directory. Unreadable files count as 0.
+fn disk_usage(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
         Ok(found) if found.is_dir() => disk_usage(&entry.path()),
         Ok(found) => found.blocks().saturating_mul(512),
@@ -190,7 +190,7 @@ fn path_exists(path: &Path) -> bool {
 pub(super) fn store_error(path: &Path) -> impl Fn(DiskError) -> StoreError + '_ {
     move |fault| StoreError::Io {
         path: path.to_owned(),
-        operation: "creating the folder",
+        operation: "creating the directory",
         cause: fault.to_string(),
     }
 }

@@ -31,7 +31,7 @@ pub enum Step {
     Verifying,
     /// The new replica is complete and verified, and replaces the old one.
     Placing,
-    /// The old files and the staging folder are deleted.
+    /// The old files and the staging directory are deleted.
     Clearing,
     /// The replica can be started.
     Ready,

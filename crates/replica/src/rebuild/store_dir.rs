@@ -1,4 +1,4 @@
-//! Folder of a store that is received as files.
+//! Directory of a store that is received as files.
 //!
 //! The store is opened after everything received is durable. Each file then has the length that was
 //! sent, and there are no other files. `file_receiver` verifies the data.
@@ -28,7 +28,7 @@ use crate::transfer::RangeHash;
 const WRITEBACK_BYTES: u64 = 1 << 20;
 const MAX_QUEUED_CHUNKS: usize = 16;
 
-/// The folder, and the files that belong in it.
+/// The directory, and the files that belong in it.
 pub(super) struct StoreDir {
     path: PathBuf,
     open_store: OpenStore,
@@ -96,7 +96,7 @@ fn io_error(fault: DiskError) -> io::Error {
 }
 
 impl StoreDir {
-    /// Opens the folder at `path`, and creates it if it is missing.
+    /// Opens the directory at `path`, and creates it if it is missing.
     pub(super) fn new(path: PathBuf, open_store: OpenStore) -> Result<Self, StoreError> {
         make_dir(&path).map_err(store_error(&path))?;
         Ok(Self { path, open_store, lengths: BTreeMap::new(), open_file: None, writer: None })
@@ -108,9 +108,9 @@ impl StoreDir {
             Some(open) => open,
             None => {
                 let path = self.path.join(name);
-                if written && let Some(folder) = path.parent() {
+                if written && let Some(directory) = path.parent() {
                     self.remove_conflicts(name)?;
-                    make_dir(folder).map_err(io_error)?;
+                    make_dir(directory).map_err(io_error)?;
                 }
                 let mut options = OpenOptions::new();
                 options.read(true).write(true).create(written).mode(0o600);
@@ -120,8 +120,8 @@ impl StoreDir {
         Ok(self.open_file.insert(open))
     }
 
-    /// Removes a file where a folder belongs, and a folder where the file belongs. Both may be left
-    /// over from another source.
+    /// Removes a file where a directory belongs, and a directory where the file belongs. Both may
+    /// be left over from another source.
     fn remove_conflicts(&self, name: &str) -> io::Result<()> {
         let mut path = self.path.clone();
         let mut parts = Path::new(name).components().peekable();
@@ -170,9 +170,9 @@ impl StoreDir {
         self.remove_strays(&self.path)
     }
 
-    /// Removes everything below `folder` that was not received, and syncs the folder.
-    fn remove_strays(&self, folder: &Path) -> io::Result<()> {
-        for entry in std::fs::read_dir(folder)? {
+    /// Removes everything below `directory` that was not received, and syncs the directory.
+    fn remove_strays(&self, directory: &Path) -> io::Result<()> {
+        for entry in std::fs::read_dir(directory)? {
             let path = entry?.path();
             let name = path.strip_prefix(&self.path).ok().and_then(Path::to_str);
             if name.is_some_and(|name| self.lengths.contains_key(name)) {
@@ -184,7 +184,7 @@ impl StoreDir {
                 std::fs::remove_file(&path)?;
             }
         }
-        File::open(folder)?.sync_all()
+        File::open(directory)?.sync_all()
     }
 }
 

@@ -58,7 +58,7 @@ pub struct Target {
     pub(super) session: Option<Session>,
     received_bytes: u64,
     not_before: Micros,
-    /// When the progress was last written to the folder.
+    /// When the progress was last written to the directory.
     pub(super) last_progress_write: Micros,
     /// Number of consecutive ranges that did not match their digest.
     pub(super) mismatches: u32,
@@ -104,11 +104,11 @@ impl std::fmt::Debug for Target {
 }
 
 impl Target {
-    /// Starts a rebuild, or continues the one that was started in this folder.
+    /// Starts a rebuild, or continues the one that was started in this directory.
     ///
     /// # Errors
-    /// Fails if the folder belongs to another replica, or if the disk fails. Also fails if the old
-    /// store is required and cannot be opened.
+    /// Fails if the directory belongs to another replica, or if the disk fails. Also fails if the
+    /// old store is required and cannot be opened.
     pub fn open(staging: &mut dyn Staging, plan: Plan) -> Result<Self, RebuildError> {
         let begun = RebuildState::read(&mut staging.instance_dir().blocking())?;
         let identity = plan.identity;
@@ -161,19 +161,19 @@ impl Target {
         Ok(target)
     }
 
-    /// Returns the identity of the folder, from a rebuild in progress or from the control file.
+    /// Returns the identity of the directory, from a rebuild in progress or from the control file.
     ///
     /// # Errors
     /// Fails if a file cannot be read. A corrupt control file counts as missing.
-    pub fn folder_identity(staging: &mut dyn Staging) -> Result<Option<Identity>, RebuildError> {
+    pub fn directory_identity(staging: &mut dyn Staging) -> Result<Option<Identity>, RebuildError> {
         if let Some(record) = RebuildState::read(&mut staging.instance_dir().blocking())? {
             return Ok(Some(record.identity));
         }
         Ok(read_old_control(staging)?.map(|control| control.identity))
     }
 
-    /// Prepares the folder, after a source has granted the backup. Nothing was changed before that,
-    /// so a replica whose rebuild is refused can still start.
+    /// Prepares the directory, after a source has granted the backup. Nothing was changed before
+    /// that, so a replica whose rebuild is refused can still start.
     fn start(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
         if self.has_started {
             return Ok(());
@@ -361,8 +361,8 @@ impl Target {
                 let invalid = receiver.receive(staging.staging_dir(), &bytes)?;
                 self.state.done_bytes = self.done_bytes();
                 let Some(at) = invalid else { return Ok(()) };
-                // The log in the folder may have been truncated at the source since, so all of it
-                // is fetched again.
+                // The log in the directory may have been truncated at the source since, so all of
+                // it is fetched again.
                 self.count_failed_verification(&format!("the block of the log at LSN {at}"))?;
                 LogReceiver::remove_log(staging.staging_dir())?;
                 self.start_log(staging)
@@ -455,7 +455,7 @@ impl Target {
             self.wants_files = self.file_receiver.is_some();
         }
         if self.wants_files != by_files {
-            // It is known only now which data the folder has, and that requires another kind of
+            // It is known only now which data the directory has, and that requires another kind of
             // session.
             return Ok(());
         }

@@ -155,7 +155,7 @@ impl RepairJob {
     }
 
     /// Makes the new segment durable under its temporary name. It replaces the old one by a rename
-    /// and a sync of the folder, while nobody may write to the old one.
+    /// and a sync of the directory, while nobody may write to the old one.
     ///
     /// # Errors
     /// Returns the error of the disk.

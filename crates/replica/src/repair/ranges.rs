@@ -1,4 +1,4 @@
-//! Search for corrupt ranges in the folder of a log.
+//! Search for corrupt ranges in the directory of a log.
 //!
 //! Nothing is changed. Each range lies in one segment, begins where a block should start, and ends
 //! where a block does. Recovery decides whether an incomplete end of the log was acknowledged.

@@ -18,27 +18,27 @@ pub enum ReplicaError {
     #[error("this replica is read-only: {0}")]
     ReadOnly(String),
     /// The directory already contains an instance.
-    #[error("{folder} is not empty; create the instance in an empty directory")]
+    #[error("{directory} is not empty; create the instance in an empty directory")]
     Exists {
         /// The directory.
-        folder: String,
+        directory: String,
     },
     #[error(
-        "{folder}: the rebuild of this replica is not complete, so it cannot start; run \
+        "{directory}: the rebuild of this replica is not complete, so it cannot start; run \
          the rebuild again"
     )]
     Rebuilding {
         /// The directory.
-        folder: String,
+        directory: String,
     },
     /// Another process uses the directory.
     #[error("{0}")]
     Locked(String),
     /// The control file is missing or unusable.
-    #[error("{folder}: {cause}")]
+    #[error("{directory}: {cause}")]
     Control {
         /// The directory.
-        folder: String,
+        directory: String,
         cause: ControlError,
     },
     /// The log failed.

@@ -56,14 +56,14 @@ fn log_disk(
 }
 
 fn control_error(data_dir: &Path) -> impl Fn(ControlError) -> ReplicaError + '_ {
-    move |cause| ReplicaError::Control { folder: data_dir.display().to_string(), cause }
+    move |cause| ReplicaError::Control { directory: data_dir.display().to_string(), cause }
 }
 
 pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaError> {
     let mut disk = disk(data_dir, true)?;
     let lock = DirLock::acquire(data_dir)?;
     if disk.blocking().len(FileId::Control(0))?.is_some() || !remove_blank_log(&mut disk)? {
-        return Err(ReplicaError::Exists { folder: data_dir.display().to_string() });
+        return Err(ReplicaError::Exists { directory: data_dir.display().to_string() });
     }
     let Identity { log, shard, segment_bytes, .. } = identity;
     create(&mut disk, &CreateOptions { log, shard, segment_bytes })?;
@@ -146,7 +146,7 @@ fn check_not_rebuilding(data_dir: &Path) -> Result<(), ReplicaError> {
             doing: format!("looking for a rebuild in {}", data_dir.display()),
             cause: error.to_string(),
         }),
-        Ok(_) => Err(ReplicaError::Rebuilding { folder: data_dir.display().to_string() }),
+        Ok(_) => Err(ReplicaError::Rebuilding { directory: data_dir.display().to_string() }),
     }
 }
 
@@ -169,7 +169,7 @@ pub(super) fn open(
     let applied = store.checkpointed();
     let progress = options.recovery_progress.as_ref();
     let recovered = recover_log(&mut disk, &mut control, applied, Rules::all(), progress)?
-        .ok_or_else(|| Error::NoLog { folder: log_dir(&data_dir).display().to_string() })?;
+        .ok_or_else(|| Error::NoLog { directory: log_dir(&data_dir).display().to_string() })?;
     if applied > recovered.end {
         return Err(ReplicaError::StoreAhead { applied, end: recovered.end });
     }

@@ -1,8 +1,8 @@
 //! The files of a store, for a base backup to a replica that has no state of its own.
 //!
-//! File names are relative and stay inside the store's folder. A file with a known hash is verified
-//! while it is read, and a mismatch ends the read with an error. [`crate::rebuild`] transfers the
-//! chunks.
+//! File names are relative and stay inside the store's directory. A file with a known hash is
+//! verified while it is read, and a mismatch ends the read with an error. [`crate::rebuild`]
+//! transfers the chunks.
 
 use std::fmt;
 use std::fs::File;
@@ -36,7 +36,7 @@ pub struct StoreFiles {
 /// A file of a store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreFile {
-    /// Name below the store's folder, with `/` between folders.
+    /// Name below the store's directory, with `/` between directories.
     pub name: String,
     /// Source of its bytes.
     pub source: FileSource,
@@ -58,7 +58,7 @@ pub enum FileSource {
 /// A position in a file of a store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FilePosition {
-    /// Name of the file below the store's folder.
+    /// Name of the file below the store's directory.
     pub name: String,
     /// Offset in the file, in bytes.
     pub offset: u64,
@@ -203,7 +203,7 @@ fn read_error(path: &Path, cause: &std::io::Error) -> StoreError {
 }
 
 /// Returns whether a file may have this name. The name must be relative, stay inside the store's
-/// folder, and have no special characters.
+/// directory, and have no special characters.
 #[must_use]
 pub fn is_safe_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn names_outside_the_store_folder_are_rejected() {
+    fn names_outside_the_store_directory_are_rejected() {
         for name in ["current", "v17", "tables/4711", "a/b/c.sst"] {
             assert!(is_safe_name(name), "{name}");
         }

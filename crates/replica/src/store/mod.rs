@@ -133,7 +133,7 @@ pub trait StateStore: Send + Sync {
     ) -> Result<(), StoreError>;
 
     /// Returns the files of the store, for a base backup to a replica that has no state of its own.
-    /// In an empty folder, under the same names, they open as this store at [`StoreFiles::at`].
+    /// In an empty directory, under the same names, they open as this store at [`StoreFiles::at`].
     /// This spares both sides the conversion to pairs. The default is `None`: the store offers no
     /// files.
     ///

@@ -22,7 +22,7 @@ fn encode_key(place: &FilePosition) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a key. Returns `None` if it is no position, or one outside the store's folder.
+/// Decodes a key. Returns `None` if it is no position, or one outside the store's directory.
 pub(crate) fn decode_key(key: &[u8]) -> Option<FilePosition> {
     let (name, at) = key.split_last_chunk::<8>()?;
     let name = std::str::from_utf8(name.strip_suffix(&[0])?).ok()?;
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunk_keys_round_trip_and_never_leave_the_store_folder() {
+    fn chunk_keys_round_trip_and_never_leave_the_store_directory() {
         let named = |name: &str, at| FilePosition { name: name.to_owned(), offset: at };
         for there in [named("current", 0), named("tables/17", u64::MAX), named("v3", 4711)] {
             assert_eq!(decode_key(&encode_key(&there)), Some(there));

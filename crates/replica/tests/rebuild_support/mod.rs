@@ -1,5 +1,5 @@
-//! Test support: a primary and the folder of a replica, in memory. The process that uses the folder
-//! can be killed at any operation.
+//! Test support: a primary and the directory of a replica, in memory. The process that uses the
+//! directory can be killed at any operation.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -8,8 +8,8 @@
     reason = "test support: each test binary uses a part of it"
 )]
 
+pub mod directory;
 mod file_store;
-pub mod folder;
 mod killable_disk;
 
 use std::collections::BTreeMap;
@@ -134,7 +134,7 @@ impl Primary {
         self.blocks.append(&mut sealed);
     }
 
-    /// Also stores the state on disk in this folder, for backups as files.
+    /// Also stores the state on disk in this directory, for backups as files.
     pub fn with_files(mut self, dir: &Path) -> Self {
         let files = FileStore::open(dir).unwrap();
         self.blocks.iter().for_each(|block| apply(&files, block));
@@ -226,8 +226,8 @@ impl LogSource for Primary {
     }
 }
 
-/// The folder of a replica.
-pub struct Folder {
+/// The directory of a replica.
+pub struct Directory {
     pub home: KillableDisk,
     pub made: KillableDisk,
     pub aside: MemoryDisk,
@@ -238,7 +238,7 @@ pub struct Folder {
     pub room_bytes: Arc<AtomicU64>,
 }
 
-impl Default for Folder {
+impl Default for Directory {
     fn default() -> Self {
         let mortal = || KillableDisk {
             disk: MemoryDisk::new(),
@@ -274,7 +274,7 @@ fn replica(from: &mut MemoryDisk, to: &mut MemoryDisk, file: FileId) {
     from.blocking().remove(file).unwrap();
 }
 
-impl Folder {
+impl Directory {
     pub fn with_fuse(&mut self, fuse: &Fuse) {
         self.home.fuse = fuse.clone();
         self.made.fuse = fuse.clone();
@@ -282,8 +282,8 @@ impl Folder {
 
     /// Returns a replica with the current state of a primary. It was told that it is in sync.
     pub fn replica_of(primary: &mut Primary) -> Self {
-        let mut folder = Self::default();
-        let mut disk = folder.home.disk.clone();
+        let mut directory = Self::default();
+        let mut disk = directory.home.disk.clone();
         for file in primary.disk.clone().blocking().list(Dir::Log).unwrap().0 {
             let len = primary.disk.blocking().len(file).unwrap().unwrap();
             let len = u32::try_from(len).unwrap();
@@ -297,7 +297,7 @@ impl Folder {
             apply(&*store, block);
         }
         store.checkpoint().unwrap();
-        folder.store = Some(store);
+        directory.store = Some(store);
         let epoch = primary.log.epoch();
         let promise =
             outrigger_wal::recover::DurableMark { epoch: epoch.number, lsn: primary.log.durable() };
@@ -312,7 +312,7 @@ impl Folder {
             ..ControlFile::default()
         };
         control.create(&mut disk.blocking()).unwrap();
-        folder
+        directory
     }
 
     pub fn whole_store(&self) -> u128 {
@@ -351,7 +351,7 @@ impl RestoreSink for BufferedRestore {
     }
 }
 
-impl Staging for Folder {
+impl Staging for Directory {
     fn instance_dir(&mut self) -> &mut dyn Disk {
         &mut self.home
     }
@@ -395,7 +395,7 @@ impl Staging for Folder {
     fn install_next(&mut self) -> Result<bool, DiskError> {
         self.home.fuse.consume()?;
         let (mut home, mut made) = (self.home.disk.clone(), self.made.disk.clone());
-        // As in a real folder, the missing parts show what is left to do.
+        // As in a real directory, the missing parts show what is left to do.
         let new = files(&mut made);
         if let Some(store) = self.made_store.take() {
             self.aside_store = self.store.replace(store);
@@ -427,7 +427,7 @@ impl Staging for Folder {
     }
 }
 
-impl Folder {
+impl Directory {
     /// Returns whether no part of the new log and control file is installed yet.
     fn control_is_old(&self) -> bool {
         let made = files(&mut self.made.disk.clone());
@@ -469,14 +469,14 @@ impl Wire {
     pub fn run(
         &mut self,
         primary: &mut Primary,
-        folder: &mut Folder,
+        directory: &mut Directory,
         plan: Plan,
         mut between: impl FnMut(&mut Self, &mut Primary, &mut Target, Bytes) -> Bytes,
     ) -> Result<Target, RebuildError> {
-        let mut target = Target::open(folder, plan)?;
+        let mut target = Target::open(directory, plan)?;
         let mut turn = 0;
         for _ in 0..100_000 {
-            match target.next(self.now, folder)? {
+            match target.next(self.now, directory)? {
                 NextAction::Ready => return Ok(target),
                 NextAction::Continue => {}
                 NextAction::Wait(until) => {
@@ -490,9 +490,9 @@ impl Wire {
                     // leave it to `handle_response`.
                     turn += 1;
                     if turn % 3 != 0 {
-                        target.process_pending(folder)?;
+                        target.process_pending(directory)?;
                     }
-                    target.handle_response(self.now, folder, answer)?;
+                    target.handle_response(self.now, directory, answer)?;
                 }
             }
         }
@@ -517,14 +517,14 @@ pub fn unchanged(_: &mut Wire, _: &mut Primary, _: &mut Target, answer: Bytes) -
 
 /// Checks that the replica has a state that the primary had, and opens as a replica that is not in
 /// sync. With the rest of the log it must become equal to the primary.
-pub fn check_rebuilt(primary: &mut Primary, folder: &mut Folder) -> Lsn {
-    assert!(!folder.is_unfinished());
-    let store = Arc::clone(folder.store.as_ref().unwrap());
+pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
+    assert!(!directory.is_unfinished());
+    let store = Arc::clone(directory.store.as_ref().unwrap());
     let at = store.checkpointed();
     assert_eq!(store.applied(), at);
-    assert_eq!(Some(&folder.whole_store()), primary.states.get(&at), "not the primary's state");
+    assert_eq!(Some(&directory.whole_store()), primary.states.get(&at), "not the primary's state");
 
-    let mut disk = folder.home.disk.clone();
+    let mut disk = directory.home.disk.clone();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
     assert!(report.is_sound() && report.tail.is_none(), "{report:?}");
     let (_, mut control) = ControlFile::open(&mut disk.blocking()).unwrap();

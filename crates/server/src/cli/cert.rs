@@ -11,7 +11,7 @@ use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Cert {
-    /// Folder of the certificate authority, created if it is missing; keep it off the cluster's
+    /// Directory of the certificate authority, created if it is missing; keep it off the cluster's
     /// hosts
     dir: PathBuf,
     /// Create a certificate for every host in this cluster file
@@ -52,11 +52,11 @@ impl Cert {
                 return Err(Error::path(
                     party,
                     "has no certificate from this authority",
-                    "give the name of its folder: host-NAME, operator-NAME or client-NAME",
+                    "give the name of its directory: host-NAME, operator-NAME or client-NAME",
                 ));
             }
             print_line(format_args!(
-                "revoked: {party}. Copy revoked.pem into the certificate folder of every host; \
+                "revoked: {party}. Copy revoked.pem into the certificate directory of every host; \
                  it takes effect within a second"
             ))?;
         }
@@ -68,9 +68,9 @@ impl Cert {
             .chain(named("operator", self.operator))
             .chain(named("client", self.client));
         for party in all {
-            let folder = authority.sign(&party, self.days)?;
+            let directory = authority.sign(&party, self.days)?;
             let use_it = if party.kind == "host" { "tls = \"...\" of its agent" } else { "--tls" };
-            print_line(format_args!("{}: for {use_it}", folder.display()))?;
+            print_line(format_args!("{}: for {use_it}", directory.display()))?;
         }
         Ok(Verdict::Good)
     }

@@ -4,7 +4,7 @@
 //! Hosts are ordered by their first shard, which is their order in the cluster file; hosts without
 //! segments come last. Values that the catalog does not hold come from the settings `mirroring`,
 //! `block_hosts`, `port_base` and `mirror_port_base`. Without these settings they follow from the
-//! existing instances: mirrors listen above the highest port, in folders beside those of the
+//! existing instances: mirrors listen above the highest port, in directories beside those of the
 //! primaries.
 //!
 //! Only the ids of new instances are random. If a mirror is being replaced, the older one counts.
@@ -154,7 +154,7 @@ fn directories(state: &ClusterState, slots_per_host: usize) -> Directories {
     let fullest = of_hosts.iter().max_by_key(|(_, slots)| slots.len());
     let (name, slots) = fullest.map_or(("", &[][..]), |(name, slots)| (name, &slots[..]));
     let primaries: Vec<_> =
-        slots.iter().map(|(_, dir)| with_host_placeholder(folder_of(dir), name)).collect();
+        slots.iter().map(|(_, dir)| with_host_placeholder(directory_of(dir), name)).collect();
     let rows = state.instances.iter().map(|instance| &instance.row);
     let first_mirror = rows
         .clone()
@@ -166,39 +166,39 @@ fn directories(state: &ClusterState, slots_per_host: usize) -> Directories {
                     && row.shard != CATALOG
                     && row.preferred_role == PreferredRole::Mirror
             });
-            here.map(|row| with_host_placeholder(folder_of(&row.data_dir), &row.host)).collect()
+            here.map(|row| with_host_placeholder(directory_of(&row.data_dir), &row.host)).collect()
         }
-        None => primaries.iter().map(|folder| mirror_folder_beside(folder)).collect(),
+        None => primaries.iter().map(|directory| mirror_directory_beside(directory)).collect(),
     };
     if mirrors.len() != slots_per_host {
         mirrors.truncate(1);
     }
-    let one = |mut folders: Vec<String>| {
-        if folders.windows(2).all(|pair| pair[0] == pair[1]) {
-            folders.truncate(1);
+    let one = |mut directories: Vec<String>| {
+        if directories.windows(2).all(|pair| pair[0] == pair[1]) {
+            directories.truncate(1);
         }
-        folders
+        directories
     };
     Directories { primaries: one(primaries), mirrors: one(mirrors) }
 }
 
-fn folder_of(dir: &str) -> &str {
-    dir.trim_end_matches('/').rsplit_once('/').map_or("", |(folder, _)| folder)
+fn directory_of(dir: &str) -> &str {
+    dir.trim_end_matches('/').rsplit_once('/').map_or("", |(directory, _)| directory)
 }
 
-/// Replaces the name of the host in a folder by its placeholder.
-fn with_host_placeholder(folder: &str, host: &str) -> String {
-    let parts = folder.split('/');
+/// Replaces the name of the host in a directory by its placeholder.
+fn with_host_placeholder(directory: &str, host: &str) -> String {
+    let parts = directory.split('/');
     let parts =
         parts.map(|part| if part == host && !host.is_empty() { HOST_PLACEHOLDER } else { part });
     parts.collect::<Vec<_>>().join("/")
 }
 
-/// Returns the folder for the mirrors of the primaries in `folder`.
-fn mirror_folder_beside(folder: &str) -> String {
-    match folder.rsplit_once('/') {
+/// Returns the directory for the mirrors of the primaries in `directory`.
+fn mirror_directory_beside(directory: &str) -> String {
+    match directory.rsplit_once('/') {
         Some((above, "primary")) => format!("{above}/mirror"),
-        _ => format!("{folder}/mirror"),
+        _ => format!("{directory}/mirror"),
     }
 }
 

@@ -472,7 +472,7 @@ async fn wait_until_down(client: &AdminClient, host: Option<&str>) -> Result<Vec
                     changed = Instant::now();
                 }
             }
-            // The coordinator ends by itself when everything else has ended; its agent then
+            // The coordinator exits by itself when everything else has ended; its agent then
             // confirms it.
             Err(_) if host.is_none() => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -484,7 +484,7 @@ async fn wait_until_down(client: &AdminClient, host: Option<&str>) -> Result<Vec
     }
 }
 
-/// Waits until standby and coordinator have ended, and has their agents stop them if they do not
+/// Waits until standby and coordinator have exited, and has their agents stop them if they do not
 /// end by themselves.
 async fn stop_coordinators(client: &AdminClient, state: &ClusterState) -> Result<(), Error> {
     let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);

@@ -57,8 +57,8 @@ pub(super) struct AddMirrors {
     /// are all on the next host
     #[arg(long)]
     spread: bool,
-    /// Cluster file with hosts, ports and folders; without it they are derived from the existing
-    /// instances
+    /// Cluster file with hosts, ports and directories; without it they are derived from the
+    /// existing instances
     #[arg(long, value_name = "FILE.toml")]
     cluster: Option<PathBuf>,
     #[command(flatten)]

@@ -59,7 +59,7 @@ pub use self::admin_client::parse_seconds;
                   interrupted."
 )]
 pub(crate) struct Arguments {
-    /// Folder with your certificate, from `outrigger cert`; without it connections are not
+    /// Directory with your certificate, from `outrigger cert`; without it connections are not
     /// encrypted
     #[arg(long, value_name = "DIR", env = "OUTRIGGER_TLS", global = true)]
     tls: Option<PathBuf>,

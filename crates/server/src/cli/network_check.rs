@@ -38,9 +38,7 @@ pub(super) async fn check(
         }
     }
     for (host, view) in &views {
-        if let Some(fault) =
-            views.iter().find_map(|(other, seen)| fault(host, view, other, seen))
-        {
+        if let Some(fault) = views.iter().find_map(|(other, seen)| fault(host, view, other, seen)) {
             return Err(Error::refused(format!("{fault}; nothing was changed")));
         }
         let (first, last) = view.ephemeral_ports;

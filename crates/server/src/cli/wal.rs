@@ -16,7 +16,7 @@ pub(super) enum Wal {
     /// compression), records. Each record has lsn, end, len, crc32 (CRC-32 IEEE) and, with --data,
     /// data in base64. LSNs are plain integers.
     Dump {
-        /// A data directory, or the folder wal/ of one
+        /// A data directory, or the directory wal/ of one
         dir: PathBuf,
         /// Start with the block that holds this LSN, given as 4096 or 0/1000 (hexadecimal)
         #[arg(long, value_name = "LSN")]
@@ -33,7 +33,7 @@ pub(super) enum Wal {
     },
     /// Check every stored byte of a log; exit code 1 if it is not sound
     Verify {
-        /// A data directory, or the folder wal/ of one
+        /// A data directory, or the directory wal/ of one
         dir: PathBuf,
         /// Print one JSON object
         #[arg(long)]
@@ -46,7 +46,7 @@ pub(super) enum Wal {
     /// proven, unproven or other}; its records follow as in `wal dump --json --data`. Between two
     /// runs records are missing, or the runs do not belong together.
     Salvage {
-        /// A data directory, or the folder wal/ of one
+        /// A data directory, or the directory wal/ of one
         dir: PathBuf,
         /// Write the records to this file, which must not exist yet
         #[arg(long, value_name = "FILE")]

@@ -11,7 +11,7 @@ use outrigger_wal::verify::blocks;
 use outrigger_wal::{Lsn, Wal};
 use serde::Serialize;
 
-use super::{log_folder, open};
+use super::{log_directory, open};
 use crate::output::{Lines, print_error};
 use crate::{Error, Verdict};
 
@@ -67,26 +67,26 @@ const fn is_false(flag: &bool) -> bool {
 /// The log cannot be read, or begins after `from`. If a closed log has a corrupt block, the error
 /// follows the good blocks before it.
 pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
-    let folder = log_folder(dir)?;
-    let mut disk = open(&folder)?;
+    let directory = log_directory(dir)?;
+    let mut disk = open(&directory)?;
     let mut lines = Lines::new();
     let from = match options.from {
         Some(from) => from,
-        None => Wal::read_only(&folder)
+        None => Wal::read_only(&directory)
             .and_then(|mut log| log.start_lsn())
-            .map_err(|error| Error::log(&folder, error))?,
+            .map_err(|error| Error::log(&directory, error))?,
     };
-    let mut walk = blocks(&mut disk, from).map_err(|error| Error::log(&folder, error))?;
+    let mut walk = blocks(&mut disk, from).map_err(|error| Error::log(&directory, error))?;
     let limit = options.limit.unwrap_or(u64::MAX);
     let mut printed = 0;
     let mut failed = None;
     while printed < limit {
         let Some(block) = walk.next() else { break };
-        match block.and_then(|block| line(&block, options.data, &folder)) {
+        match block.and_then(|block| line(&block, options.data, &directory)) {
             Ok(block) if options.json => lines.json(&block)?,
             Ok(block) => print_text(&mut lines, &block)?,
             Err(error) => {
-                failed = Some(Error::log(&folder, error));
+                failed = Some(Error::log(&directory, error));
                 break;
             }
         }
@@ -102,11 +102,11 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
     Ok(Verdict::Good)
 }
 
-fn line(block: &Block, data: bool, folder: &Path) -> Result<BlockLine, outrigger_wal::Error> {
+fn line(block: &Block, data: bool, directory: &Path) -> Result<BlockLine, outrigger_wal::Error> {
     // The chain has verified the block's bytes, so a block that cannot be decoded was written that
     // way.
     let unreadable = |cause: String| outrigger_wal::Error::Foreign {
-        name: format!("{}: the block at LSN {}", folder.display(), block.lsn()),
+        name: format!("{}: the block at LSN {}", directory.display(), block.lsn()),
         cause,
     };
     let records = block

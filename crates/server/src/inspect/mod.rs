@@ -18,23 +18,23 @@ pub(crate) use salvage::salvage;
 pub(crate) use store::dump as dump_store;
 pub(crate) use verify::verify;
 
-/// Returns the folder of a log: `dir` itself, or `wal/` in it if `dir` is a data directory.
-pub(crate) fn log_folder(dir: &Path) -> Result<PathBuf, Error> {
+/// Returns the directory of a log: `dir` itself, or `wal/` in it if `dir` is a data directory.
+pub(crate) fn log_directory(dir: &Path) -> Result<PathBuf, Error> {
     let found =
         std::fs::metadata(dir).map_err(|cause| Error::file("cannot be read", dir, cause))?;
     if !found.is_dir() {
         return Err(Error::path(
             dir,
             "is not a directory",
-            "give a data directory, or the folder wal/ of one",
+            "give a data directory, or the directory wal/ of one",
         ));
     }
     let below = dir.join("wal");
     Ok(if below.is_dir() { below } else { dir.to_owned() })
 }
 
-/// Opens the folder of a log for reading. Missing folders are not created.
-fn open(folder: &Path) -> Result<PlainDisk, Error> {
-    let options = PlainOptions { threads: 1, ..PlainOptions::new(folder) };
-    PlainDisk::open(options).map_err(|fault| Error::log(folder, fault.into()))
+/// Opens the directory of a log for reading. Missing directories are not created.
+fn open(directory: &Path) -> Result<PlainDisk, Error> {
+    let options = PlainOptions { threads: 1, ..PlainOptions::new(directory) };
+    PlainDisk::open(options).map_err(|fault| Error::log(directory, fault.into()))
 }

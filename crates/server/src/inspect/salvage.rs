@@ -1,6 +1,6 @@
 //! `wal salvage`: shows what is still readable of a corrupt log, and exports its records.
 //!
-//! Nothing is written into the log's folder or its data directory, and no existing file is
+//! Nothing is written into the log's directory or its data directory, and no existing file is
 //! overwritten. The exit code is 1 if records are missing or do not belong together.
 
 use std::fs::{File, OpenOptions};
@@ -15,7 +15,7 @@ use outrigger_wal::salvage::{Continuity, Gap, Part, Run, SalvageReport, salvage 
 use serde::Serialize;
 
 use super::dump::record_line;
-use super::{log_folder, open};
+use super::{log_directory, open};
 use crate::output::{Lines, print_json};
 use crate::{Error, Verdict};
 
@@ -76,8 +76,8 @@ struct RunLine {
 /// # Errors
 /// There is no log, or the file cannot be written; the file is then incomplete.
 pub(crate) fn salvage(dir: &Path, out: Option<&Path>, json: bool) -> Result<Verdict, Error> {
-    let folder = log_folder(dir)?;
-    let mut disk = open(&folder)?;
+    let directory = log_directory(dir)?;
+    let mut disk = open(&directory)?;
     let mut records = out.map(|out| RecordFile::create(out, dir)).transpose()?;
     let mut failed = None;
     let found = read(&mut disk, &mut |run, block| match records
@@ -90,14 +90,14 @@ pub(crate) fn salvage(dir: &Path, out: Option<&Path>, json: bool) -> Result<Verd
             ControlFlow::Break(())
         }
     })
-    .map_err(|error| Error::log(&folder, error))?;
+    .map_err(|error| Error::log(&directory, error))?;
     match (records, failed) {
         (Some(records), Some(error)) => return Err(records.failed(error)),
         (Some(records), None) => records.finish()?,
         _ => {}
     }
     let verdict = Verdict::good_if(found.is_complete());
-    match if json { print_json(&as_json(found)) } else { print_text(&folder, &found) } {
+    match if json { print_json(&as_json(found)) } else { print_text(&directory, &found) } {
         // The exit code suffices if nobody reads the output.
         Err(Error::OutputClosed) | Ok(()) => Ok(verdict),
         Err(error) => Err(error),
@@ -119,7 +119,7 @@ impl RecordFile {
         if parent.starts_with(dir.canonicalize().map_err(failed)?) {
             return Err(Error::path(
                 path,
-                "lies in the folder that is being salvaged, where nothing is written",
+                "lies in the directory that is being salvaged, where nothing is written",
                 "choose a file elsewhere, preferably on another disk",
             ));
         }
@@ -163,11 +163,11 @@ impl RecordFile {
     }
 }
 
-fn print_text(folder: &Path, found: &SalvageReport) -> Result<(), Error> {
+fn print_text(directory: &Path, found: &SalvageReport) -> Result<(), Error> {
     let mut lines = Lines::new();
     lines.text(format_args!(
         "{}: {}: {} records in {} blocks can be read; {} gaps",
-        folder.display(),
+        directory.display(),
         if found.is_complete() { "nothing is missing" } else { "INCOMPLETE" },
         found.runs().map(|run| run.records).sum::<u64>(),
         found.runs().map(|run| run.blocks).sum::<u64>(),

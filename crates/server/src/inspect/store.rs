@@ -36,8 +36,8 @@ struct Row {
 /// # Errors
 /// There is no store, it is in use, or it cannot be read.
 pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
-    let folder = dir.join("store");
-    if !folder.is_dir() {
+    let directory = dir.join("store");
+    if !directory.is_dir() {
         return Err(Error::path(
             dir,
             "is not a data directory: it has no store/",
@@ -45,8 +45,8 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
         ));
     }
     let _lock = DirLock::acquire(dir)?;
-    let failed = |error| Error::at(&folder, error);
-    let store = LsmStore::open(&folder, LsmOptions::default()).map_err(failed)?;
+    let failed = |error| Error::at(&directory, error);
+    let store = LsmStore::open(&directory, LsmOptions::default()).map_err(failed)?;
     let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
     let mut lines = Lines::new();
     let head = Head { applied_lsn: rows.at().0 };

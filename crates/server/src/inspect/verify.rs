@@ -8,7 +8,7 @@ use outrigger_wal::Lsn;
 use outrigger_wal::verify::{Finding, TornTail, VerifyOptions, VerifyReport};
 use serde::Serialize;
 
-use super::{log_folder, open};
+use super::{log_directory, open};
 use crate::output::{Lines, print_json};
 use crate::{Error, Verdict};
 
@@ -62,12 +62,12 @@ struct FindingJson {
 /// # Errors
 /// The log cannot be read.
 pub(crate) fn verify(dir: &Path, json: bool) -> Result<Verdict, Error> {
-    let folder = log_folder(dir)?;
-    let mut disk = open(&folder)?;
+    let directory = log_directory(dir)?;
+    let mut disk = open(&directory)?;
     let report = outrigger_wal::verify::verify(&mut disk, &VerifyOptions::default())
-        .map_err(|error| Error::log(&folder, error))?;
+        .map_err(|error| Error::log(&directory, error))?;
     let verdict = Verdict::good_if(report.is_sound());
-    let printed = if json { print_json(&as_json(report)) } else { print_text(&folder, &report) };
+    let printed = if json { print_json(&as_json(report)) } else { print_text(&directory, &report) };
     match printed {
         // The exit code suffices if nobody reads the output.
         Err(Error::OutputClosed) | Ok(()) => Ok(verdict),
@@ -75,12 +75,12 @@ pub(crate) fn verify(dir: &Path, json: bool) -> Result<Verdict, Error> {
     }
 }
 
-fn print_text(folder: &Path, report: &VerifyReport) -> Result<(), Error> {
+fn print_text(directory: &Path, report: &VerifyReport) -> Result<(), Error> {
     let mut lines = Lines::new();
     let state = if report.is_sound() { "sound" } else { "NOT SOUND" };
     lines.text(format_args!(
         "{}: {state}: {} records in {} blocks, {} bytes ({} without compression), from LSN {} to {}, {}",
-        folder.display(),
+        directory.display(),
         report.records,
         report.blocks,
         report.bytes,

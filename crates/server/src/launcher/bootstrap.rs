@@ -124,7 +124,7 @@ async fn wait_in_sync(
     }
 }
 
-/// Returns why the process of an instance has ended, if it has.
+/// Returns why the process of an instance has exited, if it has.
 fn exit_reason(instance: &InstanceState) -> Option<String> {
     let Some(ProcessState::Exited { text, .. }) = &instance.process else { return None };
     Some(format!("{} is down: {text}", instance.label()))

@@ -92,7 +92,7 @@ impl HostSurvey {
             .find(|(_, at)| newest.is_none_or(|config| config.primary == at.spec.instance))
     }
 
-    /// Returns whether the coordinator's process has ended by itself.
+    /// Returns whether the coordinator's process has exited by itself.
     pub(crate) fn has_coordinator_ended(&self) -> bool {
         self.acting().is_some_and(|(_, at)| matches!(at.process, ProcessState::Exited { .. }))
     }

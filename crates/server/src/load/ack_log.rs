@@ -1,5 +1,5 @@
 //! Ack log: a file with one JSON line for each row, written only after the row is committed. It
-//! holds only whole lines, whenever the process ends.
+//! holds only whole lines, whenever the process exits.
 
 use std::fs::File;
 use std::io::Write;

@@ -9,7 +9,7 @@ use crate::Error;
 const CHUNK_BYTES: usize = 128 << 10;
 const MAX_CHUNKS: usize = 64;
 
-/// Returns the rows up to the first error. The thread ends when they are dropped.
+/// Returns the rows up to the first error. The thread exits when they are dropped.
 pub(super) fn start(input: Input) -> Result<impl Iterator<Item = Result<Row, Error>>, Error> {
     let (sender, chunks) = sync_channel(MAX_CHUNKS);
     let read = move || {

@@ -38,7 +38,7 @@ impl Hosts {
     /// ones. Nothing runs yet.
     pub(crate) fn new((hosts, listed): (u8, u8), keys: &str) -> Self {
         let network = LoopbackNetwork::reserve(hosts, &PORTS).expect("free addresses");
-        let home = tempfile::tempdir().expect("a folder");
+        let home = tempfile::tempdir().expect("a directory");
         let hosts = Self {
             home,
             network,
@@ -48,7 +48,7 @@ impl Hosts {
         };
         for host in 1..=15 {
             let etc = hosts.path(&format!("data/sdw{host}/etc"));
-            std::fs::create_dir_all(&etc).expect("a folder");
+            std::fs::create_dir_all(&etc).expect("a directory");
             let text = format!(
                 "data_dir = \"/data/sdw{host}/agent\"\nlisten = \"sdw{host}:{}\"\n",
                 PORTS[0]
@@ -110,7 +110,8 @@ impl Hosts {
         std::fs::write(self.path(name), self.localize(&text)).expect("writable");
     }
 
-    /// Replaces the host names and `/data/` in a text by the addresses and folders of this cluster.
+    /// Replaces the host names and `/data/` in a text by the addresses and directories of this
+    /// cluster.
     pub(crate) fn localize(&self, text: &str) -> String {
         let data = self.path("data");
         let mut text = text.replace("/data/", &format!("{}/", data.display()));
@@ -125,7 +126,7 @@ impl Hosts {
         self.home.path().join(name)
     }
 
-    /// Runs a shell command in the folder of the cluster files.
+    /// Runs a shell command in the directory of the cluster files.
     pub(crate) fn shell(&self, line: &str) -> CommandResult {
         run_command(self.shell_command(line))
     }
@@ -136,11 +137,11 @@ impl Hosts {
     }
 
     fn shell_command(&self, line: &str) -> Command {
-        let folder = Path::new(BINARY).parent().expect("a folder").display().to_string();
+        let directory = Path::new(BINARY).parent().expect("a directory").display().to_string();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
         command.args(["-c", &self.localize(line)]).current_dir(self.home.path());
-        command.env("PATH", format!("{folder}:{path}"));
+        command.env("PATH", format!("{directory}:{path}"));
         command.env("OUTRIGGER_COORDINATOR", self.localize("sdw1:7000,sdw2:7000"));
         command
     }
@@ -230,8 +231,8 @@ impl Hosts {
 
     /// Returns the processes that the agent of a host has started.
     fn pids(&self, host: u8) -> Vec<(u16, Pid)> {
-        let folder = self.path(&format!("data/sdw{host}/agent/instances"));
-        let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+        let directory = self.path(&format!("data/sdw{host}/agent/instances"));
+        let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
         let pid = |path: PathBuf| {
             let dbid = path.file_name()?.to_str()?.strip_suffix(".pid")?.parse().ok()?;
             let text = std::fs::read_to_string(&path).ok()?;

@@ -158,7 +158,7 @@ impl Node {
         let mut disk = self.disk(Some(&options))?;
         let recovered = recover(&mut disk, &options);
         let recovered = recovered.and_then(|found| {
-            found.ok_or_else(|| Error::NoLog { folder: "the disk of the model".to_owned() })
+            found.ok_or_else(|| Error::NoLog { directory: "the disk of the model".to_owned() })
         });
         if let Ok(recovered) = &recovered {
             self.durable.blocks.retain(|block| block.end() <= recovered.end);

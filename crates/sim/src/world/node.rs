@@ -257,7 +257,7 @@ impl Node {
         self.disk.set_immediate(true);
         let mut exclusive = ExclusiveDisk { disk: &mut self.disk, other_completions: Vec::new() };
         let log = recover(&mut exclusive, &options).and_then(|found| {
-            found.ok_or_else(|| Error::NoLog { folder: "the simulated disk".to_owned() })
+            found.ok_or_else(|| Error::NoLog { directory: "the simulated disk".to_owned() })
         });
         let completions = exclusive.other_completions;
         self.disk.set_immediate(false);

@@ -92,7 +92,7 @@ impl BlockingDisk<'_> {
         }
     }
 
-    /// Lists a folder: the log's own files, and the foreign names.
+    /// Lists a directory: the log's own files, and the foreign names.
     ///
     /// # Errors
     /// The disk's error.
@@ -104,7 +104,7 @@ impl BlockingDisk<'_> {
     }
 
     /// Replaces a small file atomically: writes `temporary`, syncs it, renames it to `file` and
-    /// syncs the folder.
+    /// syncs the directory.
     ///
     /// # Errors
     /// The first error; `file` is then unchanged or replaced, never partial.
@@ -120,7 +120,7 @@ impl BlockingDisk<'_> {
     }
 
     /// Renames a written file to its final name, and replaces an existing file: syncs `temporary`,
-    /// renames it, and syncs the folder.
+    /// renames it, and syncs the directory.
     ///
     /// # Errors
     /// The first error; the final name then belongs to the old file or to the new one, and either
@@ -134,9 +134,9 @@ impl BlockingDisk<'_> {
         Ok(())
     }
 
-    /// Makes the names of the files durable by renaming each file away and back. A folder sync may
-    /// have failed after the first rename: the page cache then shows the names, but no later sync
-    /// writes them. A crash in between loses some of the files, the last ones first.
+    /// Makes the names of the files durable by renaming each file away and back. A directory sync
+    /// may have failed after the first rename: the page cache then shows the names, but no later
+    /// sync writes them. A crash in between loses some of the files, the last ones first.
     ///
     /// # Errors
     /// The first error.
@@ -158,8 +158,8 @@ impl BlockingDisk<'_> {
     /// The first error. The mark may then reappear after a crash, but it is empty and has no
     /// meaning.
     pub fn remove_clean_mark(&mut self) -> Result<(), DiskError> {
-        // ORDER: the mark is durably empty before its name is removed. After a failed folder sync,
-        // the next one can succeed without making the removal durable. A power cut would then
+        // ORDER: the mark is durably empty before its name is removed. After a failed directory
+        // sync, the next one can succeed without making the removal durable. A power cut would then
         // restore the mark, and recovery would take everything after it for corruption.
         if self.len(FileId::CleanMark)?.is_some_and(|len| len > 0) {
             self.run(DiskOp::Create(FileId::CleanMark))?;
@@ -168,7 +168,7 @@ impl BlockingDisk<'_> {
         self.remove(FileId::CleanMark)
     }
 
-    /// Removes a file durably: removes the name and syncs the folder. Succeeds if there is none.
+    /// Removes a file durably: removes the name and syncs the directory. Succeeds if there is none.
     ///
     /// # Errors
     /// The first error; the file may then reappear after a crash.

@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub struct DirLock {
     dir: PathBuf,
-    _folder: File,
+    _directory: File,
     _file: File,
 }
 
@@ -67,7 +67,7 @@ impl DirLock {
     /// lock file cannot be used.
     pub fn acquire(dir: &Path) -> Result<Self, LockError> {
         let failed = |cause| LockError::Failed { dir: dir.display().to_string(), cause };
-        let folder = File::open(dir).map_err(failed)?;
+        let directory = File::open(dir).map_err(failed)?;
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -78,7 +78,7 @@ impl DirLock {
             .open(dir.join(LOCK_NAME))
             .map_err(failed)?;
         let began = Instant::now();
-        for locked in [&folder, &file] {
+        for locked in [&directory, &file] {
             while let Err(error) = locked.try_lock() {
                 match error {
                     TryLockError::WouldBlock if began.elapsed() < MAX_WAIT => {
@@ -96,7 +96,7 @@ impl DirLock {
         let id = format!("{}\n", std::process::id());
         let written = file.rewind().and_then(|()| file.write_all(id.as_bytes()));
         file.set_len(written.map_or(0, |()| id.len() as u64)).ok();
-        Ok(Self { dir: dir.to_owned(), _folder: folder, _file: file })
+        Ok(Self { dir: dir.to_owned(), _directory: directory, _file: file })
     }
 
     /// Returns the locked directory.

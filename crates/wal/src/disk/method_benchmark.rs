@@ -1,8 +1,8 @@
 //! Benchmark that selects the fastest method for durable writes on a device.
 //!
-//! The selected method is known to work in the log's folder. If nothing can be measured, the result
-//! is [`WriteMethod::BUFFERED`], which works everywhere. Each device is measured once per process,
-//! in about 40 ms. On a slow or busy device, no new measurement starts after 100 ms.
+//! The selected method is known to work in the log's directory. If nothing can be measured, the
+//! result is [`WriteMethod::BUFFERED`], which works everywhere. Each device is measured once per
+//! process, in about 40 ms. On a slow or busy device, no new measurement starts after 100 ms.
 //!
 //! Every candidate does the same work through the [`Disk`] trait: small writes one at a time, then
 //! larger writes with several in flight. The candidates alternate, and the best round of each one
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn buffered_writes_are_selected_when_no_benchmark_is_possible() {
-        let missing = Path::new("/no/such/folder");
+        let missing = Path::new("/no/such/directory");
         assert_eq!(choose_method(missing, MethodConstraints::default()), WriteMethod::BUFFERED);
     }
 }

@@ -1,4 +1,5 @@
-//! Cache of the selected write method, in the log's folder, so that a restart needs no benchmark.
+//! Cache of the selected write method, in the log's directory, so that a restart needs no
+//! benchmark.
 //!
 //! The cache affects speed only. It is ignored if it cannot be read, was written on another device,
 //! or names a method that the constraints exclude. Then [`super::choose_method()`] runs the
@@ -16,7 +17,7 @@ use super::plain::no_follow;
 /// Name of the cache file. [`super::DiskOp::List`] does not report it as a foreign file.
 pub const METHOD_FILE_NAME: &str = "method";
 
-/// Like [`choose_method()`], but reads the result from the folder's cache if there is one.
+/// Like [`choose_method()`], but reads the result from the directory's cache if there is one.
 #[must_use]
 pub fn select_method_cached(dir: &Path, constraints: MethodConstraints) -> WriteMethod {
     if let Some(method) = constraints.exact_method() {
@@ -54,7 +55,7 @@ fn store(dir: &Path, method: WriteMethod) -> io::Result<()> {
     file.write_all(file_text(dir, method)?.as_bytes())
 }
 
-/// Includes the device, because a folder can be moved to another one.
+/// Includes the device, because a directory can be moved to another one.
 fn file_text(dir: &Path, method: WriteMethod) -> io::Result<String> {
     Ok(format!("{method}; device {}\n", dir.metadata()?.dev()))
 }

@@ -5,7 +5,7 @@
 //! - Operations may complete in any order.
 //! - A completed `Write { dsync: true }` or `Sync` is durable.
 //! - A name that `Create`, `Rename` or `Remove` changed is durable only after a `SyncDir` of its
-//!   folder.
+//!   directory.
 //! - An operation owns its buffers until its completion is reaped.
 //!
 //! Implementations: [`plain`] (files), [`memory`], and the simulator's. File names are derived from
@@ -35,12 +35,13 @@ pub use method_cache::select_method_cached;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpId(pub u64);
 
-/// Folder of one instance.
+/// Directory of one instance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Dir {
     /// The log: segments, prepared segments, and the clean-close mark.
     Log,
-    /// `saved/` below the log's folder: bytes that recovery or a truncation removed from the log.
+    /// `saved/` below the log's directory: bytes that recovery or a truncation removed from the
+    /// log.
     Saved,
     /// Files of the instance that are not log: the control file, and the state and chunks of a
     /// rebuild.
@@ -91,7 +92,7 @@ impl FileId {
         !matches!(self, Self::Chunk(_))
     }
 
-    /// Returns the folder that holds the file.
+    /// Returns the directory that holds the file.
     #[must_use]
     pub const fn dir(self) -> Dir {
         match self {
@@ -107,7 +108,7 @@ impl FileId {
         }
     }
 
-    /// Returns the file's name within its folder.
+    /// Returns the file's name within its directory.
     #[must_use]
     pub fn name(self) -> String {
         match self {
@@ -220,15 +221,15 @@ pub enum DiskOp {
     },
     /// Creates an empty file, or empties an existing one.
     Create(FileId),
-    /// Renames the first file to the second within one folder, and replaces an existing one.
+    /// Renames the first file to the second within one directory, and replaces an existing one.
     Rename(FileId, FileId),
     /// Removes the file; succeeds if there is none.
     Remove(FileId),
-    /// Makes creations, renames and removals in the folder durable.
+    /// Makes creations, renames and removals in the directory durable.
     SyncDir(Dir),
     /// Returns the size of a file in bytes, or `None` if there is none.
     Len(FileId),
-    /// Lists a folder: the log's own files and the foreign names, both sorted.
+    /// Lists a directory: the log's own files and the foreign names, both sorted.
     List(Dir),
 }
 
@@ -257,7 +258,7 @@ pub enum DiskError {
     /// The device or file system reported an error.
     #[error("{file}: {operation} failed: {cause}")]
     Failed {
-        /// The file or folder.
+        /// The file or directory.
         file: String,
         /// The operation that failed.
         operation: &'static str,
@@ -267,7 +268,7 @@ pub enum DiskError {
     /// The device is full.
     #[error("{file}: {operation} failed because the disk is full; free some space")]
     NoSpace {
-        /// The file or folder.
+        /// The file or directory.
         file: String,
         /// The operation that failed.
         operation: &'static str,

@@ -1,4 +1,4 @@
-//! Health probe of a folder's disk: writes one page with direct I/O and syncs it.
+//! Health probe of a directory's disk: writes one page with direct I/O and syncs it.
 //!
 //! The probe overwrites the same page, so it also succeeds on a full disk. A lack of space shows
 //! when the log creates a segment. On file systems without `O_DIRECT` the probe writes through the
@@ -20,7 +20,7 @@ pub const PROBE_NAME: &str = "probe";
 const PAGE: usize = 4096;
 const _: () = assert!(PAGE as u64 == PAGE_BYTES);
 
-/// One page in a folder that is written repeatedly.
+/// One page in a directory that is written repeatedly.
 #[derive(Debug)]
 pub struct Probe {
     file: File,
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_cannot_be_written_is_an_error() {
+    fn a_directory_that_cannot_be_written_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Probe::open(&dir.path().join("no")).unwrap_err().kind(), ErrorKind::NotFound);
         // A symbolic link is not followed: the probe would overwrite another file.

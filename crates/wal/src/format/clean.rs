@@ -1,4 +1,4 @@
-//! Clean-close mark: the file `clean` in a log's folder, 64 bytes.
+//! Clean-close mark: the file `clean` in a log's directory, 64 bytes.
 //!
 //! The log writes the mark as the last thing when it closes, and removes it before anything else
 //! when it opens.

@@ -205,8 +205,9 @@ fn rewrite(
 ) -> Result<(), DiskError> {
     let size = bytes.segment_bytes();
     let start = Lsn(number.saturating_mul(size));
-    // ORDER: this marker exists before the segment gets its name. If the sync of the folder fails,
-    // the next recovery must not take that name for durable. `remove_leftovers` deletes the marker.
+    // ORDER: this marker exists before the segment gets its name. If the sync of the directory
+    // fails, the next recovery must not take that name for durable. `remove_leftovers` deletes the
+    // marker.
     disk.run(DiskOp::Create(FileId::UNSYNCED_NAMES))?;
     let fresh = FileId::RewrittenSegment(number);
     disk.run(DiskOp::Create(fresh))?;

@@ -14,8 +14,8 @@
 mod apply_plan;
 mod chain;
 mod corruption_policy;
+mod directory;
 mod durability;
-mod folder;
 mod plan;
 mod read;
 mod reverify;
@@ -34,10 +34,10 @@ use crate::lsn::{InstanceId, LogId, Lsn, RunningHash, ShardId};
 
 pub(crate) use chain::{Chain, ChainBreak, Step, read_block};
 pub use corruption_policy::CorruptionPolicy;
+pub(crate) use directory::{CleanMarkState, LogDirectory};
 use durability::DurabilityBounds;
 pub(crate) use durability::cap_at_next_epoch;
 pub use durability::{DurabilityEvidence, DurableMark};
-pub(crate) use folder::{CleanMarkState, LogFolder};
 pub(crate) use read::{LogBytes, is_zero};
 use reverify::reverify;
 pub(crate) use tail::{TailScan, Watermarks, WatermarksByEpoch, record_watermarks, scan_tail};
@@ -69,7 +69,7 @@ pub struct RecoverOptions {
     /// Lowest LSN that any replica or the store of this one still needs.
     ///
     /// If whole segments are missing below it, the segments before that gap are leftovers of
-    /// recycling: the folder lost a removal. They are deleted. A segment that is missing at or
+    /// recycling: the directory lost a removal. They are deleted. A segment that is missing at or
     /// after this LSN is corruption.
     pub retain_from: Lsn,
     /// Receives the LSN up to which the log was read. It only increases.
@@ -129,7 +129,7 @@ pub struct RecoveredLog {
     pub was_clean: bool,
 }
 
-/// Recovers a log. Returns `None` if the folder holds none.
+/// Recovers a log. Returns `None` if the directory holds none.
 ///
 /// A log without a clean-close mark is read completely. Everything after its durable floor is
 /// compared with what the device has. If that differs or cannot be determined, the segments are
@@ -152,59 +152,59 @@ pub fn recover(
     options: &RecoverOptions,
 ) -> Result<Option<RecoveredLog>, Error> {
     let disk = &mut disk.blocking();
-    let mut folder = LogFolder::scan(disk)?;
-    if !folder.foreign.is_empty() {
+    let mut directory = LogDirectory::scan(disk)?;
+    if !directory.foreign.is_empty() {
         tracing::warn!(
-            names = ?folder.foreign,
+            names = ?directory.foreign,
             "ignoring unknown files in the log directory; move them elsewhere"
         );
     }
-    if let CleanMarkState::Unreadable(cause) = &folder.clean_mark {
+    if let CleanMarkState::Unreadable(cause) = &directory.clean_mark {
         tracing::warn!(%cause, "the clean-close mark is corrupt; recovering the log as after a \
                                 crash");
     }
-    let Some(identity) = identify(&folder, options)? else {
+    let Some(identity) = identify(&directory, options)? else {
         return Ok(None);
     };
-    if folder.clean_mark.valid().is_none() {
+    if directory.clean_mark.valid().is_none() {
         // ORDER: before the log is checked, and before anything is written after its end. A late
         // write of a killed process would overwrite that.
-        for number in folder.segments.keys() {
+        for number in directory.segments.keys() {
             disk.wait_for_orphaned_writes(FileId::Segment(*number))?;
         }
     }
-    let leftover = folder.split_off_recycled(options.retain_from.0 / identity.segment_bytes);
-    let mut bytes = LogBytes::new(identity.segment_bytes, folder.segments.clone());
+    let leftover = directory.split_off_recycled(options.retain_from.0 / identity.segment_bytes);
+    let mut bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
     let walk = ChainScan::read(disk, &mut bytes, identity, options)?;
-    let verdict = walk.decide(disk, &mut bytes, &folder, options)?;
-    // Everything above only reads. From here on, the folder is changed.
+    let verdict = walk.decide(disk, &mut bytes, &directory, options)?;
+    // Everything above only reads. From here on, the directory is changed.
     //
     // ORDER: interrupted rewrites are deleted before new ones are created. After a power cut, both
     // names may lead to one file, and emptying the rewrite would empty the segment too.
-    for number in &folder.partial_rewrites {
+    for number in &directory.partial_rewrites {
         disk.run(DiskOp::Remove(FileId::RewrittenSegment(*number)))?;
     }
     for number in leftover {
         disk.remove(FileId::Segment(number))?;
     }
-    if folder.clean_mark.valid().is_none() {
+    if directory.clean_mark.valid().is_none() {
         // Nothing of them counts, and a rewrite may need their space on a full disk.
         let is_spare = |number: &mut u32| FileId::Prepared(*number) != FileId::UNSYNCED_NAMES;
-        for number in folder.prepared.extract_if(.., is_spare) {
+        for number in directory.prepared.extract_if(.., is_spare) {
             disk.run(DiskOp::Remove(FileId::Prepared(number)))?;
         }
     }
-    let mut plan = plan::plan(&verdict, &folder, &bytes);
+    let mut plan = plan::plan(&verdict, &directory, &bytes);
     let saved = plan.apply(disk, &mut bytes)?;
     if !plan.is_empty() {
         let durable_up_to = verdict.durable_floor.min(verdict.end);
         let from = walk.index.at_or_before(durable_up_to).unwrap_or(walk.start);
-        let mut files = folder.segments.clone();
+        let mut files = directory.segments.clone();
         files.retain(|number, _| !plan.remove.contains(number));
         reverify(disk, identity.segment_bytes, files, from, &verdict, identity.log)?;
     }
-    let was_clean = folder.clean_mark.valid().is_some() && plan.is_empty();
-    let spares = remove_leftovers(disk, &folder, was_clean, identity.segment_bytes)?;
+    let was_clean = directory.clean_mark.valid().is_some() && plan.is_empty();
+    let spares = remove_leftovers(disk, &directory, was_clean, identity.segment_bytes)?;
     log_saved_range(&saved, &verdict);
     let Verdict { end, hash, .. } = verdict;
     let mut index = walk.index;
@@ -229,11 +229,14 @@ pub fn recover(
 }
 
 /// Returns the identity of the log, or `None` if there is no log.
-fn identify(folder: &LogFolder, options: &RecoverOptions) -> Result<Option<LogIdentity>, Error> {
-    if folder.segments.is_empty() {
-        return missing_segments_error(folder, options).map_or(Ok(None), Err);
+fn identify(
+    directory: &LogDirectory,
+    options: &RecoverOptions,
+) -> Result<Option<LogIdentity>, Error> {
+    if directory.segments.is_empty() {
+        return missing_segments_error(directory, options).map_or(Ok(None), Err);
     }
-    let known = folder.identity();
+    let known = directory.identity();
     let given = match (options.log, options.shard, options.segment_bytes) {
         (Some(log), Some(shard), Some(segment_bytes)) => {
             Some(LogIdentity { log, shard, segment_bytes })
@@ -249,8 +252,8 @@ fn identify(folder: &LogFolder, options: &RecoverOptions) -> Result<Option<LogId
         });
     };
     let log = options.log.unwrap_or(identity.log);
-    let marked = folder.clean_mark.valid().map(|mark| (FileId::CleanMark, mark.log));
-    let other = folder.find_other_log(log);
+    let marked = directory.clean_mark.valid().map(|mark| (FileId::CleanMark, mark.log));
+    let other = directory.find_other_log(log);
     if let Some((file, found)) = other.or(marked.filter(|(_, found)| *found != log)) {
         return Err(Error::WrongLog { file, expected: log, found });
     }
@@ -264,25 +267,26 @@ fn identify(folder: &LogFolder, options: &RecoverOptions) -> Result<Option<LogId
             cause: format!("the log has segments of {size} bytes, not of {expected}"),
         });
     }
-    if let Some(file) = folder.find_other_writer(options.instance).filter(|_| options.is_standalone)
+    if let Some(file) =
+        directory.find_other_writer(options.instance).filter(|_| options.is_standalone)
     {
         return Err(Error::ReplicaLog { file });
     }
-    if let Some((file, cause)) = folder.find_invalid_segment(size) {
+    if let Some((file, cause)) = directory.find_invalid_segment(size) {
         return Err(Error::Foreign { name: file.name(), cause });
     }
     Ok(Some(identity))
 }
 
-/// Returns an error if the folder has no segment although the log was durable up to some LSN.
-fn missing_segments_error(folder: &LogFolder, options: &RecoverOptions) -> Option<Error> {
+/// Returns an error if the directory has no segment although the log was durable up to some LSN.
+fn missing_segments_error(directory: &LogDirectory, options: &RecoverOptions) -> Option<Error> {
     let bounds = DurabilityBounds {
         instance: options.instance,
         evidence: &options.evidence,
         chain_epochs: &[],
         chain_watermarks: &WatermarksByEpoch::new(),
         tail: &TailScan::default(),
-        clean_end: folder.clean_mark.valid().map(|mark| mark.end),
+        clean_end: directory.clean_mark.valid().map(|mark| mark.end),
         truncate_at: None,
     };
     let floor = bounds.durable_floor();
@@ -299,12 +303,12 @@ fn missing_segments_error(folder: &LogFolder, options: &RecoverOptions) -> Optio
 /// In other logs, their bytes, lengths and names may exist only in the page cache.
 fn remove_leftovers(
     disk: &mut BlockingDisk<'_>,
-    folder: &LogFolder,
+    directory: &LogDirectory,
     was_clean: bool,
     segment_bytes: u64,
 ) -> Result<Vec<u32>, Error> {
     let mut spares = Vec::new();
-    for number in &folder.prepared {
+    for number in &directory.prepared {
         let file = FileId::Prepared(*number);
         if file == FileId::UNSYNCED_NAMES {
             continue;
@@ -319,7 +323,7 @@ fn remove_leftovers(
         // Names, too, may exist only in the page cache.
         disk.run(DiskOp::SyncDir(Dir::Log))?;
     }
-    if !was_clean || folder.has_unsynced_names() {
+    if !was_clean || directory.has_unsynced_names() {
         // ORDER: after the names are durable. If this marker reappears, a segment is merely
         // rewritten without need.
         disk.run(DiskOp::Remove(FileId::UNSYNCED_NAMES))?;

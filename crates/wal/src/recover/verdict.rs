@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 
 use super::RecoverOptions;
 use super::chain::{Chain, ChainBreak, Step};
+use super::directory::LogDirectory;
 use super::durability::{DurabilityBounds, DurableFloor};
-use super::folder::LogFolder;
 use super::read::{LogBytes, is_zero};
 use super::tail::{TailScan, WatermarksByEpoch, record_watermarks, scan_tail};
 use crate::continuity::LogIdentity;
@@ -95,7 +95,7 @@ impl ChainScan {
         &self,
         disk: &mut BlockingDisk<'_>,
         bytes: &mut LogBytes,
-        folder: &LogFolder,
+        directory: &LogDirectory,
         options: &RecoverOptions,
     ) -> Result<Verdict, Error> {
         let reached = self.chain.at;
@@ -104,7 +104,7 @@ impl ChainScan {
         let tail = scan_tail(disk, bytes, end, self.chain.identity.log)?;
         let dirty_padding =
             self.dirty_padding.iter().copied().filter(|(from, _)| *from < end).collect();
-        let mark = folder.clean_mark.valid();
+        let mark = directory.clean_mark.valid();
         let bounds = DurabilityBounds {
             instance: options.instance,
             evidence: &options.evidence,

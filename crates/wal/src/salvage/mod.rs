@@ -110,7 +110,7 @@ impl SalvageReport {
     }
 }
 
-/// Reads what is left of the log in the folder of `disk`, and passes each valid block to `take`.
+/// Reads what is left of the log in the directory of `disk`, and passes each valid block to `take`.
 ///
 /// `take` also receives the run that the block belongs to, in its state before that block; `blocks`
 /// is 0 for the first one. If `take` returns `Break`, the salvage and its report end there.
@@ -127,7 +127,7 @@ pub fn salvage(
     let mut disk = disk.blocking();
     let files = Files::scan(&mut disk)?;
     if files.segments.is_empty() && files.mark.is_none() {
-        return Err(Error::NoLog { folder: "the directory".to_owned() });
+        return Err(Error::NoLog { directory: "the directory".to_owned() });
     }
     let Some((identity, is_from_head)) = files.identity() else {
         return report_unidentified(&mut disk, &files);
@@ -142,7 +142,7 @@ pub fn salvage(
     Ok(found)
 }
 
-/// Readable information in the folder.
+/// Readable information in the directory.
 struct Files {
     /// Length of each segment, by number.
     segments: BTreeMap<u64, u64>,

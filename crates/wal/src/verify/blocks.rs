@@ -8,7 +8,7 @@ use crate::disk::{BlockingDisk, Disk, DiskExt};
 use crate::error::Error;
 use crate::format::Block;
 use crate::lsn::Lsn;
-use crate::recover::{Chain, LogBytes, LogFolder, Step};
+use crate::recover::{Chain, LogBytes, LogDirectory, Step};
 
 /// Blocks of a log, ascending. [`blocks`] creates this iterator.
 pub struct Blocks<'a> {
@@ -28,11 +28,11 @@ pub struct Blocks<'a> {
 /// program can read.
 pub fn blocks(disk: &mut dyn Disk, from: Lsn) -> Result<Blocks<'_>, Error> {
     let mut disk = disk.blocking();
-    let folder = LogFolder::scan(&mut disk)?;
+    let directory = LogDirectory::scan(&mut disk)?;
     let mut walk = None;
-    if let Some(identity) = folder.identity().or_else(|| folder.guess_identity()) {
-        let bytes = LogBytes::new(identity.segment_bytes, folder.segments.clone());
-        let first = folder.segments.keys().next().copied().unwrap_or_default();
+    if let Some(identity) = directory.identity().or_else(|| directory.guess_identity()) {
+        let bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
+        let first = directory.segments.keys().next().copied().unwrap_or_default();
         let start = Lsn(first.saturating_mul(identity.segment_bytes));
         if from < start {
             return Err(Error::Recycled { lsn: from, start });
@@ -45,7 +45,7 @@ pub fn blocks(disk: &mut dyn Disk, from: Lsn) -> Result<Blocks<'_>, Error> {
         disk,
         walk,
         from,
-        closed_at: folder.clean_mark.valid().map(|mark| mark.end),
+        closed_at: directory.clean_mark.valid().map(|mark| mark.end),
         stopped: None,
     })
 }

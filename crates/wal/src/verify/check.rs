@@ -10,23 +10,27 @@ use crate::error::Error;
 use crate::format::{Block, CleanMark};
 use crate::lsn::{Lsn, PAGE_BYTES};
 use crate::recover::{
-    Chain, ChainBreak, DurableMark, LogBytes, LogFolder, Step, TailScan, Watermarks,
+    Chain, ChainBreak, DurableMark, LogBytes, LogDirectory, Step, TailScan, Watermarks,
     WatermarksByEpoch, cap_at_next_epoch, is_zero, read_block, record_watermarks, scan_tail,
 };
 
 const DIRTY_PADDING: &str = "the padding after the block is not zero";
 
 /// Checks the names, lengths and first blocks of the files.
-pub(super) fn check_files(report: &mut VerifyReport, folder: &LogFolder, identity: LogIdentity) {
-    if let Some((file, found)) = folder.find_other_log(identity.log) {
+pub(super) fn check_files(
+    report: &mut VerifyReport,
+    directory: &LogDirectory,
+    identity: LogIdentity,
+) {
+    if let Some((file, found)) = directory.find_other_log(identity.log) {
         let cause = format!("belongs to log {found}, not to {}", identity.log);
         report.add_finding(file, Lsn::ZERO, cause);
     }
-    if let Some(mark) = folder.clean_mark.valid().filter(|mark| mark.log != identity.log) {
+    if let Some(mark) = directory.clean_mark.valid().filter(|mark| mark.log != identity.log) {
         let cause = format!("belongs to log {}, not to {}", mark.log, identity.log);
         report.add_finding(FileId::CleanMark, Lsn::ZERO, cause);
     }
-    for (number, len) in &folder.segments {
+    for (number, len) in &directory.segments {
         if *len != identity.segment_bytes {
             let cause = format!("has {len} bytes instead of {}", identity.segment_bytes);
             let lsn = Lsn(number.saturating_mul(identity.segment_bytes));
@@ -41,11 +45,11 @@ pub(super) fn check_files(report: &mut VerifyReport, folder: &LogFolder, identit
 /// Disk errors.
 pub(super) fn check_unidentified(
     disk: &mut BlockingDisk<'_>,
-    folder: &LogFolder,
+    directory: &LogDirectory,
     report: &mut VerifyReport,
 ) -> Result<(), Error> {
     const CHUNK_BYTES: u32 = 256 << 10;
-    for (number, len) in &folder.segments {
+    for (number, len) in &directory.segments {
         let file = FileId::Segment(*number);
         let mut at = 0;
         while at < *len {
@@ -75,7 +79,7 @@ pub(super) fn check_unidentified(
 pub(super) fn check_chain(
     disk: &mut BlockingDisk<'_>,
     bytes: &mut LogBytes,
-    folder: &LogFolder,
+    directory: &LogDirectory,
     identity: LogIdentity,
     report: &mut VerifyReport,
 ) -> Result<(), Error> {
@@ -100,7 +104,7 @@ pub(super) fn check_chain(
             Some(to) => to,
             None => {
                 let tail = scan_tail(disk, bytes, chain.at, identity.log)?;
-                let to = first_break(report, bytes, &chain, &watermarks, &tail, folder, &why);
+                let to = first_break(report, bytes, &chain, &watermarks, &tail, directory, &why);
                 *expected.insert(to)
             }
         };
@@ -134,11 +138,11 @@ fn first_break(
     chain: &Chain,
     watermarks: &WatermarksByEpoch,
     tail: &TailScan,
-    folder: &LogFolder,
+    directory: &LogDirectory,
     why: &ChainBreak,
 ) -> Lsn {
     let end = chain.at;
-    if let Some(mark) = folder.clean_mark.valid() {
+    if let Some(mark) = directory.clean_mark.valid() {
         check_mark(report, bytes, chain, tail, mark);
         return mark.end;
     }

@@ -1,4 +1,4 @@
-//! Verification of a log from its folder alone, and an iterator over its blocks for a dump.
+//! Verification of a log from its directory alone, and an iterator over its blocks for a dump.
 //!
 //! Nothing is written. In a cleanly closed log, every flipped bit is found. This covers all stored
 //! bytes, the zeros up to the end of their page, and the clean-close mark.
@@ -13,7 +13,7 @@ use crate::disk::{Disk, DiskExt, FileId};
 use crate::error::Error;
 use crate::format::EpochEntry;
 use crate::lsn::{LogId, Lsn, RunningHash, ShardId};
-use crate::recover::{CleanMarkState, LogBytes, LogFolder};
+use crate::recover::{CleanMarkState, LogBytes, LogDirectory};
 
 pub use blocks::{Blocks, blocks};
 
@@ -58,9 +58,9 @@ pub struct TornTail {
 /// Summary of a log, and its problems.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct VerifyReport {
-    /// Id of the log; `None` if nothing in the folder names it, as in a log without blocks.
+    /// Id of the log; `None` if nothing in the directory names it, as in a log without blocks.
     pub log: Option<LogId>,
-    /// Shard of the log; `None` if nothing in the folder names it.
+    /// Shard of the log; `None` if nothing in the directory names it.
     pub shard: Option<ShardId>,
     /// Numbers of the segment files.
     pub segments: Vec<u64>,
@@ -86,7 +86,7 @@ pub struct VerifyReport {
     pub tail: Option<TornTail>,
     /// Problems that were found.
     pub findings: Vec<Finding>,
-    /// Names in the folder that do not belong to a log.
+    /// Names in the directory that do not belong to a log.
     pub foreign: Vec<String>,
 }
 
@@ -110,32 +110,32 @@ impl VerifyReport {
 /// - Disk errors.
 pub fn verify(disk: &mut dyn Disk, options: &VerifyOptions) -> Result<VerifyReport, Error> {
     let mut disk = disk.blocking();
-    let folder = LogFolder::scan(&mut disk)?;
+    let directory = LogDirectory::scan(&mut disk)?;
     let mut report = VerifyReport {
-        segments: folder.segments.keys().copied().collect(),
-        foreign: folder.foreign.clone(),
-        clean: folder.clean_mark.valid().is_some(),
+        segments: directory.segments.keys().copied().collect(),
+        foreign: directory.foreign.clone(),
+        clean: directory.clean_mark.valid().is_some(),
         ..VerifyReport::default()
     };
-    if folder.segments.is_empty() && folder.clean_mark == CleanMarkState::Absent {
-        return Err(Error::NoLog { folder: "the directory".to_owned() });
+    if directory.segments.is_empty() && directory.clean_mark == CleanMarkState::Absent {
+        return Err(Error::NoLog { directory: "the directory".to_owned() });
     }
-    if let CleanMarkState::Unreadable(cause) = &folder.clean_mark {
+    if let CleanMarkState::Unreadable(cause) = &directory.clean_mark {
         report.add_finding(FileId::CleanMark, Lsn::ZERO, cause);
     }
-    if folder.segments.is_empty() {
+    if directory.segments.is_empty() {
         report.add_finding(FileId::Segment(0), Lsn::ZERO, "every segment is missing");
         return Ok(report);
     }
-    let known = folder.identity();
+    let known = directory.identity();
     report.shard = known.map(|identity| identity.shard);
-    if let Some(identity) = known.or_else(|| folder.guess_identity()) {
+    if let Some(identity) = known.or_else(|| directory.guess_identity()) {
         report.log = Some(identity.log);
-        check::check_files(&mut report, &folder, identity);
-        let mut bytes = LogBytes::new(identity.segment_bytes, folder.segments.clone());
-        check::check_chain(&mut disk, &mut bytes, &folder, identity, &mut report)?;
+        check::check_files(&mut report, &directory, identity);
+        let mut bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
+        check::check_chain(&mut disk, &mut bytes, &directory, identity, &mut report)?;
     } else {
-        check::check_unidentified(&mut disk, &folder, &mut report)?;
+        check::check_unidentified(&mut disk, &directory, &mut report)?;
     }
     report.findings.truncate(options.max_findings);
     Ok(report)

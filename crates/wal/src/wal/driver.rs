@@ -244,8 +244,8 @@ impl Shared {
         self.core.visit(Option::take).0
     }
 
-    /// Returns the disk and the folder lock for the next opening. The handles of this opening stay
-    /// closed.
+    /// Returns the disk and the directory lock for the next opening. The handles of this opening
+    /// stay closed.
     pub(super) fn release(&self, core: Core) -> (PlainDisk, DirLock) {
         self.timer.stop();
         (core.disk, core.lock)
@@ -259,12 +259,12 @@ impl Shared {
         &self.timer
     }
 
-    /// Ends a log that was taken: stops all writes, waits for the threads, and unlocks the folder.
-    /// Remaining waiters get `error`.
+    /// Ends a log that was taken: stops all writes, waits for the threads, and unlocks the
+    /// directory. Remaining waiters get `error`.
     pub(super) fn shut_down(&self, core: Core, error: Error) {
         core.disk.close();
         self.timer.stop();
-        // ORDER: nothing is written any more when the next process can lock the folder.
+        // ORDER: nothing is written any more when the next process can lock the directory.
         drop(core.lock);
         self.durable.fail(error);
     }

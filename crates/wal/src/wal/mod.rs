@@ -1,4 +1,4 @@
-//! Standalone log in a folder: append, wait until durable, read, truncate, recycle, close.
+//! Standalone log in a directory: append, wait until durable, read, truncate, recycle, close.
 //!
 //! Guarantees:
 //! - A record is durable once the durable LSN has reached its end. It then survives any end of the
@@ -43,7 +43,7 @@ pub use options::WalOptions;
 pub use read_only::ReadOnlyWal;
 pub use reader::Reader;
 
-/// A log in a folder. Clones share it.
+/// A log in a directory. Clones share it.
 ///
 /// If the last clone and the last [`Reader`] are dropped without [`Wal::close`], the log ends as in
 /// a crash. Appended records may be lost if no caller waited for them, and the next opening
@@ -104,10 +104,10 @@ impl fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Opens the log in this folder for appending, and recovers it first if necessary.
+    /// Opens the log in this directory for appending, and recovers it first if necessary.
     ///
     /// # Errors
-    /// - [`Error::NoLog`]: the folder holds no log, and [`WalOptions::create`] is not set.
+    /// - [`Error::NoLog`]: the directory holds no log, and [`WalOptions::create`] is not set.
     /// - [`Error::Locked`]: the log is already open.
     /// - [`Error::Corrupt`] if durable bytes are corrupt, and the other refusals of [`recover()`]:
     ///   nothing was changed.
@@ -120,10 +120,10 @@ impl Wal {
         Self::start(dir, open::open(dir, options)?, options)
     }
 
-    /// Opens the log in this folder for reading, whichever process owns it.
+    /// Opens the log in this directory for reading, whichever process owns it.
     ///
     /// # Errors
-    /// The folder cannot be opened.
+    /// The directory cannot be opened.
     pub fn read_only(dir: impl AsRef<Path>) -> Result<ReadOnlyWal, Error> {
         ReadOnlyWal::open(dir.as_ref())
     }
@@ -381,7 +381,7 @@ impl Wal {
             }
             Ok(None) => {
                 self.shared().shut_down(core, Error::Closed);
-                Err(Error::NoLog { folder: self.handle.dir.display().to_string() })
+                Err(Error::NoLog { directory: self.handle.dir.display().to_string() })
             }
             Err(error) => {
                 self.shared().shut_down(core, Error::Closed);
@@ -441,7 +441,7 @@ impl Wal {
 
     /// Closes the log for all handles. This writes everything that was appended and then a
     /// clean-close mark, so that the next opening has nothing to recover. Finally it unlocks the
-    /// folder.
+    /// directory.
     ///
     /// # Errors
     /// [`Error::Closed`] if the log was already closed; [`Error::Poisoned`]; disk errors. The log

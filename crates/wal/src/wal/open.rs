@@ -1,4 +1,4 @@
-//! Opening a log: locks its folder, recovers or creates the log, and prepares it for appends.
+//! Opening a log: locks its directory, recovers or creates the log, and prepares it for appends.
 //!
 //! The clean-close mark is removed durably before anything is written. The first segment of an
 //! existing log has a durable head, which identifies the log.
@@ -23,27 +23,27 @@ use crate::recover::{RecoverOptions, RecoveredLog, recover};
 /// The instance that seals all blocks of a standalone log.
 const INSTANCE: InstanceId = InstanceId(0);
 
-/// A standalone log that is recovered, with its disk and folder lock.
+/// A standalone log that is recovered, with its disk and directory lock.
 pub(super) struct OpenedLog {
     pub(super) disk: PlainDisk,
     pub(super) lock: DirLock,
     pub(super) recovered: RecoveredLog,
 }
 
-/// Locks the folder, and recovers the log in it or creates one.
+/// Locks the directory, and recovers the log in it or creates one.
 pub(super) fn open(dir: &Path, options: &WalOptions) -> Result<OpenedLog, Error> {
     let mut plain =
         PlainOptions { threads: options.threads, create: options.create, ..PlainOptions::new(dir) };
-    // ORDER: the folder exists before it is locked, and it is locked before write methods are
+    // ORDER: the directory exists before it is locked, and it is locked before write methods are
     // measured in it.
-    let folder = match PlainDisk::open(plain.clone()) {
+    let directory = match PlainDisk::open(plain.clone()) {
         Err(DiskError::NotFound { .. }) => {
-            return Err(Error::NoLog { folder: dir.display().to_string() });
+            return Err(Error::NoLog { directory: dir.display().to_string() });
         }
         opened => opened?,
     };
     let lock = DirLock::acquire(dir).map_err(lock_error)?;
-    drop(folder);
+    drop(directory);
     plain.method = choose_method(dir, options.disk.with_environment()?);
     // One more thread is for slow operations, such as writing the zeros of the next segment.
     plain.threads = plain.threads.max(plain.method.in_flight.saturating_add(1));
@@ -53,7 +53,7 @@ pub(super) fn open(dir: &Path, options: &WalOptions) -> Result<OpenedLog, Error>
     let recovered = match recover(&mut disk, &recover_options(options, None))? {
         Some(recovered) => recovered,
         None if options.create => create_log(&mut disk, options)?,
-        None => return Err(Error::NoLog { folder: dir.display().to_string() }),
+        None => return Err(Error::NoLog { directory: dir.display().to_string() }),
     };
     Ok(OpenedLog { disk, lock, recovered })
 }
@@ -162,7 +162,7 @@ fn random() -> Result<u128, Error> {
 fn lock_error(error: LockError) -> Error {
     match error {
         LockError::InUse { dir, holder } => Error::Locked {
-            folder: dir,
+            directory: dir,
             holder: holder.map_or_else(String::new, |pid| format!(" ({pid})")),
         },
         LockError::Failed { dir, cause } => {

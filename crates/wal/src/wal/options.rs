@@ -8,7 +8,7 @@ use crate::lsn::ShardId;
 /// Options of [`Wal::open`](crate::Wal::open).
 #[derive(Clone, Debug)]
 pub struct WalOptions {
-    /// Whether to create a log if there is none. Default `false`: an empty folder is an error,
+    /// Whether to create a log if there is none. Default `false`: an empty directory is an error,
     /// because a lost disk must not become an empty log.
     pub create: bool,
     /// Segment size of a new log, in bytes: a power of two from 1 MiB to 1 GiB. Default 64 MiB. An

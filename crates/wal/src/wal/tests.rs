@@ -72,7 +72,7 @@ fn disk_error_poisons_the_log_and_acked_records_stay_readable() {
         ("its name's sync", |io| matches!(io, DiskOp::SyncDir(_)), broken()),
     ];
     for (name, which, fault) in cases {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let wal = Wal::open(dir.path(), &options()).expect("a new log");
         let mut acked = 0;
         for n in 0..4 {
@@ -113,7 +113,7 @@ fn disk_error_poisons_the_log_and_acked_records_stay_readable() {
 
 #[test]
 fn on_a_full_disk_acked_records_are_readable_and_writing_resumes_when_there_is_room() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let wal = Wal::open(dir.path(), &options()).expect("a new log");
     put(&wal, 0).expect("there is room");
     let is_full = Arc::new(AtomicBool::new(true));
@@ -154,7 +154,7 @@ fn interrupted_truncation_removes_only_a_suffix() {
     // point is ever lost. Of the later records, a prefix survives.
     const RECORDS: u64 = 24;
     const KEPT: u64 = 7;
-    let whole = tempfile::tempdir().expect("a folder");
+    let whole = tempfile::tempdir().expect("a directory");
     let wal = Wal::open(whole.path(), &options()).expect("a new log");
     let mut cut = Lsn::ZERO;
     for n in 0..RECORDS {
@@ -165,7 +165,7 @@ fn interrupted_truncation_removes_only_a_suffix() {
 
     let mut seen = std::collections::BTreeSet::new();
     for n in 0.. {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         for entry in std::fs::read_dir(whole.path()).expect("it is there").flatten() {
             if entry.path().is_file() {
                 let to = dir.path().join(entry.file_name());
@@ -202,7 +202,7 @@ fn interrupted_truncation_removes_only_a_suffix() {
 
 #[test]
 fn a_poisoned_log_fails_every_waiter_and_every_later_caller() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(dir.path(), &options).expect("a new log");
     let (mut reader, mut durable) = (wal.reader(Lsn::ZERO).expect("a reader"), wal.subscribe());
@@ -243,7 +243,7 @@ fn append_during_a_concurrent_read_is_written() {
     // A reader holds the lock for a moment. The appender finds it taken, and leaves the write to
     // the reader. Nothing else happens on this log, so the record is written only if the reader
     // checks for it.
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let wal = Wal::open(dir.path(), &options()).expect("a new log");
     for n in 0..20 {
         let end = wal.shared().with_core(|_| wal.append(record(n)).expect("it is sound").end);

@@ -1,4 +1,5 @@
-//! Shared parts of the tests of bad input: a log in a folder, small file systems, and a time limit.
+//! Shared parts of the tests of bad input: a log in a directory, small file systems, and a time
+//! limit.
 #![allow(dead_code, reason = "each test file includes this module and uses a part of it")]
 
 use std::io::Write;

@@ -172,8 +172,8 @@ impl ChildProcesses {
             if self.configured.get(dbid) == Some(spec) {
                 continue;
             }
-            let folder = self.dir.join("instances");
-            match instance_config::write(&folder, *dbid, self.cluster, spec, &self.inherited) {
+            let directory = self.dir.join("instances");
+            match instance_config::write(&directory, *dbid, self.cluster, spec, &self.inherited) {
                 Ok(_) => drop(self.configured.insert(*dbid, spec.clone())),
                 Err(error) => tracing::error!(%dbid, %error, "the configuration file of an \
                     instance cannot be written; it keeps its old configuration"),
@@ -240,8 +240,8 @@ impl ChildProcesses {
             DesiredState::Up => self.data_dirs.check_permitted(&data_dir)?,
             _ => self.data_dirs.check_new(spec.instance, &data_dir, all)?,
         }
-        let folder = self.dir.join("instances");
-        let config = instance_config::write(&folder, dbid, self.cluster, spec, &self.inherited)?;
+        let directory = self.dir.join("instances");
+        let config = instance_config::write(&directory, dbid, self.cluster, spec, &self.inherited)?;
         self.configured.insert(dbid, spec.clone());
         let log = log_files::open(&self.log_path(dbid));
         let mut command = match spec.shard.0 {

@@ -31,13 +31,13 @@ pub(super) fn inherited(config: &AgentConfig) -> AgentConfig {
 
 /// Writes the configuration file of an instance and returns its path.
 pub(super) fn write(
-    folder: &Path,
+    directory: &Path,
     dbid: Dbid,
     cluster: ClusterId,
     spec: &InstanceSpec,
     inherited: &AgentConfig,
 ) -> Result<PathBuf, Error> {
-    let path = folder.join(format!("{dbid}.toml"));
+    let path = directory.join(format!("{dbid}.toml"));
     let failed = |cause| Error::file("cannot be written", &path, cause);
     let keys = toml::to_string(&instance_config(cluster, spec, inherited))
         .map_err(|error| failed(std::io::Error::other(error)))?;
@@ -46,9 +46,9 @@ pub(super) fn write(
     if fs::read_to_string(&path).is_ok_and(|present| present == text) {
         return Ok(path);
     }
-    outrigger_node::data_dir::create_dir(folder)?;
+    outrigger_node::data_dir::create_dir(directory)?;
     // The file is replaced atomically, because a process that is starting may be reading it.
-    let new = folder.join(format!("{dbid}.toml.new"));
+    let new = directory.join(format!("{dbid}.toml.new"));
     private::write(&new, text).map_err(failed)?;
     plain::replace(&new, &path)
         .map_err(|fault| failed(std::io::Error::other(fault.to_string())))?;
@@ -134,8 +134,8 @@ mod tests {
 
     #[test]
     fn a_generated_instance_configuration_is_valid() -> Result<(), Box<dyn std::error::Error>> {
-        let folder = tempfile::tempdir()?;
-        let path = write(folder.path(), Dbid(2), ClusterId(0xC), &spec(3), &inherited())?;
+        let directory = tempfile::tempdir()?;
+        let path = write(directory.path(), Dbid(2), ClusterId(0xC), &spec(3), &inherited())?;
         let config = InstanceConfig::read(&path)?;
         assert_eq!(config.data_dir, PathBuf::from("/data/with \"quotes\""));
         assert_eq!(config, instance_config(ClusterId(0xC), &spec(3), &inherited()));
@@ -166,9 +166,9 @@ mod tests {
     #[test]
     fn a_configuration_can_be_read_while_it_is_rewritten() -> Result<(), Box<dyn std::error::Error>>
     {
-        let folder = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         let again =
-            |shard| write(folder.path(), Dbid(2), ClusterId(0xC), &spec(shard), &inherited());
+            |shard| write(directory.path(), Dbid(2), ClusterId(0xC), &spec(shard), &inherited());
         let path = again(3)?;
         let read = std::thread::scope(|scope| {
             let writer = scope.spawn(|| (0..500).try_for_each(|shard| again(shard).map(drop)));
@@ -205,9 +205,9 @@ mod tests {
 
     #[test]
     fn a_generated_coordinator_configuration_is_valid() -> Result<(), Box<dyn std::error::Error>> {
-        let folder = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         let spec = InstanceSpec { settings: Vec::new(), ..spec(-1) };
-        let path = write(folder.path(), Dbid(1), ClusterId(0xC), &spec, &inherited())?;
+        let path = write(directory.path(), Dbid(1), ClusterId(0xC), &spec, &inherited())?;
         let config = InstanceConfig::read(&path)?;
         assert_eq!(config.voters, [["127.0.0.1:6900", "127.0.1.1:6900"]]);
         assert_eq!(config.identity.log, LogId(0xB));

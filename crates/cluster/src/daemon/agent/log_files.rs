@@ -31,9 +31,9 @@ pub(super) fn open(path: &Path) -> Stdio {
 pub(super) struct LogLimiter(SyncSender<BTreeSet<Dbid>>);
 
 impl LogLimiter {
-    pub(super) fn start(folder: PathBuf) -> Result<Self, Error> {
+    pub(super) fn start(directory: PathBuf) -> Result<Self, Error> {
         let (requests, queue) = sync_channel(1);
-        let work = move || queue.iter().for_each(|present| limit_folder(&folder, &present));
+        let work = move || queue.iter().for_each(|present| limit_directory(&directory, &present));
         match std::thread::Builder::new().name("log-files".to_owned()).spawn(work) {
             Ok(_) => Ok(Self(requests)),
             Err(cause) => Err(Error::system(
@@ -51,9 +51,9 @@ impl LogLimiter {
     }
 }
 
-fn limit_folder(folder: &Path, present: &BTreeSet<Dbid>) {
+fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
     let mut removed = Vec::new();
-    for file in fs::read_dir(folder).into_iter().flatten().flatten() {
+    for file in fs::read_dir(directory).into_iter().flatten().flatten() {
         let (path, name) = (file.path(), file.file_name());
         let dbid = name.to_str().and_then(|name| name.strip_suffix(".log")?.parse().ok());
         let Some(dbid) = dbid.map(Dbid) else { continue };
@@ -120,7 +120,7 @@ mod tests {
                 File::create(path(dbid, extension)).unwrap().set_modified(written).unwrap();
             }
         }
-        limit_folder(dir.path(), &[Dbid(11)].into());
+        limit_directory(dir.path(), &[Dbid(11)].into());
         for extension in ["log", "log.1", "toml"] {
             let gone: Vec<_> = (1..=11).filter(|dbid| !path(*dbid, extension).exists()).collect();
             assert_eq!(gone, [9, 10], "{extension}");

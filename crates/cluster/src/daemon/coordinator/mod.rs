@@ -57,7 +57,7 @@ use crate::service::client_port::ClientPort;
 use crate::service::partition_map_writer::PartitionMapWriter;
 use crate::service::routing_table::{RoutingTable, RoutingTablePublisher};
 
-/// Folder below the data directory with the catalog's checkpoints and the register.
+/// Directory below the data directory with the catalog's checkpoints and the register.
 const STORE_DIR: &str = "store";
 
 /// A client with more unread bytes of answers is disconnected. The router lets less than that wait.

@@ -81,9 +81,9 @@ impl Shared {
         };
         let (shared, mut disk) = (Arc::clone(self), state.disk.clone());
         let truncate = move || {
-            let folder = shared.identity.instance.to_string();
-            let result =
-                recover(&mut disk, &options).and_then(|found| found.ok_or(Error::NoLog { folder }));
+            let directory = shared.identity.instance.to_string();
+            let result = recover(&mut disk, &options)
+                .and_then(|found| found.ok_or(Error::NoLog { directory }));
             shared.inbox.lock().events.push_back(Input::LogTruncated(Box::new(result)));
             shared.state.visit(|state| state.is_truncating = false);
             shared.drive();

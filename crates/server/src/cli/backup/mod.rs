@@ -117,7 +117,7 @@ impl Source {
     }
 }
 
-/// Creates a folder for restored stores.
+/// Creates a directory for restored stores.
 fn scratch_dir() -> Result<tempfile::TempDir, Error> {
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     let dir = tempfile::Builder::new().prefix("outrigger-backup-").permissions(mode).tempdir();

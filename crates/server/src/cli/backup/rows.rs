@@ -1,6 +1,6 @@
 //! `outrigger backup get` and `export`: rows of the past, without a cluster.
 //!
-//! Both restore one content at a time into a temporary folder.
+//! Both restore one content at a time into a temporary directory.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
@@ -126,7 +126,7 @@ impl Reader {
             cause: format!("that state has no content {shard}"),
         })?;
         let dir = super::scratch_dir()?;
-        let store = restore::into_folder(
+        let store = restore::into_directory(
             &self.archive,
             plan,
             dir.path(),

@@ -20,7 +20,7 @@ use crate::output::print_json;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Configure {
-    /// file:///FOLDER, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX
+    /// file:///DIRECTORY, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX
     #[arg(long, value_name = "URL")]
     archive: Option<String>,
     /// Encrypt with the key at this path on every host; it stays when the URL changes

@@ -1,4 +1,4 @@
-//! The cluster at a glance, as texts for people. `top` and the status page only lay them out.
+//! The cluster at a glance, as text. `top` and the status page only lay them out.
 
 use indicatif::HumanBytes;
 use outrigger_cluster::admin::{ClusterState, Diagnostics, HostState};

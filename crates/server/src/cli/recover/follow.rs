@@ -150,7 +150,7 @@ impl ReplicaProgress {
     }
 }
 
-/// Returns how long a replica may go without progress. It is short if its process has ended and
+/// Returns how long a replica may go without progress. It is short if its process has exited and
 /// nobody starts it again.
 fn stall_timeout(replica: &ReplicaEntry<'_>, stall_limit: Duration) -> Duration {
     match replica.process() {

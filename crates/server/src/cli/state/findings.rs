@@ -63,7 +63,7 @@ pub(in crate::cli) fn add(
     }
     let hosts = diagnostics.certificates.iter();
     let hosts = hosts.map(|(host, end)| (format!("host {host}"), Expiry::from(end.clone())));
-    let own = own_expiry.map(|own| ("the folder of --tls".to_owned(), own));
+    let own = own_expiry.map(|own| ("the directory of --tls".to_owned(), own));
     for (place, expiry) in hosts.chain(own).filter(|(_, expiry)| expiry.is_near(now)) {
         let since = moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now);
         let why = "from that date on, new connections are refused".to_owned();

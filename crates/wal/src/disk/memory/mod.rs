@@ -79,7 +79,7 @@ fn execute(files: &mut BTreeMap<FileId, SparseBytes>, io: DiskOp) -> Result<Disk
             return Err(DiskError::Failed {
                 file: from.name(),
                 operation: "rename",
-                cause: format!("{to} is in another folder"),
+                cause: format!("{to} is in another directory"),
             });
         }
         DiskOp::Rename(from, to) => {

@@ -1,9 +1,10 @@
 //! Disk of plain files, with a small pool of threads and an optional io_uring.
 //!
 //! It implements the guarantees of [`super::Disk`] with `pwritev2` and `RWF_DSYNC`, `fdatasync`,
-//! and `fsync` of folders. On file systems without `RWF_DSYNC`, a write is followed by `fdatasync`.
-//! Short writes continue where they stopped, interrupted calls are repeated, and a write of zero
-//! bytes is an error. New files have mode 0600, new folders 0700. Symbolic links are not followed.
+//! and `fsync` of directories. On file systems without `RWF_DSYNC`, a write is followed by
+//! `fdatasync`. Short writes continue where they stopped, interrupted calls are repeated, and a
+//! write of zero bytes is an error. New files have mode 0600, new directories 0700. Symbolic links
+//! are not followed.
 //!
 //! The hook of [`PlainDisk::set_on_done`] runs on the worker that completed an operation. The same
 //! worker performs the first operation that the hook submits, so a chain of operations needs no
@@ -23,17 +24,17 @@ use super::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
 use crate::lsn::Micros;
 
 mod aligned;
+mod directory;
 mod files;
-mod folder;
 mod inline_disk;
 mod pool;
 mod ring;
 #[cfg(test)]
 mod tests;
 
+pub use directory::{OpenDirectory, free_bytes, link, make_dir, move_to, remove_all, replace};
 use files::Files;
 pub(super) use files::no_follow;
-pub use folder::{OpenFolder, free_bytes, link, make_dir, move_to, remove_all, replace};
 pub use inline_disk::InlineDisk;
 #[cfg(test)]
 pub(crate) use pool::FaultInjector;
@@ -43,14 +44,14 @@ use ring::Ring;
 /// Options for opening a [`PlainDisk`].
 #[derive(Clone, Debug)]
 pub struct PlainOptions {
-    /// Folder of the log; `saved/` lies below it.
+    /// Directory of the log; `saved/` lies below it.
     pub log_dir: PathBuf,
-    /// Folder of the instance. Default `None`, for a standalone log: the instance's files then do
-    /// not exist.
+    /// Directory of the instance. Default `None`, for a standalone log: the instance's files then
+    /// do not exist.
     pub instance_dir: Option<PathBuf>,
     /// Number of worker threads, and so of parallel operations. Default 3, at least 1.
     pub threads: usize,
-    /// Whether to create missing folders. Default false: a missing folder is an error.
+    /// Whether to create missing directories. Default false: a missing directory is an error.
     pub create: bool,
     /// Method for durable writes. Default [`WriteMethod::BUFFERED`];
     /// [`choose_method`](super::choose_method()) finds the fastest one.
@@ -58,7 +59,7 @@ pub struct PlainOptions {
 }
 
 impl PlainOptions {
-    /// Returns the default options for a log in this folder.
+    /// Returns the default options for a log in this directory.
     #[must_use]
     pub fn new(log_dir: impl Into<PathBuf>) -> Self {
         Self {
@@ -104,11 +105,12 @@ impl Drop for Owner {
 }
 
 impl PlainDisk {
-    /// Opens the folders and starts the threads. If the kernel refuses an io_uring, threads write
-    /// instead and a warning is logged; [`PlainDisk::method`] returns the method in use.
+    /// Opens the directories and starts the threads. If the kernel refuses an io_uring, threads
+    /// write instead and a warning is logged; [`PlainDisk::method`] returns the method in use.
     ///
     /// # Errors
-    /// A folder is missing, is not a folder or cannot be created, or a thread cannot be started.
+    /// A directory is missing, is not a directory or cannot be created, or a thread cannot be
+    /// started.
     pub fn open(options: PlainOptions) -> Result<Self, DiskError> {
         let threads = options.threads.max(1);
         let mut method = options.method;

@@ -37,7 +37,7 @@ fn write(disk: &mut PlainDisk, file: FileId, bytes: &'static str, dsync: bool) {
 }
 
 #[test]
-fn a_folder_that_takes_the_place_of_the_open_one_is_never_changed() {
+fn a_directory_that_takes_the_place_of_the_open_one_is_never_changed() {
     let dir = tempfile::tempdir().unwrap();
     let mut disk = open(dir.path());
     std::fs::rename(dir.path().join("instance"), dir.path().join("hidden")).unwrap();
@@ -53,7 +53,7 @@ fn a_folder_that_takes_the_place_of_the_open_one_is_never_changed() {
 }
 
 #[test]
-fn files_and_folders_are_private_to_their_owner() {
+fn files_and_directories_are_private_to_their_owner() {
     let dir = tempfile::tempdir().unwrap();
     let mut disk = open(dir.path());
     disk.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
@@ -64,7 +64,7 @@ fn files_and_folders_are_private_to_their_owner() {
 }
 
 #[test]
-fn a_missing_folder_is_made_only_when_asked() {
+fn a_missing_directory_is_made_only_when_asked() {
     let dir = tempfile::tempdir().unwrap();
     let without = PlainOptions { create: false, ..options(dir.path()) };
     assert!(matches!(PlainDisk::open(without).map(drop), Err(DiskError::NotFound { .. })));
@@ -105,7 +105,7 @@ fn symbolic_links_are_not_followed() {
 }
 
 #[test]
-fn a_standalone_log_opens_without_an_instance_folder() {
+fn a_standalone_log_opens_without_an_instance_directory() {
     let dir = tempfile::tempdir().unwrap();
     let mut disk = PlainDisk::open(PlainOptions::new(dir.path())).unwrap();
     assert_eq!(disk.blocking().list(Dir::Instance).unwrap(), (vec![], vec![]));
@@ -113,7 +113,7 @@ fn a_standalone_log_opens_without_an_instance_folder() {
     assert_eq!(disk.blocking().len(FileId::Control(0)).unwrap(), None);
     let read = disk.blocking().read(FileId::Control(0), 0, 1);
     assert!(matches!(read, Err(DiskError::NotFound { .. })));
-    // The folder `saved` is created with its first file.
+    // The directory `saved` is created with its first file.
     let saved = FileId::Saved(Lsn(4096), 0);
     disk.blocking().run(DiskOp::Create(saved)).unwrap();
     assert_eq!(disk.blocking().list(Dir::Saved).unwrap(), (vec![saved], vec![]));
@@ -443,7 +443,7 @@ fn a_hook_that_panics_closes_the_disk_instead_of_hanging_it() {
     }
 }
 
-/// After a close, another process may open the folder, so no write may still be running.
+/// After a close, another process may open the directory, so no write may still be running.
 #[test]
 fn close_waits_for_inline_writes() {
     let dir = tempfile::tempdir().unwrap();

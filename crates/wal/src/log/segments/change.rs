@@ -1,8 +1,8 @@
-//! One rename or removal in the log's folder, made durable step by step.
+//! One rename or removal in the log's directory, made durable step by step.
 //!
-//! The folder is synced after each change, and no other change starts before that. A file that held
-//! blocks is written only after that too. A failed sync is never repeated: whatever the reason, the
-//! success of the next one would prove nothing.
+//! The directory is synced after each change, and no other change starts before that. A file that
+//! held blocks is written only after that too. A failed sync is never repeated: whatever the
+//! reason, the success of the next one would prove nothing.
 
 use bytes::Bytes;
 

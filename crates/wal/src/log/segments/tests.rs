@@ -82,7 +82,7 @@ fn describe(io: &DiskOp) -> String {
         DiskOp::Zero { file, .. } => format!("zero {file}"),
         DiskOp::Sync(file) => format!("sync {file}"),
         DiskOp::Rename(from, to) => format!("{from} -> {to}"),
-        DiskOp::SyncDir(Dir::Log) => "sync folder".to_owned(),
+        DiskOp::SyncDir(Dir::Log) => "sync directory".to_owned(),
         DiskOp::Remove(file) => format!("remove {file}"),
         DiskOp::Write { file, at, dsync: true, .. } if *at == SIZE - 4096 => {
             format!("stamp {file}")
@@ -107,10 +107,10 @@ fn retired_file_is_reused_only_after_its_renames_are_durable() {
     let (old, kept, new) = (FileId::Segment(0), FileId::Prepared(0), FileId::Segment(4));
     let steps = [
         format!("{old} -> {kept}"),
-        "sync folder".to_owned(),
+        "sync directory".to_owned(),
         format!("stamp {kept}"),
         format!("{kept} -> {new}"),
-        "sync folder".to_owned(),
+        "sync directory".to_owned(),
     ];
     assert_eq!(harness.completed_ops, steps);
     assert!(harness.segments.is_ready(4) && harness.segments.is_idle());
@@ -135,10 +135,10 @@ fn surplus_segments_are_removed_in_order_and_durably() {
         harness.settle(5 * SIZE + 1);
         let spares = (0..kept).map(|n| {
             let (old, kept) = (FileId::Segment(n), FileId::Prepared(u32::try_from(n).unwrap()));
-            vec![format!("{old} -> {kept}"), "sync folder".to_owned(), format!("stamp {kept}")]
+            vec![format!("{old} -> {kept}"), "sync directory".to_owned(), format!("stamp {kept}")]
         });
         let gone = (kept..5)
-            .map(|n| vec![format!("remove {}", FileId::Segment(n)), "sync folder".to_owned()]);
+            .map(|n| vec![format!("remove {}", FileId::Segment(n)), "sync directory".to_owned()]);
         assert_eq!(harness.completed_ops, spares.chain(gone).flatten().collect::<Vec<_>>());
         assert_eq!(harness.segments.spares.len() as u64, kept);
     }

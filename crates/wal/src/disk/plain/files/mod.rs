@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
 use super::PlainOptions;
-use super::folder::{OpenFolder, make_dir};
+use super::directory::{OpenDirectory, make_dir};
 use crate::disk::lock::LOCK_NAME;
 use crate::disk::method::WriteMethod;
 use crate::disk::method_cache::METHOD_FILE_NAME;
@@ -63,11 +63,11 @@ pub(in crate::disk::plain) struct Handle {
     dsync_files: Mutex<Vec<File>>,
 }
 
-/// The folders of one instance, and the open files in them.
+/// The directories of one instance, and the open files in them.
 pub(in crate::disk::plain) struct Files {
-    log_dir: OpenFolder,
+    log_dir: OpenDirectory,
     saved_dir: PathBuf,
-    instance_dir: Option<OpenFolder>,
+    instance_dir: Option<OpenDirectory>,
     open: Mutex<Handles>,
     method: WriteMethod,
     aligned_buffers: AlignedBuffers,
@@ -87,9 +87,9 @@ impl Files {
             }
         }
         Ok(Self {
-            log_dir: OpenFolder::open(&log_dir)?,
+            log_dir: OpenDirectory::open(&log_dir)?,
             saved_dir,
-            instance_dir: instance_dir.as_deref().map(OpenFolder::open).transpose()?,
+            instance_dir: instance_dir.as_deref().map(OpenDirectory::open).transpose()?,
             open: Mutex::default(),
             method: options.method,
             aligned_buffers: AlignedBuffers::default(),
@@ -159,25 +159,26 @@ impl Files {
         self.open.lock().count()
     }
 
-    /// Returns the path of a folder; `None` if the disk was opened without the instance's folder.
+    /// Returns the path of a directory; `None` if the disk was opened without the instance's
+    /// directory.
     fn dir(&self, dir: Dir) -> Option<&Path> {
         match dir {
             Dir::Log => Some(self.log_dir.path()),
             Dir::Saved => Some(&self.saved_dir),
-            Dir::Instance => self.instance_dir.as_ref().map(OpenFolder::path),
+            Dir::Instance => self.instance_dir.as_ref().map(OpenDirectory::path),
         }
     }
 
-    /// Fails if another folder has taken the place of the file's own. Half of a log would go there,
-    /// and its files would be overwritten.
+    /// Fails if another directory has taken the place of the file's own. Half of a log would go
+    /// there, and its files would be overwritten.
     fn path(&self, file: FileId) -> Result<PathBuf, DiskError> {
-        let folder = match file.dir() {
+        let directory = match file.dir() {
             Dir::Log | Dir::Saved => Some(&self.log_dir),
             Dir::Instance => self.instance_dir.as_ref(),
         };
-        if let Some(folder) = folder.filter(|folder| folder.is_replaced()) {
-            let cause = "another folder was moved or mounted to its place".to_owned();
-            return Err(failed(folder.path(), "open", cause));
+        if let Some(directory) = directory.filter(|directory| directory.is_replaced()) {
+            let cause = "another directory was moved or mounted to its place".to_owned();
+            return Err(failed(directory.path(), "open", cause));
         }
         match self.dir(file.dir()) {
             Some(dir) => Ok(dir.join(file.name())),
@@ -240,7 +241,7 @@ impl Files {
     fn rename(&self, from: FileId, to: FileId) -> Result<(), DiskError> {
         let (old, new) = (self.path(from)?, self.path(to)?);
         if from.dir() != to.dir() {
-            let cause = format!("{to} is in another folder");
+            let cause = format!("{to} is in another directory");
             return Err(failed(&old, "rename", cause));
         }
         std::fs::rename(&old, &new).map_err(|error| disk_error(&old, "rename", &error))?;
@@ -255,7 +256,7 @@ impl Files {
         match File::open(path).and_then(|opened| opened.sync_all()) {
             // Nothing was ever saved, so there is no name to make durable.
             Err(error) if dir == Dir::Saved && error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result.map_err(|error| disk_error(path, "sync of the folder", &error)),
+            result => result.map_err(|error| disk_error(path, "sync of the directory", &error)),
         }
     }
 
@@ -285,7 +286,7 @@ impl Files {
             let entry = entry.map_err(|error| disk_error(path, "list", &error))?;
             let kind = entry.file_type().map_err(|error| disk_error(path, "list", &error))?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // Subfolders of the instance are its log and its store; `saved` belongs to the log.
+            // Subdirectories of the instance are its log and its store; `saved` belongs to the log.
             let is_known = name == LOCK_NAME
                 || name == PROBE_NAME
                 || name == METHOD_FILE_NAME

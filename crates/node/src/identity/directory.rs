@@ -30,7 +30,7 @@ pub(super) type FileStamps = [Option<(SystemTime, u64, u64)>; 3];
 
 /// A directory with an identity.
 #[derive(Clone, Debug)]
-pub(super) struct IdentityFolder {
+pub(super) struct IdentityDirectory {
     path: PathBuf,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct IdentityFiles {
     key: PrivateKeyDer<'static>,
 }
 
-impl IdentityFolder {
+impl IdentityDirectory {
     pub(super) fn new(path: &Path) -> Self {
         Self { path: path.to_owned() }
     }

@@ -1,10 +1,10 @@
-//! Rebuild in a real folder, with a store in files. It is killed between any two renames, and an
+//! Rebuild in a real directory, with a store in files. It is killed between any two renames, and an
 //! incomplete replica never opens.
 
 use outrigger_replica::rebuild::{Mode, Step, Target};
 use outrigger_replica::runtime::{Replica, ReplicaError};
 
-use crate::rebuild_support::folder::{check, live};
+use crate::rebuild_support::directory::{check, live};
 use crate::rebuild_support::{Primary, Wire, plan};
 
 #[test]
@@ -13,7 +13,7 @@ fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
     let dir = home.path();
     let mut primary = Primary::new(1);
     primary.fill(100);
-    // First into an empty folder, then over the result.
+    // First into an empty directory, then over the result.
     for (round, mode) in [(1, Mode::Full), (2, Mode::Differential)] {
         primary.put("row-00001", format!("round {round}").as_bytes());
         let mut wire = Wire::new(100 * round);

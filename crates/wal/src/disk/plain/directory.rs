@@ -1,7 +1,7 @@
-//! Durable creation, renaming and removal of folders and files.
+//! Durable creation, renaming and removal of directories and files.
 //!
-//! When [`make_dir`] returns, the folder's name is durable, and so is every parent that this call
-//! created.
+//! When [`make_dir`] returns, the directory's name is durable, and so is every parent that this
+//! call created.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -13,19 +13,19 @@ use rustix::fs::{Mode, OFlags};
 use super::files::disk_error;
 use crate::disk::DiskError;
 
-/// An open folder, which notices when its path leads to another one, as after a mount.
+/// An open directory, which notices when its path leads to another one, as after a mount.
 #[derive(Debug)]
-pub struct OpenFolder {
+pub struct OpenDirectory {
     path: PathBuf,
-    /// Open, so that the folder keeps its inode number, and no other one gets it.
+    /// Open, so that the directory keeps its inode number, and no other one gets it.
     file: File,
 }
 
-impl OpenFolder {
-    /// Opens the folder at `path`.
+impl OpenDirectory {
+    /// Opens the directory at `path`.
     ///
     /// # Errors
-    /// The error of the operating system, with the path; or it is not a folder.
+    /// The error of the operating system, with the path; or it is not a directory.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
         let opened = rustix::fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
         let file = opened.map_err(|errno| disk_error(path, "open", &errno.into()))?.into();
@@ -38,7 +38,8 @@ impl OpenFolder {
         &self.path
     }
 
-    /// Returns whether the path leads to another folder now. A missing folder is not replaced.
+    /// Returns whether the path leads to another directory now. A missing directory is not
+    /// replaced.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         let (Ok(own), Ok(found)) = (self.file.metadata(), self.path.metadata()) else {
@@ -48,8 +49,8 @@ impl OpenFolder {
     }
 }
 
-/// Creates a folder with mode 0700, and its missing parents, durably. An existing folder is not
-/// changed, but its name is made durable too. The process that created it may have been killed
+/// Creates a directory with mode 0700, and its missing parents, durably. An existing directory is
+/// not changed, but its name is made durable too. The process that created it may have been killed
 /// before its own sync.
 ///
 /// # Errors
@@ -58,8 +59,8 @@ pub fn make_dir(path: &Path) -> Result<(), DiskError> {
     make_dir_with(path, &mut |parent| File::open(parent)?.sync_all())
 }
 
-/// Renames a file or folder durably, also to another folder of the same file system. The new name
-/// must be free.
+/// Renames a file or directory durably, also to another directory of the same file system. The new
+/// name must be free.
 ///
 /// # Errors
 /// The error of the operating system, with the path. If the new name is taken, nothing has changed.
@@ -94,21 +95,21 @@ pub fn link(from: &Path, to: &Path) -> Result<bool, DiskError> {
         linked => linked.map(|()| true).map_err(|error| disk_error(to, "link", &error))?,
     };
     // The process that took the name may have been killed before its own sync.
-    let folder = to.parent().filter(|folder| !folder.as_os_str().is_empty());
-    sync_folder(folder.unwrap_or(Path::new("."))).map(|()| is_new)
+    let directory = to.parent().filter(|directory| !directory.as_os_str().is_empty());
+    sync_directory(directory.unwrap_or(Path::new("."))).map(|()| is_new)
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
     std::fs::rename(from, to).map_err(|error| disk_error(from, "rename", &error))?;
     // ORDER: the new name is durable before the old one is durably gone.
     for path in [to, from] {
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        sync_folder(folder.unwrap_or(Path::new(".")))?;
+        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+        sync_directory(directory.unwrap_or(Path::new(".")))?;
     }
     Ok(())
 }
 
-/// Removes a file, or a folder with everything in it, durably. Succeeds if there is none.
+/// Removes a file, or a directory with everything in it, durably. Succeeds if there is none.
 ///
 /// # Errors
 /// The error of the operating system, with the path; a part may be gone then.
@@ -122,8 +123,8 @@ pub fn remove_all(path: &Path) -> Result<(), DiskError> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         removed => removed.map_err(|error| disk_error(path, "remove", &error))?,
     }
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    sync_folder(folder.unwrap_or(Path::new(".")))
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+    sync_directory(directory.unwrap_or(Path::new(".")))
 }
 
 /// Returns how many bytes an unprivileged process can still write on the file system of `path`;
@@ -134,12 +135,12 @@ pub fn free_bytes(path: &Path) -> Option<u64> {
     Some(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-fn sync_folder(folder: &Path) -> Result<(), DiskError> {
-    let synced = File::open(folder).and_then(|folder| folder.sync_all());
-    synced.map_err(|error| disk_error(folder, "sync of the folder", &error))
+fn sync_directory(directory: &Path) -> Result<(), DiskError> {
+    let synced = File::open(directory).and_then(|directory| directory.sync_all());
+    synced.map_err(|error| disk_error(directory, "sync of the directory", &error))
 }
 
-/// Implements [`make_dir`]; `sync` syncs a folder.
+/// Implements [`make_dir`]; `sync` syncs a directory.
 fn make_dir_with(
     path: &Path,
     sync: &mut impl FnMut(&Path) -> io::Result<()>,
@@ -153,18 +154,18 @@ fn make_dir_with(
         }
         match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {}
-            made => made.map_err(|error| disk_error(path, "creation of the folder", &error))?,
+            made => made.map_err(|error| disk_error(path, "creation of the directory", &error))?,
         }
     }
     if exists && is_mount(path, parent) {
         return Ok(());
     }
-    // ORDER: the folder's own name is durable before anything in it claims to be.
+    // ORDER: the directory's own name is durable before anything in it claims to be.
     match sync(parent) {
-        // Folders that this call created have readable parents. So another process created this
+        // Directories that this call created have readable parents. So another process created this
         // one, and its parent cannot be opened for a sync.
         Err(error) if exists && error.kind() == ErrorKind::PermissionDenied => Ok(()),
-        synced => synced.map_err(|error| disk_error(parent, "sync of the folder", &error)),
+        synced => synced.map_err(|error| disk_error(parent, "sync of the directory", &error)),
     }
 }
 
@@ -180,7 +181,7 @@ mod tests {
     use super::*;
     use std::path::PathBuf;
 
-    /// Creates the folder and returns which folders were synced, in order.
+    /// Creates the directory and returns which directories were synced, in order.
     fn synced(path: &Path) -> Vec<PathBuf> {
         let mut seen = Vec::new();
         make_dir_with(path, &mut |parent| {
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn each_folder_name_is_durable_before_its_child_is_made() {
+    fn each_directory_name_is_durable_before_its_child_is_made() {
         let home = tempfile::tempdir().unwrap();
         let (one, two) = (home.path().join("one"), home.path().join("one/two"));
         let mut seen = Vec::new();
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_folder_is_made_durable_too() {
+    fn an_existing_directory_is_made_durable_too() {
         // The process that created it may have been killed before it synced the parent.
         let home = tempfile::tempdir().unwrap();
         let data = home.path().join("data");
@@ -220,7 +221,7 @@ mod tests {
     fn a_parent_that_cannot_be_synced_is_an_error_that_names_it() {
         let home = tempfile::tempdir().unwrap();
         let data = home.path().join("data");
-        // The second time, the folder exists and is still not durable.
+        // The second time, the directory exists and is still not durable.
         for _ in 0..2 {
             let full = |parent: &Path| match parent == home.path() {
                 true => Err(ErrorKind::StorageFull.into()),
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_below_an_unreadable_parent_can_be_used() {
+    fn a_directory_below_an_unreadable_parent_can_be_used() {
         let home = tempfile::tempdir().unwrap();
         make_dir_with(home.path(), &mut |_| Err(ErrorKind::PermissionDenied.into())).unwrap();
         let new = home.path().join("new");

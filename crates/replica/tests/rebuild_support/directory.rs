@@ -1,4 +1,4 @@
-//! Test support: a rebuild in a real folder, with a store in files.
+//! Test support: a rebuild in a real directory, with a store in files.
 
 use std::path::Path;
 use std::sync::Arc;

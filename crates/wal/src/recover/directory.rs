@@ -1,4 +1,4 @@
-//! Contents of a log folder: its files and their lengths, the log they belong to, and whether it
+//! Contents of a log directory: its files and their lengths, the log they belong to, and whether it
 //! was closed cleanly.
 //!
 //! Nothing is changed.
@@ -40,7 +40,7 @@ impl CleanMarkState {
 }
 
 /// Files of a log.
-pub(crate) struct LogFolder {
+pub(crate) struct LogDirectory {
     /// Length of each segment file, by segment number.
     pub(crate) segments: BTreeMap<u64, u64>,
     /// Numbers of the files that were to become segments.
@@ -54,14 +54,14 @@ pub(crate) struct LogFolder {
     pub(crate) heads: BTreeMap<u64, SegmentHead>,
 }
 
-impl LogFolder {
-    /// Reads the folder.
+impl LogDirectory {
+    /// Reads the directory.
     ///
     /// # Errors
     /// Disk errors, and a clean-close mark that only a newer program can read.
     pub(crate) fn scan(disk: &mut BlockingDisk<'_>) -> Result<Self, Error> {
         let (ours, foreign) = disk.list(Dir::Log)?;
-        let mut folder = Self {
+        let mut directory = Self {
             segments: BTreeMap::new(),
             prepared: Vec::new(),
             partial_rewrites: Vec::new(),
@@ -73,19 +73,19 @@ impl LogFolder {
             match file {
                 FileId::Segment(number) => {
                     let len = disk.len(file)?.unwrap_or_default();
-                    folder.segments.insert(number, len);
+                    directory.segments.insert(number, len);
                     let page = disk.read(file, 0, HEAD_BYTES)?;
                     if let Ok(head) = SegmentHead::peek(&page) {
-                        folder.heads.insert(number, head);
+                        directory.heads.insert(number, head);
                     }
                 }
-                FileId::Prepared(number) => folder.prepared.push(number),
-                FileId::RewrittenSegment(number) => folder.partial_rewrites.push(number),
-                FileId::CleanMark => folder.clean_mark = read_mark(disk)?,
+                FileId::Prepared(number) => directory.prepared.push(number),
+                FileId::RewrittenSegment(number) => directory.partial_rewrites.push(number),
+                FileId::CleanMark => directory.clean_mark = read_mark(disk)?,
                 _ => {}
             }
         }
-        Ok(folder)
+        Ok(directory)
     }
 
     /// Returns whether a recovery rewrote a segment and could not make its name durable. Like that
@@ -106,7 +106,7 @@ impl LogFolder {
 
     /// Removes and returns the segments before a gap that lies completely below segment
     /// `retain_from`. They are leftovers of recycling, which starts with the lowest segment: a
-    /// removal was lost with a failed sync of the folder.
+    /// removal was lost with a failed sync of the directory.
     ///
     /// A gap that reaches into needed log does not come from recycling. It is left in place and
     /// counts as corruption.
