@@ -6,14 +6,16 @@
 pub use outrigger_net::transport::TcpOptions;
 pub use outrigger_node::group::{Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 pub use outrigger_node::settings::ReplicaSettings;
-pub use outrigger_node::state_machine::{ReplicatedState, StateMachine};
+pub use outrigger_node::state_machine::{
+    OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine,
+};
 pub use outrigger_node::{Error, ErrorKind};
 pub use outrigger_replica::runtime::{AtLimit, InvalidToken, ReadLevel, ReadToken, SyncLevel};
 pub use outrigger_wal::{ClusterId, Compress};
 
-/// State machines that are larger than memory, or live in a database of your own.
-pub mod on_disk {
-    pub use outrigger_node::state_machine::{OnDisk, OnDiskStateMachine, Pairs};
+/// What the storage of an [`OnDiskStateMachine`] reads, and how it fails.
+pub mod store {
+    pub use outrigger_node::state_machine::Pairs;
     pub use outrigger_replica::store::{KeyRange, Pair, RunError, StoreError};
 }
 
