@@ -19,6 +19,7 @@ pub mod agent_rpc;
 pub mod archive;
 pub mod catalog;
 pub mod catalog_recovery;
+mod cluster_instance;
 pub mod config;
 pub mod coordinator;
 pub mod daemon;
@@ -29,7 +30,7 @@ pub mod placement;
 pub mod service;
 pub mod settings;
 
-pub use service::cluster_instance::ClusterInstance;
+pub use cluster_instance::ClusterInstance;
 
 /// The `tracing` target of the cluster's events: failovers, replicas that leave and return, and
 /// activations.

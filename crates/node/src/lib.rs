@@ -16,7 +16,7 @@ pub mod ownership;
 pub mod process;
 pub mod rebuild;
 pub mod release;
-pub mod repair_worker;
+mod repair_worker;
 pub mod sessions;
 pub mod set_aside;
 pub mod settings;

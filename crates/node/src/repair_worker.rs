@@ -349,7 +349,7 @@ async fn fetch_from(
 
 /// The result of repairing the log of a stopped instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OfflineRepair {
+pub(crate) struct OfflineRepair {
     /// Ranges that were repaired.
     pub repaired_ranges: usize,
     /// Ranges that could not be repaired. Log recovery decides whether they held acknowledged data.
@@ -363,7 +363,7 @@ pub struct OfflineRepair {
 ///
 /// # Errors
 /// Nothing could be repaired, or the disk failed.
-pub async fn repair_offline(
+pub(crate) async fn repair_offline(
     dir: &Path,
     sources: &[String],
     tls: Option<&Tls>,
@@ -419,7 +419,7 @@ pub async fn repair_offline(
 /// Returns whether, as far as this directory knows, no other replica can take over from this
 /// primary. Its log is then repaired before anything else. Otherwise an in-sync replica takes over,
 /// and this log is repaired when the instance returns as a mirror.
-pub fn is_sole_in_sync(dir: &Path) -> bool {
+pub(crate) fn is_sole_in_sync(dir: &Path) -> bool {
     let Ok(ControlFile { identity, config: Some(config), .. }) = Replica::read_control(dir) else {
         return false;
     };

@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::ExitCode;
 
-use outrigger_cluster::service::cluster_instance::ClusterInstance;
+use outrigger_cluster::ClusterInstance;
 use outrigger_node::state_machine::StateMachine;
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use outrigger_cluster::config::{self, InstanceConfig};
+use outrigger_cluster::config::InstanceConfig;
 use outrigger_cluster::daemon::exit_report::is_child_of_agent;
 use outrigger_cluster::daemon::rebuild::run;
 use outrigger_node::rebuild::{Options, RebuildProgress};

@@ -129,7 +129,7 @@ pub(crate) enum OpenError {
     /// The node has found corruption that an injected fault explains.
     #[error("{0}")]
     Corrupt(String),
-    /// Recovery refuses a log that no injected fault has damaged.
+    /// Recovery refuses a log that no injected fault has corrupted.
     #[error("recovery failed: {0}")]
     Unrecoverable(Box<Error>),
     /// Recovery broke a guarantee.

@@ -11,7 +11,7 @@ use outrigger_cluster::admin::{
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::archive::ArchiveReport;
 use outrigger_cluster::catalog::tables::ClusterRunState;
-use outrigger_node::identity::{self, EXPIRY_WARNING, Expiry};
+use outrigger_node::identity::{EXPIRY_WARNING, Expiry};
 
 use super::archive::{self, Problem};
 use super::problems::is_down;

@@ -46,7 +46,7 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// ```no_run
 /// # use outrigger_node::state_machine::StateMachine;
-/// # use outrigger_cluster::service::cluster_instance::ClusterInstance;
+/// # use outrigger_cluster::ClusterInstance;
 /// # use serde::{Deserialize, Serialize};
 /// # #[derive(Clone, Default, Serialize, Deserialize)]
 /// # struct Counter(u64);
