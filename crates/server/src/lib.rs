@@ -21,7 +21,7 @@ mod wait_progress;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use mimalloc::MiMalloc;
 
 pub use cli::parse_seconds;
@@ -34,7 +34,9 @@ pub type Allocator = MiMalloc;
 /// Runs the command line.
 #[must_use]
 pub fn main() -> ExitCode {
-    report(cli::run(cli::Arguments::parse()))
+    // `parse` would add the usage to the error of a certificate that cannot be loaded.
+    let arguments = cli::Arguments::from_arg_matches(&cli::Arguments::command().get_matches());
+    report(cli::run(arguments.unwrap_or_else(|error| error.exit())))
 }
 
 /// Returns whether the command line is one of the server's. Agents, launchers and benchmarks start

@@ -187,10 +187,11 @@ fn a_lost_catalog_is_rebuilt_and_no_acknowledged_row_is_lost() {
 /// The old data directory is found again.
 fn the_old_coordinator_is_refused(world: &TestCluster, old: &Path, old_file: &str) {
     let file = world.home.join("old.toml");
+    // The agent's own keys of these names follow in a table of their own.
+    let (own, tables) = old_file.split_once("\n[").unwrap();
     let is_replaced = |line: &str| ["data_dir", "listen"].iter().any(|key| line.starts_with(key));
-    let kept = old_file.lines().filter(|line| !is_replaced(line));
-    let kept: Vec<_> = kept.collect();
-    let text = format!("data_dir = {old:?}\nlisten = \"127.0.9.1:5491\"\n{}\n", kept.join("\n"));
+    let kept = own.lines().filter(|line| !is_replaced(line)).collect::<Vec<_>>().join("\n");
+    let text = format!("data_dir = {old:?}\nlisten = [\"127.0.9.1:5491\"]\n{kept}\n[{tables}");
     std::fs::write(&file, text).unwrap();
     let ended = run(&["coordinator", "--config", file.to_str().unwrap()]);
     assert_eq!(ended.code, Some(2), "{}", ended.err);

@@ -104,7 +104,7 @@ fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {
     restore(&mut cluster);
     cluster.start_agent(1);
     let log = cluster.path("data/sdw1/agent/instances/1.log");
-    wait_until(|| std::fs::read_to_string(&log).unwrap().contains("no coordinator can start"));
+    wait_until(|| std::fs::read_to_string(&log).unwrap().contains("no primary can start"));
     // Now only the agent of sdw2 can tell it, because no coordinator runs.
     cluster.kill_host(1);
     cluster.shell("mv data/sdw2/standby away").ok();
@@ -143,5 +143,5 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     });
     cluster.start_agent(1);
     wait_for_standby(&cluster);
-    assert!(cluster.ask("config").ok().contains("1002"));
+    assert!(cluster.ask("config").ok().contains("1s 2ms"));
 }

@@ -150,7 +150,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     set.run(&mut cluster, "config --set fts_probe_interval=1ms");
     let shown = set.run(&mut cluster, "config");
     let row = shown.lines().find(|line| line.contains("fts_probe_interval")).unwrap();
-    assert!(row.split_whitespace().any(|word| word == "50"), "{row}");
+    assert!(row.split_whitespace().any(|word| word == "50ms"), "{row}");
     cluster.ask("config --set fts_probe_interval=100ms").ok();
 
     let mut work = situation("Maintain a host");

@@ -108,8 +108,9 @@ impl std::ops::Deref for Caller {
 impl FromArgMatches for Caller {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let dir = matches.try_get_one::<PathBuf>("tls").ok().flatten().map(PathBuf::as_path);
-        let certificates = Certificates::load(dir, ProcessKind::Command)
-            .map_err(|error| clap::Error::raw(clap::error::ErrorKind::InvalidValue, error))?;
+        let certificates = Certificates::load(dir, ProcessKind::Command).map_err(|error| {
+            clap::Error::raw(clap::error::ErrorKind::InvalidValue, format!("{error}\n"))
+        })?;
         Ok(Self { client: certificates.client(), certificates })
     }
 
