@@ -115,7 +115,12 @@ impl BufferPool {
 /// Returns the buffer from its first page boundary on.
 fn align_to_page(mut buffer: BytesMut) -> BytesMut {
     let skip = buffer.as_ptr().align_offset(PAGE).min(PAGE);
-    buffer.split_off(skip)
+    // The capacity decides where blocks end, so it must not depend on the address. Otherwise one
+    // seed of the simulator would have several runs.
+    let capacity = buffer.capacity().saturating_sub(PAGE);
+    let mut aligned = buffer.split_off(skip);
+    drop(aligned.split_off(capacity));
+    aligned
 }
 
 #[cfg(test)]
@@ -124,6 +129,15 @@ mod tests {
 
     fn address(buffer: &BytesMut) -> usize {
         buffer.as_ptr().addr()
+    }
+
+    #[test]
+    fn the_capacity_of_a_buffer_does_not_depend_on_its_address() {
+        for offset in [0, 16, PAGE - 16] {
+            let mut memory = align_to_page(BytesMut::with_capacity(8 * PAGE)).split_off(offset);
+            drop(memory.split_off(3 * PAGE));
+            assert_eq!(align_to_page(memory).capacity(), 2 * PAGE, "at {offset}");
+        }
     }
 
     #[test]
