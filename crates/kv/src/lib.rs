@@ -44,9 +44,6 @@ fn store_options(config: &InstanceConfig) -> LsmOptions {
 }
 
 /// Opens the rows of an instance, and the service that answers its clients.
-///
-/// # Errors
-/// The store cannot be opened.
 pub fn open_application(
     directory: &Path,
     config: &InstanceConfig,
@@ -66,9 +63,6 @@ pub fn store_opener(config: &InstanceConfig) -> OpenStore {
 }
 
 /// Opens a store outside of an instance, as a restore does.
-///
-/// # Errors
-/// The store cannot be opened.
 pub fn open_store(directory: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
     Ok(Arc::new(LsmStore::open(directory, LsmOptions::default())?))
 }

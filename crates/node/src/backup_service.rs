@@ -83,9 +83,6 @@ impl RequestDispatcher {
 
     /// Starts to serve base backups of this replica, with at most `bytes_per_second` (0:
     /// unlimited).
-    ///
-    /// # Errors
-    /// The operating system's.
     pub(crate) fn start_backups(
         self: &Arc<Self>,
         replica: &Replica,

@@ -111,9 +111,6 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
 
 /// Creates a directory with mode 0700, and its parents, durably. Existing directories are left as
 /// they are.
-///
-/// # Errors
-/// The operating system's.
 pub fn create_dir(dir: &Path) -> Result<(), Error> {
     plain::make_dir(dir).map_err(|fault| {
         Error::system(
@@ -126,9 +123,6 @@ pub fn create_dir(dir: &Path) -> Result<(), Error> {
 
 /// Replaces the marker of an unfinished `--init` by that of the owner. The caller must hold the
 /// lock of the directory.
-///
-/// # Errors
-/// The operating system's.
 pub fn finish(dir: &Path) -> Result<(), Error> {
     if let Some(owner) = ownership::owner(dir)
         && ownership::read_marker(dir, OWNER_MARKER) != Some(owner)
@@ -167,9 +161,6 @@ pub async fn removed(dir: &Path) -> Error {
 }
 
 /// Returns 128 random bits.
-///
-/// # Errors
-/// The operating system's.
 pub fn random() -> Result<u128, Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {

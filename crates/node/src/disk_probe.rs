@@ -32,9 +32,6 @@ pub struct ProbeAge {
 
 impl DiskProbe {
     /// Starts to probe these directories, with `interval` between two probes.
-    ///
-    /// # Errors
-    /// No thread is available.
     pub(crate) fn start(dirs: Vec<PathBuf>, interval: Duration) -> Result<Self, Error> {
         let age = ProbeAge {
             started: Instant::now(),

@@ -280,9 +280,6 @@ impl ReplicaHost {
     }
 
     /// Checks that the replica does its work.
-    ///
-    /// # Errors
-    /// Why it does not.
     pub fn health(&self, status: &Status) -> Result<(), Unhealthy> {
         if status.disk_full.is_some() || self.disk_wait(status) > HANG_LIMIT {
             return Err(Unhealthy::DiskUnwritable);

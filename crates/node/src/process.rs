@@ -44,9 +44,6 @@ pub fn runtime() -> Result<tokio::runtime::Runtime, Error> {
 }
 
 /// Starts a named thread.
-///
-/// # Errors
-/// The operating system's.
 pub fn spawn_thread(
     name: &str,
     work: impl FnOnce() + Send + 'static,

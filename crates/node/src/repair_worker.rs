@@ -76,9 +76,6 @@ impl Drop for RepairWorker {
 
 impl RepairWorker {
     /// Starts the thread. With a rate of 0 it scrubs nothing.
-    ///
-    /// # Errors
-    /// No thread is available.
     pub(crate) fn start(
         replica: &Replica,
         bytes_per_second: u64,

@@ -84,9 +84,6 @@ impl Drop for StoreCheck {
 
 impl StoreCheck {
     /// Starts the thread. With a rate of 0 it reads nothing.
-    ///
-    /// # Errors
-    /// No thread is available.
     pub(crate) fn start(
         dir: &Path,
         replica: &Replica,

@@ -37,15 +37,9 @@ pub trait StoreFactory {
     fn create(&mut self) -> Result<TestStore, StoreError>;
 
     /// Closes the store and opens it again. The suite has no other reference to it.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be opened.
     fn reopen(&mut self, subject: TestStore) -> Result<TestStore, StoreError>;
 
     /// Simulates a crash of the store, and opens it again. The suite has no other reference to it.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be opened.
     fn crash(&mut self, subject: TestStore) -> Result<TestStore, StoreError>;
 
     /// Puts the files of a store ([`StateStore::files`]) into an empty directory, and opens a store

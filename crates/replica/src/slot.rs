@@ -46,9 +46,6 @@ impl SlotFormat {
     }
 
     /// Decodes a slot into its generation and its body.
-    ///
-    /// # Errors
-    /// [`SlotError`].
     pub fn decode(self, slot: &Bytes) -> Result<(u64, Bytes), SlotError> {
         if slot.len() < HEAD_BYTES {
             return Err(SlotError::Corrupt("too short"));

@@ -130,9 +130,6 @@ impl Device {
     }
 
     /// Reads a file from the device, in chunks of [`MAX_WRITE_BYTES`]. Returns its size.
-    ///
-    /// # Errors
-    /// If a read or `on_chunk` fails.
     pub(crate) fn read_uncached(
         &self,
         mut on_chunk: impl FnMut(&[u8]) -> io::Result<()>,

@@ -37,7 +37,6 @@ const MAX_MEMORY_MIB: f64 = 256.0;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CommitLoad {
     record_bytes: usize,
-    /// Commits in flight.
     in_flight: usize,
     /// How long a waiting thread spins before it sleeps.
     spin: Duration,

@@ -126,9 +126,6 @@ impl HeartbeatKeyring {
     /// Starts without keys. Whenever a request is signed with an unknown key, `send_key` gets a new
     /// one and returns whether a coordinator accepted it. It may block: it runs on a thread of its
     /// own, which ends with the keyring.
-    ///
-    /// # Errors
-    /// No thread is available.
     pub(crate) fn start(send_key: impl Fn(u128) -> bool + Send + 'static) -> Result<Self, Error> {
         let known = Arc::new(Mutex::new(VecDeque::<Arc<HeartbeatKey>>::new()));
         let (wanted, queue) = sync_channel(1);

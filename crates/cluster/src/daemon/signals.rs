@@ -21,9 +21,6 @@ pub struct Signals {
 
 impl Signals {
     /// Installs the signal handlers.
-    ///
-    /// # Errors
-    /// The operating system's.
     pub fn new() -> Result<Self, Error> {
         let listen = |kind| {
             signal(kind).map_err(|cause| {

@@ -407,7 +407,7 @@ impl BucketOwnership {
     /// Only changes in records before `shown` count. The caller reads the current values itself.
     ///
     /// # Errors
-    /// Returns [`NotTracked`] if no keys are tracked under this token any more.
+    /// Returns `NotTracked` if no keys are tracked under this token any more.
     pub fn take_changed(
         &self,
         token: MoveToken,

@@ -107,9 +107,6 @@ impl PairOrder {
 /// Read access to the rows of a key-value store, at its applied LSN.
 pub trait Rows: Send + Sync {
     /// Returns the value of the row at `key`.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Returns rows in key order, from the first key at or after `from`. There are at most `limit`
@@ -118,15 +115,9 @@ pub trait Rows: Send + Sync {
     ///
     /// Each call sees the state of one moment. To continue, pass the last key with a zero byte
     /// appended.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     fn scan(&self, from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
     /// Returns the number of rows. Reads all of them.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     fn count(&self) -> Result<u64, StoreError>;
 
     /// Returns the status of a named write.

@@ -117,7 +117,7 @@ fn is_in_use(path: &Path) -> bool {
 fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
     let (dir, store) = (&config.data_dir, config.data_dir.join("store"));
     // A restore puts its own store here, so the place has to stay free.
-    let has_state = if config.restore.is_some() && !store.exists() {
+    let has_state = if config.founding_terms().restore.is_some() && !store.exists() {
         false
     } else {
         let opened = open_store(&store).map_err(|error| Error::at(store, error))?;

@@ -24,10 +24,12 @@ pub(super) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum NodeRequest {
-    /// Describe the node.
     Describe,
     /// Write an encoded command, if the node is the primary.
-    Write { name: Option<WriteName>, command: Bytes },
+    Write {
+        name: Option<WriteName>,
+        command: Bytes,
+    },
     /// Change the members of the group, if the node is the primary.
     Change(MemberChange),
     /// Report the state of the node to an administrator.
@@ -39,7 +41,9 @@ pub(super) enum NodeRequest {
     /// Found a group, unless the node is a member of one.
     Init,
     /// Describe the node that the receiver reaches at this address.
-    DescribeAt { address: String },
+    DescribeAt {
+        address: String,
+    },
 }
 
 derive_encoding!(NodeRequest, NodeResponse);

@@ -53,9 +53,6 @@ pub struct CertificateAuthority {
 
 impl CertificateAuthority {
     /// Opens the authority in this directory, and creates it if there is none.
-    ///
-    /// # Errors
-    /// A file cannot be read or written.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let own = dir.join(CA_DIR);
         let at = own.join(IDENTITY_FILE);
@@ -112,9 +109,6 @@ impl CertificateAuthority {
 
     /// Revokes all certificates of a subject, and updates the revocation list in every directory.
     /// Returns false if there were none.
-    ///
-    /// # Errors
-    /// A file cannot be read or written.
     pub fn revoke(&self, directory: &str) -> Result<bool, Error> {
         let mut lines = self.issued()?;
         let mut found = false;

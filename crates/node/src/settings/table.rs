@@ -134,9 +134,6 @@ impl Setting {
     }
 
     /// Parses and checks a value.
-    ///
-    /// # Errors
-    /// What was expected instead.
     pub fn parse(&self, text: &str) -> Result<u64, String> {
         let number = (self.parse)(text)?;
         self.check(number).map(|()| number)
@@ -203,9 +200,6 @@ pub fn deserialize<'de, S: Settings, D: Deserializer<'de>>(input: D) -> Result<S
 }
 
 /// Writes all settings as the keys of a file, for serde's `with`.
-///
-/// # Errors
-/// Those of the format.
 pub fn serialize<S: Settings, O: Serializer>(settings: &S, output: O) -> Result<O::Ok, O::Error> {
     output.collect_map(S::table().iter().zip(settings.numbers()).map(|(setting, number)| {
         let text = setting.text(number);

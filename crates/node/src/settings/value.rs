@@ -11,9 +11,6 @@ pub trait SettingValue: Sized {
     const UNIT: &'static str;
 
     /// Parses the text.
-    ///
-    /// # Errors
-    /// What was expected instead.
     fn parse(text: &str) -> Result<Self, String>;
 
     /// Returns the text, which [`Self::parse`] accepts.

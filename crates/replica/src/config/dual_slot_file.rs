@@ -55,9 +55,6 @@ impl FileKind {
 /// Storage for two slots.
 pub trait SlotStorage: Send {
     /// Returns the bytes of slot 0 or 1, or `None` if it does not exist.
-    ///
-    /// # Errors
-    /// An I/O error.
     fn read(&mut self, slot: u8) -> Result<Option<Bytes>, Error>;
 
     /// Replaces slot 0 or 1. After a crash the slot has the old bytes or the new ones, never a

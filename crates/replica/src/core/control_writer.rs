@@ -159,9 +159,6 @@ impl ControlWriter {
     }
 
     /// Continues after a slot was written. Returns the write of the second slot if it is due.
-    ///
-    /// # Errors
-    /// The error of the disk.
     pub(super) fn on_written(
         &mut self,
         result: Result<DiskOutput, DiskError>,

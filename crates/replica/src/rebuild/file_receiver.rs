@@ -26,15 +26,9 @@ pub trait StoreFileSink: Send {
     fn write(&mut self, position: &FilePosition, bytes: &Bytes) -> Result<(), StoreError>;
 
     /// Removes everything that was neither written nor hashed, and makes the rest durable.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     fn finalize(&mut self) -> Result<(), StoreError>;
 
     /// Opens the store, after [`StoreFileSink::finalize`].
-    ///
-    /// # Errors
-    /// Returns the error of the store.
     fn open(self: Box<Self>) -> Result<Arc<dyn StateStore>, StoreError>;
 }
 

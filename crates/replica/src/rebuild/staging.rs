@@ -42,35 +42,20 @@ pub trait Staging {
     fn staging_dir(&mut self) -> &mut dyn Disk;
 
     /// Empties the staging directory, and deletes what an earlier rebuild has set aside.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     fn reset(&mut self) -> Result<(), DiskError>;
 
     /// Returns the old store, or `None` if there is none.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be opened.
     fn old_store(&mut self) -> Result<Option<Arc<dyn StateStore>>, StoreError>;
 
     /// Creates an empty store in the staging directory.
-    ///
-    /// # Errors
-    /// Returns the error of the disk or the store.
     fn create_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError>;
 
     /// Creates such a store that takes the state at `at` while it is fetched. `None` means that the
     /// store is filled at the end.
-    ///
-    /// # Errors
-    /// Returns the error of the disk or the store.
     fn start_restore(&mut self, at: Lsn) -> Result<Option<Box<dyn RestoreSink>>, StoreError>;
 
     /// Returns the directory of the new store, to receive files. `None`, the default, means that
     /// only pairs are accepted.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     fn file_sink(&mut self) -> Result<Option<Box<dyn StoreFileSink>>, StoreError> {
         Ok(None)
     }
@@ -83,15 +68,9 @@ pub trait Staging {
 
     /// Moves one part of the old replica aside, or one part of the new replica into place. Returns
     /// `false` once everything is in place.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     fn install_next(&mut self) -> Result<bool, DiskError>;
 
     /// Deletes the staging directory. Deletes what was set aside, too, unless `keep_old` is true.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     fn clean_up(&mut self, keep_old: bool) -> Result<(), DiskError>;
 }
 
@@ -116,9 +95,6 @@ impl std::fmt::Debug for StagingDir {
 impl StagingDir {
     /// Opens the data directory `dir`. `open_store` opens the store in a directory, or creates it
     /// there.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     pub fn new(
         dir: &Path,
         open_store: impl Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync + 'static,

@@ -20,9 +20,6 @@ pub trait RestoreSink: Send {
     fn take(&mut self, pairs: Vec<Pair>) -> bool;
 
     /// Returns the store with all pairs, which are durable.
-    ///
-    /// # Errors
-    /// Returns the error of the store.
     fn finish(self: Box<Self>) -> Result<Arc<dyn StateStore>, StoreError>;
 }
 

@@ -156,27 +156,18 @@ impl RepairJob {
 
     /// Makes the new segment durable under its temporary name. It replaces the old one by a rename
     /// and a sync of the directory, while nobody may write to the old one.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     pub fn sync(&self, disk: &mut dyn Disk) -> Result<(), RepairError> {
         disk.blocking().run(DiskOp::Sync(FileId::REPAIRED_SEGMENT))?;
         Ok(())
     }
 
     /// Replaces the old segment by the new one, in a log that is not open.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     pub fn install(&self, disk: &mut dyn Disk) -> Result<(), RepairError> {
         disk.blocking().publish(FileId::REPAIRED_SEGMENT, FileId::Segment(self.segment()))?;
         Ok(())
     }
 
     /// Deletes the new segment, and leaves the old one as it is.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     pub fn discard(disk: &mut dyn Disk) -> Result<(), RepairError> {
         disk.blocking().run(DiskOp::Remove(FileId::REPAIRED_SEGMENT))?;
         Ok(())

@@ -65,9 +65,6 @@ impl Snapshot {
     }
 
     /// Reads all pairs and returns their hash.
-    ///
-    /// # Errors
-    /// Fails if a pair cannot be read.
     pub fn into_hash(self) -> Result<StateHash, StoreError> {
         let at = self.at;
         let mut hasher = Xxh3::new();

@@ -114,9 +114,6 @@ pub trait StateStore: Send + Sync {
 
     /// Returns the pairs of `range` in key order, at one LSN. Records that are applied later do not
     /// change them.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError>;
 
     /// Loads the pairs of a complete snapshot, in key order, into an empty store. The state is
@@ -167,9 +164,6 @@ pub trait StateStore: Send + Sync {
 
     /// Returns the hash of the pairs of a range, and the LSN at which it holds. Replicas of one log
     /// have the same hash at the same LSN.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     fn hash(&self, range: &KeyRange) -> Result<StateHash, StoreError> {
         self.snapshot(range)?.into_hash()
     }

@@ -18,9 +18,6 @@ pub trait LogSource {
     fn summary(&self) -> ReplicaSummary;
 
     /// Reads bytes of a segment.
-    ///
-    /// # Errors
-    /// Returns the error of the disk.
     fn read_segment(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError>;
 }
 

@@ -195,9 +195,6 @@ impl AdminClient {
     }
 
     /// Prints what was done.
-    ///
-    /// # Errors
-    /// The output cannot be written.
     pub(super) fn print_done(&self, text: &str) -> Result<(), Error> {
         if self.json {
             print_json(&json!({ "done": text }))

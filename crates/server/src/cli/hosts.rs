@@ -18,9 +18,6 @@ use super::admin_client::AdminClient;
 use crate::Error;
 
 /// Returns the hosts of a cluster file, as the planner and as the catalog represent them.
-///
-/// # Errors
-/// The file is invalid.
 pub(super) fn hosts_from_file(
     path: &Path,
 ) -> Result<(ClusterConfig, Vec<(HostSpec, tables::Host)>), Error> {

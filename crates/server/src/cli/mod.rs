@@ -155,9 +155,6 @@ enum Verb {
 }
 
 /// Runs a command.
-///
-/// # Errors
-/// The command failed.
 pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
     // The store's tables are created by another crate, with the mode that the umask leaves.
     if !matches!(arguments.verb, Verb::ManPages(_)) {

@@ -168,10 +168,6 @@ impl Page {
         self
     }
 
-    /// Prints the page.
-    ///
-    /// # Errors
-    /// The output cannot be written.
     pub(super) fn print(&self, json: bool) -> Result<(), Error> {
         if json {
             return print_json(&self.json());

@@ -58,9 +58,6 @@ struct FindingJson {
 }
 
 /// Checks every stored byte of the log in `dir` and prints the result.
-///
-/// # Errors
-/// The log cannot be read.
 pub(crate) fn verify(dir: &Path, json: bool) -> Result<Verdict, Error> {
     let directory = log_directory(dir)?;
     let mut disk = open(&directory)?;

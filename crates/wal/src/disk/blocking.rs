@@ -35,9 +35,6 @@ impl<D: Disk> DiskExt for D {
 
 impl BlockingDisk<'_> {
     /// Performs one operation and returns its result.
-    ///
-    /// # Errors
-    /// The operation's error.
     pub fn run(&mut self, io: DiskOp) -> Result<DiskOutput, DiskError> {
         let op = OpId(self.next);
         self.next = self.next.wrapping_add(1);
@@ -52,9 +49,6 @@ impl BlockingDisk<'_> {
     }
 
     /// Waits for writes of a dead process; see [`Disk::wait_for_orphaned_writes`].
-    ///
-    /// # Errors
-    /// The disk's error.
     pub(crate) fn wait_for_orphaned_writes(&mut self, file: FileId) -> Result<(), DiskError> {
         self.disk.wait_for_orphaned_writes(file)
     }
@@ -82,9 +76,6 @@ impl BlockingDisk<'_> {
     }
 
     /// Returns the size of a file in bytes, or `None` if there is none.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub fn len(&mut self, file: FileId) -> Result<Option<u64>, DiskError> {
         match self.run(DiskOp::Len(file))? {
             DiskOutput::Len(len) => Ok(len),
@@ -93,9 +84,6 @@ impl BlockingDisk<'_> {
     }
 
     /// Lists a directory: the log's own files, and the foreign names.
-    ///
-    /// # Errors
-    /// The disk's error.
     pub fn list(&mut self, dir: Dir) -> Result<(Vec<FileId>, Vec<String>), DiskError> {
         match self.run(DiskOp::List(dir))? {
             DiskOutput::Files { ours, foreign } => Ok((ours, foreign)),

@@ -298,9 +298,6 @@ pub trait Disk: Send {
     /// Waits until no write of a dead process is still on its way to the file. Direct I/O that a
     /// killed process has started can reach the device after the process and its locks are gone.
     /// The default does nothing.
-    ///
-    /// # Errors
-    /// The disk's error.
     fn wait_for_orphaned_writes(&mut self, file: FileId) -> Result<(), DiskError> {
         let _ = file;
         Ok(())

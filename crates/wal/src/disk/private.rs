@@ -18,17 +18,11 @@ pub fn options() -> OpenOptions {
 }
 
 /// As [`File::create`], but a new file has mode 0600.
-///
-/// # Errors
-/// The operating system's.
 pub fn create(path: impl AsRef<Path>) -> io::Result<File> {
     options().truncate(true).open(path)
 }
 
 /// As [`std::fs::write`], but a new file has mode 0600.
-///
-/// # Errors
-/// The operating system's.
 pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
     create(path)?.write_all(bytes.as_ref())
 }

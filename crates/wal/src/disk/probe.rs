@@ -32,9 +32,6 @@ pub struct Probe {
 
 impl Probe {
     /// Opens or creates the probe's file in `dir` and writes it once.
-    ///
-    /// # Errors
-    /// The error of the operating system.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let path = dir.join(PROBE_NAME);
         match Self::open_with(&path, OFlags::DIRECT) {
@@ -64,9 +61,6 @@ impl Probe {
     }
 
     /// Writes the page and waits until it is durable, however long that takes.
-    ///
-    /// # Errors
-    /// The error of the operating system.
     pub fn write(&mut self) -> io::Result<()> {
         self.written = self.written.wrapping_add(1);
         let start = self.buffer.as_ptr().align_offset(PAGE);

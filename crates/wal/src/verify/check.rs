@@ -40,9 +40,6 @@ pub(super) fn check_files(
 }
 
 /// Checks a log that nothing identifies: it is all zeros, or its first write was torn.
-///
-/// # Errors
-/// Disk errors.
 pub(super) fn check_unidentified(
     disk: &mut BlockingDisk<'_>,
     directory: &LogDirectory,

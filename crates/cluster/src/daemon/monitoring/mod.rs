@@ -69,9 +69,6 @@ struct Report {
 }
 
 /// Checks that this process does its work.
-///
-/// # Errors
-/// Why it does not.
 pub fn health() -> Result<(), Unhealthy> {
     current(LATEST.lock().clone(), Instant::now())?.health
 }

@@ -123,9 +123,6 @@ impl VoterList {
     }
 
     /// Returns the list while this change is pending.
-    ///
-    /// # Errors
-    /// [`VoterChangeError`].
     pub fn change(&self, change: VoterChange) -> Result<Self, VoterChangeError> {
         if self.is_changing() {
             return Err(VoterChangeError::Pending);

@@ -14,9 +14,6 @@ const PROCESSES: &[Label] =
     &[("Host", "host"), ("Dbid", "dbid"), ("Content", "content"), ("Process", "process")];
 
 /// Prints what the agents know. Without `named` ones, those on the coordinators' hosts are tried.
-///
-/// # Errors
-/// The output cannot be written.
 pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), Error> {
     let survey = if !named.is_empty() {
         HostSurvey::ask(&client.cluster, named).await

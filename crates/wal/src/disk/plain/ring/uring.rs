@@ -111,9 +111,6 @@ impl Uring {
     }
 
     /// Waits for at least one completion, unless other threads reap them all.
-    ///
-    /// # Errors
-    /// The error of the operating system.
     pub(super) fn wait(&self, into: &mut Vec<CompletionEntry>) -> io::Result<()> {
         const GETEVENTS: u32 = 1;
         loop {
