@@ -43,7 +43,6 @@ pub enum ArchiveError {
     Corrupt {
         /// Its name below the archive's URL.
         object: String,
-        /// The finding.
         cause: String,
     },
     /// The archive does not contain the requested state.

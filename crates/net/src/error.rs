@@ -45,7 +45,6 @@ pub enum Error {
          upgrade the older side"
     )]
     FrameVersion {
-        /// The version found.
         found: u16,
         /// The version that this side supports.
         known: u16,

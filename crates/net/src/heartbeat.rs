@@ -138,7 +138,6 @@ pub enum HeartbeatError {
          {known}; upgrade the older side"
     )]
     Version {
-        /// The version found.
         found: u16,
         /// The version that this side supports.
         known: u16,

@@ -182,11 +182,7 @@ pub enum Message {
         history: History,
     },
     /// Refuses the peer and ends the connection. The envelope has the current epoch and version.
-    Refuse {
-        reason: RefusalReason,
-        /// The explanation.
-        text: String,
-    },
+    Refuse { reason: RefusalReason, text: String },
     /// A primary tells a replica where to continue. The replica truncates its log to `from` first.
     Start {
         /// Start of the stream.
@@ -206,7 +202,6 @@ pub enum Message {
     /// The two logs have no common point to continue from; the replica must be rebuilt from a base
     /// backup.
     NeedsBaseBackup {
-        /// The reason.
         text: String,
         /// What replacing the replica's data would cost.
         risk: RebuildRisk,
@@ -344,14 +339,12 @@ pub enum Message {
         op: u64,
         /// The service, which decides who may send the request and how it is encoded.
         service: Service,
-        /// The encoded request.
         body: bytes::Bytes,
     },
     /// Answers `Request`.
     Response {
         /// Id of the request.
         op: u64,
-        /// The encoded answer.
         body: bytes::Bytes,
     },
 }

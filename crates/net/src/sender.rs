@@ -73,7 +73,6 @@ pub enum WelcomeOutcome {
     Start(Lsn),
     /// The replica cannot continue from its log.
     NeedsBaseBackup {
-        /// The reason.
         text: String,
         /// What replacing its data would cost.
         risk: RebuildRisk,

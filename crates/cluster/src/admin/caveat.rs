@@ -9,7 +9,6 @@ use crate::catalog::tables::Dbid;
 pub struct Caveat {
     /// What was found, for programs.
     pub kind: CaveatKind,
-    /// The instance.
     pub dbid: Dbid,
     /// When it was found, in microseconds UTC.
     pub since_micros: u64,

@@ -63,10 +63,7 @@ pub enum Request {
     /// Make an in-sync mirror the primary of its shard (S9).
     Switchover { shard: ShardId },
     /// Stop a mirror of a shard with data, or a primary that counts as dead, until it is recovered.
-    StopReplica {
-        /// The instance.
-        dbid: Dbid,
-    },
+    StopReplica { dbid: Dbid },
     /// Start the cluster.
     Start,
     /// Stop the cluster in order, or all instances of one host after a switchover of its primaries.
@@ -87,18 +84,11 @@ pub enum Request {
         rows: Vec<(Dbid, Instance)>,
     },
     /// Remove replicas that are not primary, with their data, as soon as no commit waits for them.
-    DropReplicas {
-        /// The instances.
-        dbids: Vec<Dbid>,
-    },
+    DropReplicas { dbids: Vec<Dbid> },
     /// Remove a host that has no replicas, with its vote.
-    RemoveHost {
-        /// Its name.
-        host: String,
-    },
+    RemoveHost { host: String },
     /// Give a host a vote that stays there, or take its vote for good.
     SetVote {
-        /// Its name.
         host: String,
         /// Whether it should vote.
         votes: bool,
@@ -199,7 +189,6 @@ pub enum Answer {
     Location(ShardLocation),
     /// The request was carried out or started; `outrigger state` shows the progress.
     Done {
-        /// A description.
         text: String,
     },
     /// The history, newest entry last.

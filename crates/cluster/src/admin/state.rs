@@ -45,7 +45,6 @@ pub struct HostState {
 /// The state of an instance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InstanceState {
-    /// Its number.
     pub dbid: Dbid,
     /// Its row in the catalog.
     pub row: Instance,

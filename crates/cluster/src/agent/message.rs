@@ -97,7 +97,6 @@ pub enum AgentRequest {
 pub struct InstanceSpec {
     /// Its shard; -1 for a coordinator or standby.
     pub shard: ShardId,
-    /// Its identity.
     pub instance: InstanceId,
     /// The log of its shard.
     pub log: LogId,
@@ -105,7 +104,6 @@ pub struct InstanceSpec {
     pub segment_bytes: u64,
     /// The addresses where it listens, `host:port`, in order of preference.
     pub addresses: Vec<String>,
-    /// Its data directory.
     pub data_dir: String,
     pub desired_state: DesiredState,
     /// The number of this specification. The agent carries out each number once.
@@ -134,10 +132,7 @@ pub enum ProcessState {
     /// It is being started.
     Starting,
     /// It runs.
-    Running {
-        /// Its process id.
-        pid: u32,
-    },
+    Running { pid: u32 },
     /// Its data is being rebuilt.
     Rebuilding {
         /// The number of bytes copied.
@@ -186,10 +181,8 @@ impl ExitCause {
 /// The status of an instance, as its agent sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InstanceStatus {
-    /// Its number.
     pub dbid: Dbid,
     pub shard: ShardId,
-    /// Its identity.
     pub instance: InstanceId,
     /// The number of the specification that was carried out last, or is being carried out.
     pub run: u64,
@@ -241,9 +234,7 @@ pub enum DataDirState {
 /// An instance, with everything that its host knows about it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InstanceInventory {
-    /// Its number.
     pub dbid: Dbid,
-    /// Its specification.
     pub spec: InstanceSpec,
     pub process: ProcessState,
     /// Its data directory.
@@ -287,7 +278,6 @@ pub enum AgentResponse {
     },
     /// The network, as this host sees it.
     Network(NetworkView),
-    /// The current status.
     Status {
         /// Increases with every change of the status.
         generation: u64,

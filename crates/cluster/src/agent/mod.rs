@@ -66,7 +66,6 @@ pub struct AgentState {
 /// An event for the agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Input {
-    /// A request arrived.
     Request {
         /// Identifies the response.
         op: u64,
@@ -78,15 +77,9 @@ pub enum Input {
         number: u64,
     },
     /// A process was started.
-    Started {
-        /// Its instance.
-        dbid: Dbid,
-        /// Its process id.
-        pid: u32,
-    },
+    Started { dbid: Dbid, pid: u32 },
     /// A process exited, or could not be started.
     Exited {
-        /// Its instance.
         dbid: Dbid,
         /// The cause, for programs.
         cause: ExitCause,
@@ -94,13 +87,9 @@ pub enum Input {
         text: String,
     },
     /// The pause after [`Action::StartAgain`] is over.
-    StartAgain {
-        /// Its instance.
-        dbid: Dbid,
-    },
+    StartAgain { dbid: Dbid },
     /// A rebuild has made progress.
     RebuildProgress {
-        /// Its instance.
         dbid: Dbid,
         /// The number of bytes copied.
         done_bytes: u64,
@@ -108,10 +97,7 @@ pub enum Input {
         total_bytes: u64,
     },
     /// A data directory was removed.
-    Removed {
-        /// Its instance.
-        dbid: Dbid,
-    },
+    Removed { dbid: Dbid },
     /// The data directories were checked.
     DataDirsChecked {
         /// Identifies the request.
@@ -139,7 +125,6 @@ pub enum Action {
     },
     /// Start the process of an instance. [`Input::Started`] and later [`Input::Exited`] follow.
     Start {
-        /// The instance.
         dbid: Dbid,
         /// Its specification. `desired_state` says whether to create the data directory first, or
         /// to rebuild it from the primary.
@@ -147,18 +132,11 @@ pub enum Action {
     },
     /// Wait before an instance that has exited is started again, longer each time.
     /// [`Input::StartAgain`] follows.
-    StartAgain {
-        /// The instance.
-        dbid: Dbid,
-    },
+    StartAgain { dbid: Dbid },
     /// Stop a process in order, with SIGTERM. [`Input::Exited`] follows.
-    Stop {
-        /// The instance.
-        dbid: Dbid,
-    },
+    Stop { dbid: Dbid },
     /// Remove a data directory. [`Input::Removed`] follows.
     Remove {
-        /// The instance.
         dbid: Dbid,
         /// Its specification, with the directory.
         spec: InstanceSpec,

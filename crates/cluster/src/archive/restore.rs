@@ -75,7 +75,6 @@ pub struct Progress {
 /// The answer of an agent.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct HostProgress {
-    /// Its last job.
     pub job: Option<HostJob>,
     /// In the order of the job; empty if the agent has restarted since.
     pub instances: Vec<Progress>,

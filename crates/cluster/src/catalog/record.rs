@@ -58,7 +58,6 @@ pub enum Change {
         log: LogId,
         /// Segment size of the log, in bytes.
         segment_bytes: u64,
-        /// The first configuration.
         config: ShardConfig,
     },
     /// Compare-and-swap of a shard's configuration, decided when the record is applied.
@@ -66,7 +65,6 @@ pub enum Change {
         shard: ShardId,
         /// The version to replace.
         seen: ConfigVersion,
-        /// The proposed configuration.
         new: ShardConfig,
         proposer: Initiator,
         /// Durable LSNs that replicas have reported since the last such record (S6). They count
@@ -87,17 +85,9 @@ pub enum Change {
         name: String,
     },
     /// Adds an instance, or changes its desired state.
-    PutInstance {
-        /// The instance.
-        dbid: Dbid,
-        /// The complete row.
-        row: Instance,
-    },
+    PutInstance { dbid: Dbid, row: Instance },
     /// Removes an instance that no configuration names.
-    RemoveInstance {
-        /// The instance.
-        dbid: Dbid,
-    },
+    RemoveInstance { dbid: Dbid },
     /// Changes a setting.
     Set {
         /// Name of the setting.

@@ -40,7 +40,6 @@ pub struct ShardEntry {
     pub log: LogId,
     /// Segment size of the log, in bytes.
     pub segment_bytes: u64,
-    /// The configuration register.
     pub register: Register,
 }
 
@@ -89,10 +88,7 @@ pub enum CatalogError {
     },
     /// The instance does not exist.
     #[error("there is no instance {dbid}")]
-    NoInstance {
-        /// The instance.
-        dbid: Dbid,
-    },
+    NoInstance { dbid: Dbid },
     /// Another instance has the same identity, directory or addresses.
     #[error("instance {dbid} already has this identity, data directory or address")]
     AlreadyInUse {
@@ -104,10 +100,7 @@ pub enum CatalogError {
         "instance {dbid} is still part of its content's configuration: remove it from there \
          first"
     )]
-    InstanceInUse {
-        /// The instance.
-        dbid: Dbid,
-    },
+    InstanceInUse { dbid: Dbid },
     /// A recovered catalog can only be restored into an empty one.
     #[error("this coordinator already has a catalog: a recovered one does not replace it")]
     NotEmpty,
@@ -116,10 +109,7 @@ pub enum CatalogError {
     NotACatalog,
     /// An instance cannot change its identity or its shard.
     #[error("instance {dbid} has another identity, or belongs to another content")]
-    IdentityMismatch {
-        /// The instance.
-        dbid: Dbid,
-    },
+    IdentityMismatch { dbid: Dbid },
     /// The partition map to replace is not the current one.
     #[error("the distribution of rows has changed meanwhile: its version is {found}")]
     PartitionMapChanged {
@@ -128,10 +118,7 @@ pub enum CatalogError {
     },
     /// The change would rebuild an in-sync replica or remove a primary.
     #[error("instance {dbid} is the primary or in the in-sync set: its data is needed")]
-    DataNeeded {
-        /// The instance.
-        dbid: Dbid,
-    },
+    DataNeeded { dbid: Dbid },
     /// An instance can serve only one shard.
     #[error("instance {instance} already serves content {shard}")]
     ServesOtherShard {

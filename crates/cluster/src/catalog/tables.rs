@@ -84,7 +84,6 @@ pub enum Rebuild {
 pub struct Instance {
     /// The shard that it serves.
     pub shard: ShardId,
-    /// Its identity.
     pub instance: InstanceId,
     /// The role that it was created for.
     pub preferred_role: PreferredRole,
@@ -93,7 +92,6 @@ pub struct Instance {
     /// Addresses (`host:port`) that it listens on, in order of preference.
     #[serde(with = "outrigger_net::rpc::addresses")]
     pub addresses: Vec<String>,
-    /// Its data directory.
     pub data_dir: String,
     /// Desired state of its process.
     pub desired_state: DesiredState,
@@ -129,9 +127,7 @@ impl Instance {
 pub struct HistoryEntry {
     /// Time of the event, in microseconds UTC by the coordinator's clock. For information only.
     pub at: u64,
-    /// The instance.
     pub dbid: Dbid,
-    /// Its description.
     pub description: String,
 }
 

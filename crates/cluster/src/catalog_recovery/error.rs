@@ -42,7 +42,6 @@ pub enum CatalogRecoveryError {
     UnreadableBackup {
         /// Host of the backup.
         host: String,
-        /// The cause.
         error: CodecError,
     },
     /// The creation of the cluster was never finished.
@@ -56,13 +55,10 @@ pub enum CatalogRecoveryError {
     CatalogExists {
         /// Host of the replica.
         host: String,
-        /// The instance.
         dbid: Dbid,
         /// Its role: coordinator or standby.
         role: &'static str,
-        /// Its data directory.
         path: String,
-        /// The next step.
         advice: String,
     },
     /// A coordinator still runs, although its data is gone.
@@ -73,9 +69,7 @@ pub enum CatalogRecoveryError {
     CatalogRunning {
         /// Host of the process.
         host: String,
-        /// The instance.
         dbid: Dbid,
-        /// Its data directory.
         path: String,
     },
     /// Fewer than a majority of the voters replied.
@@ -103,11 +97,7 @@ pub enum CatalogRecoveryError {
     },
     /// The host cannot run the coordinator.
     #[error("the coordinator cannot run on host {host:?}: {why}; name another host with --host")]
-    UnusableHost {
-        host: String,
-        /// The reason.
-        why: String,
-    },
+    UnusableHost { host: String, why: String },
     /// The coordinator's data directory is in use.
     #[error(
         "{path} on host {host} is not empty ({why}): move it away, or name another directory \
@@ -115,7 +105,6 @@ pub enum CatalogRecoveryError {
     )]
     DirectoryInUse {
         host: String,
-        /// The directory.
         path: String,
         /// Its current content.
         why: String,
@@ -147,7 +136,6 @@ pub enum CatalogRecoveryError {
     )]
     NewerVersionKnown {
         shard: ShardId,
-        /// The replica.
         instance: InstanceId,
         /// The newest version that the replica knows of.
         heard: ConfigVersion,
@@ -161,11 +149,7 @@ pub enum CatalogRecoveryError {
         "content {shard}: the host of its instance {instance} is unknown: start the agent of \
          that host"
     )]
-    UnknownReplica {
-        shard: ShardId,
-        /// The replica.
-        instance: InstanceId,
-    },
+    UnknownReplica { shard: ShardId, instance: InstanceId },
     /// The recovered catalog exceeds the size of a record.
     #[error("the recovered catalog does not fit into one record: {0}")]
     TooLarge(CodecError),
@@ -197,7 +181,6 @@ pub enum Caveat {
     CatalogAbandoned {
         /// Host of the replica.
         host: String,
-        /// The instance.
         dbid: Dbid,
     },
     /// The rows are as old as the backup they come from.
@@ -216,11 +199,7 @@ pub enum Caveat {
     /// A shard without any recorded configuration was left out.
     NeverCreated { shard: ShardId },
     /// An instance is not named by any configuration.
-    NotAReplica {
-        /// The instance.
-        dbid: Dbid,
-        shard: ShardId,
-    },
+    NotAReplica { dbid: Dbid, shard: ShardId },
     /// Buckets were migrating when the catalog was lost.
     MovesInProgress {
         /// Number of buckets.

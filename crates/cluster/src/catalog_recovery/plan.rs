@@ -40,7 +40,6 @@ pub enum Force {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CoordinatorTarget {
     pub host: Option<String>,
-    /// The data directory.
     pub data_dir: Option<String>,
     /// Identity of the new coordinator; must be new.
     pub instance: InstanceId,
@@ -50,7 +49,6 @@ pub struct CoordinatorTarget {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecoveredShard {
     pub shard: ShardId,
-    /// Its configuration.
     pub config: ShardConfig,
     /// Number of its replicas that reported.
     pub reported: usize,

@@ -14,7 +14,6 @@ pub struct Key {
     pub unit: &'static str,
     /// Its default; empty if the key is required, `none` if it is optional.
     pub default: String,
-    /// Its description.
     pub meaning: &'static str,
 }
 

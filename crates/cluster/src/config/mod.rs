@@ -32,7 +32,6 @@ pub trait ConfigFile: DeserializeOwned {
     fn check(&self) -> Result<(), InvalidValue>;
 }
 
-/// An invalid value.
 pub struct InvalidValue {
     /// The key; in a list of tables with the index of the entry: `host[2].addresses`.
     key: String,

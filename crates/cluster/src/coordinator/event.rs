@@ -28,7 +28,6 @@ pub enum Input {
         envelope: Envelope,
         message: Message,
     },
-    /// A connection closed.
     Closed(LinkId),
     /// The catalog has applied more records.
     Applied,
@@ -46,7 +45,6 @@ pub enum Input {
     /// A serving coordinator changes no shard before it has received the configuration of its own
     /// epoch. Only then does it know whether the catalog may lack changes.
     CatalogConfig {
-        /// The configuration.
         config: ShardConfig,
     },
     /// The progress of a replica of the catalog: the coordinator's own, or one that it streams to.
@@ -86,7 +84,9 @@ pub enum Input {
         heartbeat: Heartbeat,
     },
     /// The host of an instance refused the connection: no process listens at the port.
-    ConnectionRefused { instance: InstanceId },
+    ConnectionRefused {
+        instance: InstanceId,
+    },
     /// The addresses at which an instance does not answer heartbeats, although it answers at
     /// another one.
     UnreachableAddresses {
@@ -112,12 +112,10 @@ pub enum Action {
     Append {
         /// Identifies the record.
         ticket: Ticket,
-        /// The encoded record.
         record: Bytes,
     },
     /// Send a message.
     Send {
-        /// The connection.
         link: LinkId,
         /// The envelope of the message.
         envelope: Envelope,
@@ -152,7 +150,6 @@ pub enum Action {
     SwapCatalogConfig {
         /// The version to replace.
         seen: ConfigVersion,
-        /// The new configuration.
         new: ShardConfig,
     },
     /// Ask the voters to change their list. [`Input::Voters`] brings the result.

@@ -18,7 +18,6 @@ pub struct ShardView<'a> {
     pub mirrors: Mirrors,
     /// Whether the catalog may lack a newer configuration.
     pub catalog_trust: CatalogTrust,
-    /// The current time.
     pub now: Micros,
 }
 

@@ -52,7 +52,6 @@ pub enum PlacementError {
     UnknownHost {
         /// The instance.
         what: String,
-        /// The unknown name.
         name: String,
     },
     /// The host does not have this address.
@@ -69,7 +68,6 @@ pub enum PlacementError {
          host, or choose no mirroring"
     )]
     TooFewHosts {
-        /// The requested mirroring.
         mirroring: String,
         /// Number of hosts.
         hosts: usize,
@@ -91,7 +89,6 @@ pub enum PlacementError {
          existing mirrors do not move; add more hosts at once"
     )]
     TooFewNewHosts {
-        /// The requested mirroring.
         mirroring: String,
         /// Number of new hosts.
         hosts: usize,
@@ -146,7 +143,6 @@ pub enum PlacementError {
          system, the others have no room for their mirrors; move hosts to other storage"
     )]
     StorageTooLarge {
-        /// The storage system.
         storage: String,
         /// Number of its hosts.
         hosts: usize,
@@ -160,7 +156,6 @@ pub enum PlacementError {
     )]
     StorageLeavesTooFew {
         host: String,
-        /// Its storage system.
         storage: String,
         /// Number of hosts with other storage.
         others: usize,
@@ -195,7 +190,6 @@ pub enum PlacementError {
         one: String,
         /// Host of the mirror.
         other: String,
-        /// The storage system.
         storage: String,
     },
     /// Both replicas are in the same rack.
@@ -230,7 +224,6 @@ pub enum PlacementError {
         port: u16,
         /// The first instance, or the agent.
         one: String,
-        /// The second instance.
         other: String,
     },
     /// The number of parent directories is wrong.
@@ -264,13 +257,10 @@ pub enum PlacementError {
     DirectoryTaken {
         /// Host of the first instance.
         host: String,
-        /// Its data directory.
         path: String,
-        /// The first instance.
         one: String,
         /// Data directory of the second instance.
         other_path: String,
-        /// The second instance.
         other: String,
     },
     /// Two instances have the same dbid.
@@ -281,13 +271,7 @@ pub enum PlacementError {
         "content {shard} has two instances in the same role, dbid {one} and {other}: resolve \
          that first"
     )]
-    DuplicateRole {
-        shard: ShardId,
-        /// The first instance.
-        one: Dbid,
-        /// The second instance.
-        other: Dbid,
-    },
+    DuplicateRole { shard: ShardId, one: Dbid, other: Dbid },
     /// The shard has a mirror but no primary.
     #[error("content {shard} has a mirror but no primary: recover it first")]
     NoPrimary { shard: ShardId },

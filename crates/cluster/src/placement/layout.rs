@@ -74,7 +74,6 @@ pub struct InstanceLocation {
     pub address: String,
     /// Port that the instance listens on.
     pub port: u16,
-    /// The data directory.
     pub data_dir: String,
 }
 

@@ -19,7 +19,6 @@ use super::rules::{MAX_INSTANCES, MIN_PORT, check_hosts};
 pub struct CoordinatorPlacement {
     /// Name of the host.
     pub host: String,
-    /// The data directory.
     pub data_dir: String,
 }
 

@@ -126,10 +126,7 @@ pub(crate) enum MigrationReply {
         left: u32,
     },
     /// The request failed, or no reply arrived.
-    Failed {
-        /// The reason.
-        text: String,
-    },
+    Failed { text: String },
 }
 
 /// Next action of a [`BucketMigration`].

@@ -124,7 +124,6 @@ pub struct Write {
     pub client: ClientId,
     /// The client's number for the write. The writes of one atomic batch may share a number.
     pub sequence: u64,
-    /// The operation.
     pub op: Op,
 }
 

@@ -30,7 +30,6 @@ pub enum Error {
     /// Another release wrote the file.
     #[error("{place}: its version is {found}, which this release cannot read")]
     UnknownVersion {
-        /// The file.
         place: String,
         /// The version in the file.
         found: u16,
@@ -40,7 +39,6 @@ pub enum Error {
     Malformed {
         /// The two files.
         place: String,
-        /// The decoding error.
         cause: CodecError,
     },
     /// A voter's file is missing. Its promises are unknown, so it must not vote.

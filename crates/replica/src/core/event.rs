@@ -36,7 +36,6 @@ pub enum Input {
         link: LinkId,
         /// The envelope, with epoch and configuration version of the sender.
         envelope: Envelope,
-        /// The message itself.
         message: Message,
         /// The blocks that followed it, as one run of bytes.
         body: Bytes,
@@ -45,7 +44,6 @@ pub enum Input {
     Closed(LinkId),
     /// The configuration store answered or pushed its current configuration.
     Config {
-        /// The recorded configuration.
         config: ShardConfig,
         /// The epoch of the coordinator that sent it.
         coordinator_epoch: u64,
@@ -67,7 +65,6 @@ pub enum Input {
     AwaitLevel {
         /// The epoch in which the records were appended.
         epoch: Epoch,
-        /// The requested level.
         level: SyncLevel,
         /// The end of the last record.
         end: Lsn,
@@ -118,7 +115,6 @@ pub enum Action {
         /// The connection to send it on.
         link: LinkId,
         envelope: Envelope,
-        /// The message itself.
         message: Message,
         /// The blocks that follow it.
         body: Vec<Bytes>,
@@ -131,7 +127,6 @@ pub enum Action {
     SwapConfig {
         /// The version to replace.
         expected: ConfigVersion,
-        /// The proposed configuration.
         new: ShardConfig,
     },
     /// Report progress to the configuration store.
@@ -161,7 +156,6 @@ pub enum Action {
     SwitchoverFailed {
         /// The replica that was to take over.
         to: InstanceId,
-        /// The cause.
         reason: String,
     },
     /// Apply the records of these blocks in order. Report progress as [`Input::Applied`].
@@ -198,7 +192,6 @@ pub enum Event {
         epoch: Epoch,
         /// The end of the sealed log. Nothing beyond it left the process.
         sealed: Lsn,
-        /// The cause.
         reason: &'static str,
     },
     /// This primary completed a switchover (S9).
@@ -265,7 +258,6 @@ pub enum Event {
     },
     /// A replica cannot continue from its data and needs a base backup.
     NeedsBaseBackup {
-        /// The reason.
         text: String,
         /// What replacing its data would cost.
         risk: RebuildRisk,

@@ -78,7 +78,6 @@ pub enum NextAction {
 pub struct Progress {
     /// How the state is fetched.
     pub mode: Mode,
-    /// The current step.
     pub step: Step,
     /// Bytes of state and log that are present, whether fetched or reused.
     pub done_bytes: u64,

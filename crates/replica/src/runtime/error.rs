@@ -19,28 +19,18 @@ pub enum ReplicaError {
     ReadOnly(String),
     /// The directory already contains an instance.
     #[error("{directory} is not empty; create the instance in an empty directory")]
-    Exists {
-        /// The directory.
-        directory: String,
-    },
+    Exists { directory: String },
     #[error(
         "{directory}: the rebuild of this replica is not complete, so it cannot start; run \
          the rebuild again"
     )]
-    Rebuilding {
-        /// The directory.
-        directory: String,
-    },
+    Rebuilding { directory: String },
     /// Another process uses the directory.
     #[error("{0}")]
     Locked(String),
     /// The control file is missing or unusable.
     #[error("{directory}: {cause}")]
-    Control {
-        /// The directory.
-        directory: String,
-        cause: ControlError,
-    },
+    Control { directory: String, cause: ControlError },
     /// The log failed.
     #[error("{0}")]
     Log(outrigger_wal::Error),

@@ -138,7 +138,6 @@ fn apply_workers() -> usize {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Status {
-    /// The current role.
     pub role: Role,
     /// The highest accepted epoch.
     pub epoch: Epoch,

@@ -324,7 +324,6 @@ pub struct BlockDigest {
 /// A position where a block should start, but cannot be read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UnreadableBlock {
-    /// The position.
     pub at: Lsn,
     /// Why the block cannot be read.
     pub cause: String,

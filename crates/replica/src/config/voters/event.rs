@@ -55,7 +55,6 @@ pub enum Input {
     Swap {
         /// The version to replace.
         seen: ConfigVersion,
-        /// The proposed configuration.
         new: ShardConfig,
         /// The proposer.
         by: Initiator,
@@ -101,7 +100,6 @@ pub enum Action {
     Activated {
         /// Id of the request.
         op: u64,
-        /// The recorded configuration.
         config: ShardConfig,
         /// How much of the activation is proved.
         outcome: ElectionOutcome,
@@ -156,10 +154,7 @@ pub enum Event {
         from: InstanceId,
     },
     /// This replica did not take over.
-    TakeoverFailed {
-        /// The reason.
-        text: String,
-    },
+    TakeoverFailed { text: String },
     /// Another instance is the coordinator.
     Deposed {
         /// The current coordinator.
@@ -178,10 +173,7 @@ pub enum Event {
         text: String,
     },
     /// A change was refused.
-    Refused {
-        /// The reason.
-        text: String,
-    },
+    Refused { text: String },
     /// A voter refused a request that was not meant for it.
     Misdirected {
         voter: VoterId,

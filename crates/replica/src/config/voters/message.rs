@@ -21,7 +21,6 @@ pub struct VoterRequest {
     pub from: InstanceId,
     /// Request id, echoed in the reply. A resent request keeps its id.
     pub op: u64,
-    /// The operation.
     pub request: PaxosRequest,
 }
 
@@ -41,10 +40,7 @@ pub enum PaxosRequest {
         epoch: Epoch,
     },
     /// Phase 2: accepts a value, which its epoch and version identify.
-    Accept {
-        /// The proposed value.
-        value: RegisterValue,
-    },
+    Accept { value: RegisterValue },
 }
 
 /// Reply of a voter.
@@ -64,7 +60,6 @@ pub struct VoterReply {
     pub missed_epoch: Option<u64>,
     /// The highest commit LSN that a primary has sent to the voter, with its epoch (S6).
     pub commit: DurableMark,
-    /// The result.
     pub reply: PaxosReply,
 }
 

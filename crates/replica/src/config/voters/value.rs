@@ -9,7 +9,6 @@ use super::list::VoterList;
 /// value for good.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct RegisterValue {
-    /// The configuration.
     pub config: ShardConfig,
     /// The voters that own it.
     pub voters: VoterList,
