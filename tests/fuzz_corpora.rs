@@ -1,7 +1,7 @@
 //! Runs the fuzz targets on stable Rust, with their corpora and some generated inputs.
 //!
-//! `crates/net/tests` does the same for frames and heartbeats, `crates/wal/tests` for log
-//! directories.
+//! `crates/net/tests` does the same for frames, `crates/cluster/tests` for heartbeats, and
+//! `crates/wal/tests` for log directories.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -21,6 +21,7 @@ mod detector_world;
 mod failover_decisions;
 mod failover_page;
 mod fuzz_corpus;
+mod heartbeats;
 mod local_cluster;
 mod placement;
 mod placement_changes;

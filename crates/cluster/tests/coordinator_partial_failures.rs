@@ -3,7 +3,7 @@
 use outrigger_cluster::admin::{RecoverMode, Request};
 use outrigger_cluster::coordinator::Action;
 use outrigger_cluster::detect::DiskVerdict;
-use outrigger_net::heartbeat::FlappingReplica;
+use outrigger_cluster::heartbeat::FlappingReplica;
 use outrigger_net::message::Message;
 use outrigger_net::rpc::Encoding;
 

@@ -2,7 +2,7 @@
 //! agents.
 
 use outrigger_cluster::detect::{Action, DetectOptions, Detector, FailureReason, Health, Input};
-use outrigger_net::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros, ShardId};
 use proptest::prelude::*;
 

@@ -5,7 +5,7 @@ use outrigger_cluster::failover::{
     CatalogTrust, Decision, Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer,
     decide,
 };
-use outrigger_net::heartbeat::Heartbeat;
+use outrigger_cluster::heartbeat::Heartbeat;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 use proptest::prelude::*;

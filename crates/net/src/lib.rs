@@ -10,7 +10,7 @@ pub mod codec;
 pub mod error;
 pub mod frame;
 pub mod handshake;
-pub mod heartbeat;
+
 #[doc(hidden)]
 pub mod log_limit;
 pub mod message;

@@ -6,7 +6,7 @@ mod direct;
 mod frame_corpus;
 mod frames;
 mod handshake;
-mod heartbeats;
+
 mod histories;
 mod hostile;
 mod peers;

@@ -1,50 +1,25 @@
-//! Creation of a data directory (`--init`).
+//! Creation of a data directory.
 //!
-//! Existing files are never overwritten, except those of an unfinished `--init`. An interrupted
-//! `--init` can be started again at any step. It keeps the instance id, because the coordinator may
-//! already know it.
+//! Existing files are never overwritten, except those of an unfinished creation, which can be
+//! started again at any step. It keeps the instance id, because others may already know it.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::time::Duration;
 
 use outrigger_replica::control::{ControlError, Identity};
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::lock::DirLock;
-use outrigger_wal::disk::plain::{self, OpenDirectory};
+use outrigger_wal::disk::plain;
 
 use crate::error::Error;
 use crate::ownership::{self, INIT_MARKER, OWNER_MARKER};
 use crate::process::replica_error;
 
-/// How often a process checks that its log still exists.
-const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Entries that exist before the control file does. Until then they hold nothing that was
 /// acknowledged.
 const PARTIAL_ENTRIES: [&str; 3] = ["wal", "store", "control-new"];
-
-/// Returns the identity in a data directory, which must be the one that an agent has assigned.
-///
-/// # Errors
-/// The directory holds no instance, or another one, as after disks were mounted in the wrong order.
-pub fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, Error> {
-    let found = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
-    if assigned.instance == found.instance {
-        return Ok(found);
-    }
-    Err(Error::path(
-        dir,
-        format!(
-            "holds another instance: {} of content {}, not {} of content {}",
-            found.instance, found.shard, assigned.instance, assigned.shard
-        ),
-        "mount the right disk there; if it is lost, move this directory aside and run \
-                     `outrigger recover`",
-    )
-    .with_kind(crate::ErrorKind::System))
-}
 
 /// Creates a replica in a directory that is missing, empty, or has an unfinished creation of the
 /// same instance. Nothing happens if the replica exists already.
@@ -138,26 +113,6 @@ pub fn finish(dir: &Path) -> Result<(), Error> {
         }
         _ => Ok(()),
     }
-}
-
-/// Returns when the log of a running process has been deleted or hidden. Its open files would go on
-/// accepting writes that nobody can read again.
-pub async fn removed(dir: &Path) -> Error {
-    let mut log = OpenDirectory::open(&dir.join("wal")).ok();
-    while let Some(directory) = log.take() {
-        tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
-        let check = move || {
-            let is_gone =
-                directory.is_replaced() || matches!(directory.path().try_exists(), Ok(false));
-            (!is_gone).then_some(directory)
-        };
-        log = tokio::task::spawn_blocking(check).await.ok().flatten();
-    }
-    Error::path(
-        dir,
-        "was deleted, moved or hidden by a mount while its process ran",
-        "put it back, or run `outrigger recover`",
-    )
 }
 
 /// Returns 128 random bits.

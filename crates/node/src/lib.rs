@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod backup_service;
-pub mod comparison;
+
 pub mod data_dir;
 mod disk_probe;
 mod error;

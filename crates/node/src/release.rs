@@ -49,7 +49,6 @@ impl Release {
     pub fn own() -> Self {
         let protocols = [
             ("frames", outrigger_net::frame::FRAME_VERSION),
-            ("heartbeats", outrigger_net::heartbeat::HEARTBEAT_VERSION),
             ("requests", outrigger_net::rpc::VERSION.into()),
         ];
         let version = std::hint::black_box(STAMP).rsplit(' ').next().unwrap_or_default().to_owned();

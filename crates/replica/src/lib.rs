@@ -4,8 +4,10 @@
 #![forbid(unsafe_code)]
 
 pub mod commit_status;
+#[cfg(feature = "compare")]
 pub mod compare;
 pub mod config;
+#[cfg(feature = "testing")]
 pub mod conformance;
 pub mod control;
 pub mod core;

@@ -427,7 +427,7 @@ fn history_of(doubts: &[Caveat]) -> VecDeque<HistoryEntry> {
 impl CatalogRecoveryPlan {
     /// Replaces dbid and row of the new coordinator.
     #[must_use]
-    pub fn with_coordinator(mut self, (dbid, row): (Dbid, Instance)) -> Self {
+    pub fn with_coordinator(mut self, dbid: Dbid, row: Instance) -> Self {
         self.state.instances.remove(&self.dbid);
         self.state.instances.insert(dbid, row.clone());
         Self { dbid, coordinator: row, ..self }

@@ -176,7 +176,7 @@ impl Coordinator {
             return Err("use `outrigger activate-standby` to activate a standby".into());
         }
         if loss != LossPolicy::None {
-            return self.promote_with_loss(requester, (shard, loss), None, out);
+            return self.promote_with_loss(requester, shard, loss, None, out);
         }
         let register =
             self.reports.register(shard, &self.catalog).ok_or_else(|| no_shard(shard))?;

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::heartbeat::{FlappingReplica, HeartbeatRequest};
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::config::register::Register;
 use outrigger_wal::recover::DurableMark;
@@ -16,6 +15,7 @@ use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
 use crate::detect::{self, DetectOptions, Detector, Observation};
 use crate::failover::ReplicaView;
+use crate::heartbeat::{FlappingReplica, HeartbeatRequest};
 
 /// Answers over a connection after which the network is shown to drop datagrams.
 const LINK_ONLY_ANSWERS: u32 = 10;

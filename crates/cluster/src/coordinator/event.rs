@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::heartbeat::{Heartbeat, HeartbeatRequest};
 use outrigger_net::message::{Envelope, Message};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::voters::{RegisterValue, VoterChange};
@@ -14,6 +13,7 @@ use crate::agent::{AgentRequest, AgentResponse};
 use crate::catalog::tables::Dbid;
 use crate::catalog::{PartitionMap, Ticket};
 use crate::detect::Health;
+use crate::heartbeat::{Heartbeat, HeartbeatRequest};
 
 /// An event for the coordinator.
 #[derive(Clone, Debug)]

@@ -8,7 +8,6 @@
 //! Instances without agents have no rows in the catalog. Their shards are watched through
 //! connections only, and an administrator fails them over.
 
-use outrigger_net::heartbeat::InstancePhase;
 use outrigger_net::message::Message;
 use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::shard_config::ShardConfig;
@@ -27,6 +26,7 @@ use crate::detect::{self, DetectOptions};
 use crate::failover::{
     CatalogTrust, Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer, decide,
 };
+use crate::heartbeat::InstancePhase;
 use crate::settings;
 
 impl Coordinator {

@@ -31,7 +31,8 @@ impl Coordinator {
     pub(super) fn promote_with_loss(
         &mut self,
         requester: Requester,
-        (shard, loss): (ShardId, LossPolicy),
+        shard: ShardId,
+        loss: LossPolicy,
         stepped_down_at: Option<Lsn>,
         out: &mut Vec<Action>,
     ) -> Result<(), Denial> {
@@ -189,9 +190,11 @@ impl Coordinator {
         for (shard, request) in self.step_downs.take_finished(&self.catalog, self.now) {
             let config = self.catalog.config(shard);
             let is_current = config.is_some_and(|config| config.epoch == request.epoch);
-            let (requester, loss) = (request.requester, (shard, LossPolicy::Accepted));
+            let (requester, loss) = (request.requester, LossPolicy::Accepted);
             let result = match request.stepped_down_at {
-                Some(at) if is_current => self.promote_with_loss(requester, loss, Some(at), out),
+                Some(at) if is_current => {
+                    self.promote_with_loss(requester, shard, loss, Some(at), out)
+                }
                 _ => Err(self.not_stepped_down(request.primary).into()),
             };
             if let Err(text) = result {

@@ -1,7 +1,6 @@
 //! The messages of admitted peers, and what the coordinator sends them.
 
 use bytes::Bytes;
-use outrigger_net::heartbeat::Heartbeat;
 use outrigger_net::message::{Envelope, Message, RefusalReason, Role};
 use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
@@ -17,6 +16,7 @@ use super::replica_reports::ReportedProgress;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::catalog::Change;
 use crate::detect;
+use crate::heartbeat::Heartbeat;
 
 impl Coordinator {
     /// Handles a message of an admitted peer.

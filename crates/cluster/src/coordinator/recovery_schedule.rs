@@ -77,7 +77,8 @@ impl RecoverySchedule {
     pub(super) fn next_step(
         &mut self,
         dbid: Dbid,
-        (wanted, run): (DesiredState, u64),
+        wanted: DesiredState,
+        run: u64,
         cause: ExitCause,
         is_source_up: bool,
         now: Micros,
@@ -233,7 +234,7 @@ mod tests {
         let mut schedule = RecoverySchedule::default();
         let (mut now, mut wanted, mut tried) = (Micros(0), DesiredState::Up, Vec::new());
         for run in 1.. {
-            match schedule.next_step(Dbid(2), (wanted, run), ExitCause::Failed, true, now) {
+            match schedule.next_step(Dbid(2), wanted, run, ExitCause::Failed, true, now) {
                 Some(NextStep::Retry(next)) => wanted = next,
                 Some(NextStep::Exclude) => break,
                 None => panic!("not due after the longest pause"),
@@ -241,8 +242,8 @@ mod tests {
             tried.push(wanted);
             now = now.plus(MAX_PAUSE_MICROS);
             // The pause after a failure starts when the failure is first seen.
-            let next = (wanted, run + 1);
-            assert_eq!(schedule.next_step(Dbid(2), next, ExitCause::Failed, true, now), None);
+            let next = schedule.next_step(Dbid(2), wanted, run + 1, ExitCause::Failed, true, now);
+            assert_eq!(next, None);
             now = now.plus(MAX_PAUSE_MICROS);
         }
         assert_eq!(tried, [DIFFERENTIAL, FULL, FULL, FULL]);
@@ -253,7 +254,7 @@ mod tests {
         let mut schedule = RecoverySchedule::default();
         let mut next = |is_source_up, now| {
             let cause = ExitCause::SourceUnavailable;
-            schedule.next_step(Dbid(2), (DIFFERENTIAL, 1), cause, is_source_up, Micros(now))
+            schedule.next_step(Dbid(2), DIFFERENTIAL, 1, cause, is_source_up, Micros(now))
         };
         assert_eq!(next(false, 0), None);
         assert_eq!(next(true, 1), Some(NextStep::Retry(DIFFERENTIAL)));

@@ -204,8 +204,8 @@ impl Coordinator {
             }
             let Some(config) = self.catalog.config(row.shard) else { continue };
             let is_source_up = self.is_reachable(row.shard, config.primary);
-            let tried = (row.desired_state, row.run);
-            match self.recovery.next_step(dbid, tried, cause, is_source_up, self.now) {
+            let (wanted, run) = (row.desired_state, row.run);
+            match self.recovery.next_step(dbid, wanted, run, cause, is_source_up, self.now) {
                 None => {}
                 Some(NextStep::Retry(wanted)) => changes.push(reissue(dbid, &row, wanted)),
                 Some(NextStep::Exclude) => {

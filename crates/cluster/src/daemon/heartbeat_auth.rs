@@ -12,10 +12,11 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-use outrigger_net::heartbeat::DATAGRAM_BYTES;
 use outrigger_node::Error;
 use parking_lot::Mutex;
 use ring::hmac;
+
+use crate::heartbeat::DATAGRAM_BYTES;
 
 const TAG_BYTES: usize = 32;
 const SEQUENCE_BYTES: usize = 8;

@@ -15,9 +15,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::heartbeat::{
-    FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
-};
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_node::Error;
 use outrigger_node::host::ProbeAge;
@@ -29,6 +26,9 @@ use outrigger_wal::Lsn;
 use crate::daemon::datagram;
 use crate::daemon::heartbeat_auth::{Direction, HeartbeatKeyring, SIGNED_BYTES};
 use crate::daemon::port_holder::{self, Protocol};
+use crate::heartbeat::{
+    FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
+};
 
 /// How often a thread checks whether it has to stop, in case the datagram that wakes it is lost.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -13,7 +13,6 @@ use outrigger_archive::restore;
 use outrigger_net::message::Role as PeerRole;
 use outrigger_net::rpc::{RpcClient, RpcTarget};
 use outrigger_net::transport::tls::Tls;
-use outrigger_node::comparison::compare;
 use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use outrigger_node::identity::{self, Certificates, ProcessKind};
 use outrigger_node::process::replica_error;
@@ -28,14 +27,15 @@ use tokio::time::sleep;
 use crate::admin::{Answer, Request};
 use crate::admin_rpc;
 use crate::archive::{InstanceArchive, Order};
+use crate::comparison::compare;
 use crate::config::InstanceConfig;
-use crate::daemon::StartMode;
 use crate::daemon::coordinator_client::CoordinatorClient;
 use crate::daemon::heartbeat_auth::HeartbeatKeyring;
 use crate::daemon::heartbeat_responder::HeartbeatResponder;
 use crate::daemon::monitoring::{self, ReplicaReporter};
 use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
+use crate::daemon::{StartMode, own_directory};
 use crate::service::application::{Application, OnListening, OpenApplication};
 
 /// Limit of client writes that are not durable yet. Together with the limits on requests it keeps
@@ -83,7 +83,7 @@ pub fn run(
         tokio::select! {
             () = keep_connected(config, config_path, &running.coordinator, tls) => Ok(Stop::Terminated),
             () = outrigger_node::set_aside::remove_when_in_sync(dir, replica) => Ok(Stop::Terminated),
-            removed = data_dir::removed(dir) => Err(removed),
+            removed = own_directory::removed(dir) => Err(removed),
             () = keep_reporting(&running.host) => Ok(Stop::Terminated),
             failed = wait_for_failure(dir, replica) => Err(failed),
             needs = running.rebuild_signal.wait(config, replica, tls) => Err(needs),
@@ -166,7 +166,7 @@ fn open(
     let dir = &config.data_dir;
     let listen = ports.bound();
     let failed = |error| replica_error(dir, error);
-    let identity = data_dir::read_identity(dir, config.identity)?;
+    let identity = own_directory::read_identity(dir, config.identity)?;
     let locked = LockedReplica::lock(dir, config.settings)?;
     data_dir::finish(dir)?;
     let incarnation = match incarnation {

@@ -14,6 +14,7 @@ pub mod instance;
 pub(crate) mod instance_program;
 pub(crate) mod known_addresses;
 pub mod monitoring;
+mod own_directory;
 mod port_holder;
 pub mod rebuild;
 mod reserved_ports;

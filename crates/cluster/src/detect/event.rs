@@ -1,10 +1,10 @@
 //! Input and actions of the failure detector. The simulator and the server's drivers carry them
 //! out.
 
-use outrigger_net::heartbeat::Heartbeat;
 use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 
 use super::health::Health;
+use crate::heartbeat::Heartbeat;
 
 /// An event for the detector.
 #[expect(clippy::large_enum_variant, reason = "events are passed one at a time and never stored")]

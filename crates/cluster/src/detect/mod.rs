@@ -21,15 +21,15 @@ mod options;
 
 use std::collections::BTreeMap;
 
-use outrigger_net::heartbeat::Heartbeat;
+use monitor::{HeartbeatOutcome, InstanceMonitor};
 use outrigger_wal::{ClusterId, InstanceId, Micros, ShardId};
+
+use crate::heartbeat::Heartbeat;
 
 pub use disk_verdict::DiskVerdict;
 pub use event::{Action, Counters, Input, Observation};
 pub use health::{FailureReason, Health};
 pub use options::DetectOptions;
-
-use monitor::{HeartbeatOutcome, InstanceMonitor};
 
 /// Watches all instances of a cluster for one coordinator. See the module documentation.
 #[derive(Debug)]

@@ -7,11 +7,11 @@
 
 use std::collections::VecDeque;
 
-use outrigger_net::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 use outrigger_wal::{Lsn, Micros, ShardId};
 
 use super::health::{FailureReason, Health};
 use super::options::DetectOptions;
+use crate::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 
 /// Limit of unanswered requests. It is reached only if the interval is very short compared with the
 /// timeout.

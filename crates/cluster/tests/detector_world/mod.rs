@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_cluster::detect::{Action, DetectOptions, Detector, Health, Input, Observation};
-use outrigger_net::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros, ShardId};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xC1);

@@ -13,7 +13,7 @@ use outrigger_cluster::catalog::tables::{
     ClusterRunState, Dbid, DesiredState, Host, Instance, PreferredRole,
 };
 use outrigger_cluster::coordinator::{Action, CATALOG, Input};
-use outrigger_net::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 use outrigger_net::message::{Envelope, Message, Role, SessionId};
 use outrigger_net::shard_config::{
     AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
@@ -50,7 +50,7 @@ pub(crate) struct FakeInstance {
     pub(crate) connects: bool,
     /// Its disk probe has not succeeded for a long time.
     pub(crate) disk_hangs: bool,
-    pub(crate) flapping: Option<outrigger_net::heartbeat::FlappingReplica>,
+    pub(crate) flapping: Option<outrigger_cluster::heartbeat::FlappingReplica>,
     pub(crate) free_mib: Option<u32>,
     /// Time since it last heard its primary.
     pub(crate) stream_age: Option<u64>,

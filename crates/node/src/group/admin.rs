@@ -1,4 +1,4 @@
-//! Administration of a group from outside, as `outrigger group` does it.
+//! Administration of a group by a process that is not one of its nodes.
 //!
 //! Every node reports its own state. A report never changes anything, and each change can be
 //! repeated. A change goes to the node that gave a report, by its group and instance, so it cannot
@@ -10,73 +10,19 @@ use std::time::Duration;
 use outrigger_net::rpc::{RpcError, RpcTarget};
 use outrigger_net::transport::tls::Tls;
 use outrigger_wal::{ClusterId, InstanceId};
-use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::NodeRole;
-use super::local_node::LocalNode;
 use super::protocol::{MemberChange, NodeRequest, NodeResponse, anybody_at, ask, target};
+pub use super::report::NodeReport;
 use crate::error::Error;
-use crate::release::Release;
 
 /// Time that a node has for its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The state of one node, as it sees it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct NodeReport {
-    /// The address by which its group knows it.
-    pub address: String,
-    group: Option<u128>,
-    instance: u128,
-    /// Its role.
-    pub role: NodeRole,
-    /// The number of the newest epoch that it knows.
-    pub epoch: u64,
-    /// The LSN up to which it has applied commands.
-    pub applied: u64,
-    /// The addresses of all nodes of the group; for an empty node, those of its peers.
-    pub members: Vec<String>,
-    /// The addresses of the nodes that hold the data, and whether each is in sync.
-    pub replicas: BTreeMap<String, bool>,
-    /// Why it has failed or cannot write.
-    pub trouble: Option<String>,
-    /// What it waits for before it can work.
-    pub waiting: Option<String>,
-    /// Why its latest snapshot could not be read back, so that its log grows.
-    pub snapshot_refused: Option<String>,
-    /// The version of Outrigger in its program.
-    pub version: String,
-}
-
 impl NodeReport {
-    pub(super) fn of(local: &LocalNode) -> Self {
-        let (node, config) = (local.status.borrow().clone(), local.shard_config());
-        let replica = local.member().map(|member| member.replica().status());
-        let replicas = config.iter().flat_map(|config| &config.replicas);
-        let replicas = replicas.filter_map(|it| Some((it.addresses.first()?.clone(), it.in_sync)));
-        // The status of the node follows that of its replica a moment later.
-        let is_serving = replica.as_ref().is_some_and(|it| it.serving_epoch.is_some());
-        let members = local.members();
-        Self {
-            address: local.config.address.clone(),
-            group: local.group().map(|group| group.0),
-            instance: local.instance.0,
-            role: if is_serving { NodeRole::Primary } else { node.role },
-            epoch: replica.as_ref().map_or(0, |it| it.epoch.number).max(node.epoch),
-            applied: replica.map_or(0, |it| it.applied.0),
-            members: if members.is_empty() { local.config.peers.clone() } else { members },
-            replicas: replicas.collect(),
-            trouble: node.failed.or(node.disk_full),
-            waiting: node.waiting,
-            snapshot_refused: node.snapshot_refused,
-            version: Release::own().version,
-        }
-    }
-
     /// Returns the id of its group; `None` if the node is empty.
     #[must_use]
     pub fn group(&self) -> Option<ClusterId> {
@@ -183,8 +129,7 @@ impl GroupState {
         // The empty node may have lost its disk, and not know the rest of its group as peers.
         if let (Some(empty), Some(group), 1..) = (empty, self.newest.group(), self.newest.epoch) {
             return Err(Error::refused(format!(
-                "{} is empty, but {} belongs to group {group}, so no group was founded; see \
-                     `outrigger group state`",
+                "{} is empty, but {} belongs to group {group}, so no group was founded",
                 empty.address, self.newest.address
             )));
         }
@@ -217,9 +162,7 @@ impl GroupState {
 
     async fn change(&self, change: MemberChange, limit: Duration) -> Result<(), Error> {
         self.check_unambiguous()?;
-        self.primary().ok_or_else(|| {
-            Error::refused("the group has no primary; see `outrigger group state`")
-        })?;
+        self.primary().ok_or_else(|| Error::refused("the group has no primary"))?;
         execute(self.tls.as_ref(), &self.newest.target(), &NodeRequest::Change(change), limit).await
     }
 
@@ -255,7 +198,7 @@ fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) -> Result<(),
         Ok(NodeResponse::InDoubt(cause)) | Err(cause) => ("the outcome is unknown", cause),
         Ok(_) => ("the outcome is unknown", "it sent an unexpected answer".to_owned()),
     };
-    let advice = "see `outrigger group state`, then repeat the command";
+    let advice = "check the state of the group, then repeat the request";
     Err(Error::peer(node.addresses.join(", "), what, cause, advice))
 }
 

@@ -11,6 +11,7 @@
 //! - A group is founded only on request, and has a random id. Nodes of other groups change nothing.
 //! - A primary that has exited, or that a majority does not hear, is replaced by a replica in sync.
 
+#[cfg(feature = "admin")]
 pub mod admin;
 #[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
 mod archive;
@@ -35,6 +36,7 @@ mod member;
 mod protocol;
 #[cfg(test)]
 mod rebuild_tests;
+mod report;
 mod requests;
 mod running;
 mod switchover;

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::admin::NodeReport;
+use super::report::NodeReport;
 use crate::state_machine::WriteName;
 
 /// The only shard of a group.

@@ -12,9 +12,9 @@ use outrigger_replica::config::voters::VoterRequest;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::admin::NodeReport;
 use super::local_node::LocalNode;
 use super::protocol::{NodeRequest, NodeResponse, describe};
+use super::report::NodeReport;
 use super::switchover::take_over;
 use crate::ErrorKind;
 use crate::state_machine::WriteName;

@@ -78,7 +78,7 @@ impl Loaded {
     fn warn_before_expiry(&self) {
         if let Some(expiry) = self.expiry.lock().as_ref().filter(|it| it.is_near(SystemTime::now()))
         {
-            tracing::warn!("{expiry}; {}", expiry.advice());
+            tracing::warn!("{expiry}; replace its files with a new certificate");
         }
     }
 

@@ -109,7 +109,7 @@ impl IdentityFiles {
         if own.is_some_and(|own| own.not_after < SystemTime::now())
             && let Some(expiry) = self.expiry()
         {
-            let cause = format!("{expiry}; {}", expiry.advice());
+            let cause = format!("{expiry}; replace its files with a new certificate");
             return Err(Error::config(self.path, 0, cause));
         }
         let Self { path, authority, revoked, certificate, key } = self;
@@ -130,16 +130,14 @@ impl IdentityFiles {
                 return Err(Error::path(
                     path,
                     format!("is the identity of a host ({name})"),
-                    "a command needs the identity of an operator or client: `outrigger \
-                             cert DIR --operator NAME`",
+                    "a command needs the identity of an operator or client",
                 ));
             }
             (_, None) => {
                 return Err(Error::path(
                     path,
                     format!("is the identity of {name}"),
-                    "agents and instances need the identity of their host: `outrigger \
-                             cert DIR --host NAME`",
+                    "agents and instances need the identity of their host",
                 ));
             }
         };

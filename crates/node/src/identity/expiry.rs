@@ -26,22 +26,9 @@ impl Expiry {
         self.at <= now + EXPIRY_WARNING
     }
 
-    /// Returns how to renew the certificate.
-    #[must_use]
-    pub fn advice(&self) -> String {
-        match self.party() {
-            Some((kind, name)) => format!(
-                "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
-                 old files"
-            ),
-            None => {
-                "create another authority with `outrigger cert NEWDIR`, and change to it".into()
-            }
-        }
-    }
-
     /// Returns the kind and the name of the certificate's owner; `None` for an authority.
-    fn party(&self) -> Option<(&str, &str)> {
+    #[must_use]
+    pub fn party(&self) -> Option<(&str, &str)> {
         let party = self.name.strip_prefix("outrigger:")?.split_once(':');
         party.filter(|(kind, _)| *kind != "authority")
     }
@@ -101,10 +88,10 @@ mod tests {
             |days| IdentityDirectory::new(&sign(days).unwrap()).read().unwrap().expiry().unwrap();
         let now = SystemTime::now();
         assert!(expiry(29).is_near(now) && !expiry(31).is_near(now));
-        assert!(expiry(29).advice().contains("outrigger cert DIR --host h1"));
+        assert_eq!(expiry(29).party(), Some(("host", "h1")));
         // Dates from 2050 on have another encoding.
         assert!(expiry(20_000).to_string().contains("of the authority expires on 2"));
         let error = credentials(&sign(0).unwrap(), ProcessKind::Agent).err().unwrap().to_string();
-        assert!(error.contains("host h1 expired on 2") && error.contains("--host h1"), "{error}");
+        assert!(error.contains("host h1 expired on 2"), "{error}");
     }
 }

@@ -235,10 +235,9 @@ impl Comparison {
                 let (same, other) = (*same, *other);
                 let probe = self.probe(same, other);
                 let is_same = !a.is_empty() && a.first() == b.first();
-                self.narrow_search(
-                    probe,
-                    if is_same { (Some(probe), other) } else { (same, Some(probe)) },
-                );
+                let (same, other) =
+                    if is_same { (Some(probe), other) } else { (same, Some(probe)) };
+                self.narrow_search(probe, same, other);
             }
             (
                 Phase::Scan { .. },
@@ -336,7 +335,7 @@ impl Comparison {
         }
     }
 
-    fn narrow_search(&mut self, probed: u64, (same, other): (Option<u64>, Option<u64>)) {
+    fn narrow_search(&mut self, probed: u64, same: Option<u64>, other: Option<u64>) {
         let (first, _) = self.segments();
         let size = self.segment_bytes();
         self.phase = match (same, other) {

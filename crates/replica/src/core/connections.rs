@@ -242,8 +242,8 @@ impl ReplicaCore {
     /// any lost replica does, by a recorded configuration (S2).
     pub(super) fn on_mirror_disk_failed(&mut self, mirror: InstanceId, out: &mut Vec<Action>) {
         let (Some(primary), Some(config)) = (self.phase.primary(), &self.config) else { return };
-        let at = (self.log.end(), self.now);
-        let Some(link) = primary.peers.stalled_link(mirror, config, &self.options, at) else {
+        let (end, now) = (self.log.end(), self.now);
+        let Some(link) = primary.peers.stalled_link(mirror, config, &self.options, end, now) else {
             return;
         };
         self.drop_connection(link, "the disk of the replica has failed", out);

@@ -1,11 +1,12 @@
-//! State stores: the contract between the log and the state that it drives. [`crate::conformance`]
-//! tests a store against it.
+//! State stores: the contract between the log and the state that it drives. With the feature
+//! `testing`, the module `conformance` tests a store against it.
 //!
 //! [`crate::core`] decides when records are applied and when checkpoints are made.
 
 mod error;
 mod export;
 pub mod files;
+#[cfg(feature = "testing")]
 mod pairs;
 pub mod parallel_apply;
 mod replay;
@@ -14,6 +15,7 @@ pub mod run;
 pub use error::{RunError, StoreError};
 pub(crate) use export::hash_pair;
 pub use export::{KeyRange, Pair, Snapshot, StateHash};
+#[cfg(feature = "testing")]
 pub use pairs::PairStore;
 pub use replay::Replay;
 

@@ -1,5 +1,5 @@
 //! The service that reads a replica for others: blocks of its log, and its state as ranges of pairs
-//! or as files. [Rebuilds](crate::rebuild), [comparisons](crate::compare) and
+//! or as files. [Rebuilds](crate::rebuild), comparisons and
 //! [repairs](crate::repair) are its clients.
 
 pub(crate) mod blocks;

@@ -5,9 +5,9 @@
 
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::comparison::compare;
 use outrigger_net::message::Role;
 use outrigger_net::rpc::RpcTarget;
-use outrigger_node::comparison::compare;
 use outrigger_node::process;
 use outrigger_replica::compare::{Comparison, ComparisonReport};
 use outrigger_wal::ShardId;

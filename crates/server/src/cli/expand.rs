@@ -164,7 +164,8 @@ fn rows(
             Role::Mirror => PreferredRole::Mirror,
         };
         let row = new_row(
-            (placed.shard, preferred),
+            placed.shard,
+            preferred,
             &placed.location,
             addresses_of(after, &placed.location.host),
             0,

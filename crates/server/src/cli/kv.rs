@@ -235,10 +235,10 @@ impl Kv {
             }
             Verb::Scan { from, limit } => scan(read, from.into(), limit.unwrap_or(u64::MAX)),
             Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
-                let input = load::rows::Input::open_with_rows(&file, &key, skip_malformed)?;
+                let (input, rows) = load::rows::Input::open_with_rows(&file, &key, skip_malformed)?;
                 let in_flight = usize::try_from(in_flight).unwrap_or(1);
                 let options = LoadOptions { in_flight, rate, ack_log };
-                runtime.block_on(load::load_file(&client, input, &options))
+                runtime.block_on(load::load_file(&client, input, rows, &options))
             }
         }
     }

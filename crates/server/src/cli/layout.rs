@@ -214,7 +214,8 @@ pub(super) fn next_dbid(state: &ClusterState) -> u16 {
 /// # Errors
 /// No random numbers are available.
 pub(super) fn new_row(
-    (shard, preferred): (ShardId, PreferredRole),
+    shard: ShardId,
+    preferred: PreferredRole,
     place: &InstanceLocation,
     addresses: &[String],
     max_rate_bytes: u64,

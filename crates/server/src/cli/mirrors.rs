@@ -144,7 +144,7 @@ impl AddMirrors {
 fn mirror_rows(state: &ClusterState, after: &Layout) -> Result<Vec<(Dbid, Instance)>, Error> {
     let rows = after.segments(Role::Mirror).into_iter().map(|placed| {
         let addresses = addresses_of(after, &placed.location.host);
-        new_row((placed.shard, PreferredRole::Mirror), &placed.location, addresses, 0)
+        new_row(placed.shard, PreferredRole::Mirror, &placed.location, addresses, 0)
     });
     Ok(with_dbids(state, rows.collect::<Result<_, Error>>()?))
 }
@@ -245,12 +245,8 @@ impl MoveMirrors {
         move_mirrors(&layout, &moves).map_err(refusal_error)?;
         let mut rows = Vec::new();
         for one in planned.iter_mut().filter(|one| one.replacement.is_none()) {
-            let row = new_row(
-                (one.shard, one.preferred),
-                &one.to,
-                addresses_of(&layout, &one.to.host),
-                0,
-            )?;
+            let row =
+                new_row(one.shard, one.preferred, &one.to, addresses_of(&layout, &one.to.host), 0)?;
             one.replacement = Some(row.instance);
             rows.push(row);
         }

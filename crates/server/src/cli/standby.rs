@@ -159,7 +159,7 @@ impl InitStandby {
                 taken.data_dir()
             )));
         }
-        let row = new_row((CATALOG, PreferredRole::Mirror), &place, &host.host.addresses, 0)?;
+        let row = new_row(CATALOG, PreferredRole::Mirror, &place, &host.host.addresses, 0)?;
         // It starts empty and streams the whole log, because the catalog is small.
         Ok(Instance { desired_state: DesiredState::New, ..row })
     }

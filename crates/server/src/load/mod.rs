@@ -37,7 +37,8 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 /// Runs `kv load`: stores a file, shows the progress, and prints the result.
 pub(crate) async fn load_file(
     client: &Client,
-    (input, rows): (Input, impl Iterator<Item = Result<Row, Error>>),
+    input: Input,
+    rows: impl Iterator<Item = Result<Row, Error>>,
     options: &LoadOptions,
 ) -> Result<Verdict, Error> {
     let mut signals = Signals::new()?;

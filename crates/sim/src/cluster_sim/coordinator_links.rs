@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use outrigger_cluster::detect::DiskVerdict;
+use outrigger_cluster::heartbeat::HeartbeatRequest;
 use outrigger_net::handshake::{LocalIdentity, check_welcome};
-use outrigger_net::heartbeat::HeartbeatRequest;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
 use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};

@@ -2,7 +2,7 @@
 //! instances. The production detector evaluates them.
 
 use outrigger_cluster::coordinator;
-use outrigger_net::heartbeat::{
+use outrigger_cluster::heartbeat::{
     FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
 };
 use outrigger_net::shard_config::ConfigVersion;

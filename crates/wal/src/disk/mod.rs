@@ -19,6 +19,7 @@ use crate::lsn::{Lsn, Micros};
 
 mod blocking;
 pub mod lock;
+#[cfg(feature = "testing")]
 pub mod memory;
 pub mod method;
 pub mod method_benchmark;

@@ -83,7 +83,10 @@ impl RecoveryPlan {
         let zero_ranges = std::mem::take(&mut self.zero_ranges);
         for at in (0..self.rewrites.len()).rev() {
             let Some(segment) = self.rewrites.get(at).copied() else { break };
-            if segment.unless_on_device.is_none_or(|range| !is_on_device(disk, bytes, range)) {
+            if segment
+                .unless_on_device
+                .is_none_or(|(from, to)| !is_on_device(disk, bytes, from, to))
+            {
                 self.with_room(disk, |disk| rewrite(disk, bytes, segment, &zero_ranges))?;
             }
         }
@@ -163,7 +166,7 @@ fn copy_log_range(
 /// Returns whether the device has the range as it was checked, and has flushed it. The range lies
 /// in one segment. Any error means no: the segment is then rewritten, for which the old file only
 /// has to be readable.
-fn is_on_device(disk: &mut BlockingDisk<'_>, bytes: &mut LogBytes, (from, to): (Lsn, Lsn)) -> bool {
+fn is_on_device(disk: &mut BlockingDisk<'_>, bytes: &mut LogBytes, from: Lsn, to: Lsn) -> bool {
     let file = bytes.file(from);
     let mut compare = || -> Result<bool, DiskError> {
         let mut at = from;

@@ -47,11 +47,11 @@ use crate::archive::ClusterArchive;
 use crate::catalog::Catalog;
 use crate::config::InstanceConfig;
 use crate::coordinator::{CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Input};
-use crate::daemon::StartMode;
 use crate::daemon::heartbeat_prober::HeartbeatProber;
 use crate::daemon::monitoring::ReplicaReporter;
 use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
+use crate::daemon::{StartMode, own_directory};
 use crate::service::application::{ClientRouter, OnListening, StartRouter};
 use crate::service::client_port::ClientPort;
 use crate::service::partition_map_writer::PartitionMapWriter;
@@ -157,7 +157,7 @@ pub fn run(
     let ended_by = runtime.block_on(async {
         tokio::select! {
             failed = event_loop.run(&mut queue) => Err(Error::path(dir, failed, "check the disk, then start the coordinator again")),
-            removed = data_dir::removed(dir) => Err(removed),
+            removed = own_directory::removed(dir) => Err(removed),
             stop = signals.next() => Ok(stop),
             from = base_backup::needed_from(&catalog_replica) => {
                 backup_source = Some(from);
@@ -218,7 +218,7 @@ fn open(
     start_router: StartRouter,
 ) -> Result<OpenCoordinator, Error> {
     let dir = &config.data_dir;
-    let identity = data_dir::read_identity(dir, config.identity)?;
+    let identity = own_directory::read_identity(dir, config.identity)?;
     if identity.shard != CATALOG {
         return Err(Error::path(
             dir,

@@ -8,7 +8,6 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use outrigger_net::heartbeat::{DATAGRAM_BYTES, Heartbeat};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc::Receiver;
 
@@ -17,6 +16,7 @@ use super::reachability::{MAX_UNANSWERED, Reachability};
 use crate::coordinator::Input;
 use crate::daemon::datagram;
 use crate::daemon::heartbeat_auth::{self, HeartbeatKey, SIGNED_BYTES};
+use crate::heartbeat::{DATAGRAM_BYTES, Heartbeat};
 
 pub(super) struct AddressProbe {
     reachability: Arc<Reachability>,

@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use outrigger_net::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
 use outrigger_net::transport::Resolver;
 use outrigger_node::Error;
 use outrigger_wal::InstanceId;
@@ -24,6 +23,7 @@ use self::address_probe::AddressProbe;
 use self::reachability::Reachability;
 use crate::coordinator::Input;
 use crate::daemon::heartbeat_auth::HeartbeatKey;
+use crate::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
 
 /// Requests that may wait for one socket. Further ones are dropped, as the network might do.
 const MAX_QUEUED_REQUESTS: usize = 4;
@@ -168,7 +168,7 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    use outrigger_net::heartbeat::Heartbeat;
+    use crate::heartbeat::Heartbeat;
     use outrigger_replica::control::Identity;
     use outrigger_wal::{ClusterId, LogId, ShardId};
 

@@ -11,7 +11,6 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::heartbeat::InstancePhase;
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -19,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{EventSink, Target};
 use crate::coordinator::Input;
+use crate::heartbeat::InstancePhase;
 
 /// Unanswered requests after which an address gets a new socket and no longer counts as alive.
 pub(super) const MAX_UNANSWERED: u32 = 3;

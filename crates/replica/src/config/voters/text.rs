@@ -63,8 +63,8 @@ pub(super) fn preempted(by: Epoch) -> String {
 pub(super) fn outdated(missed_epoch: u64) -> String {
     format!(
         "a host has worked under a coordinator of epoch {missed_epoch}, which the voters that \
-         answer do not know, as after a restore from an image; start the other agents, or use \
-         `outrigger activate-standby --force` if they are lost for good"
+         answer do not know, as after a restore from a disk snapshot; start the other agents, or \
+         force the activation if they are lost for good"
     )
 }
 

@@ -91,7 +91,8 @@ impl Peers {
         instance: InstanceId,
         config: &ShardConfig,
         options: &CoreOptions,
-        (end, now): (Lsn, Micros),
+        end: Lsn,
+        now: Micros,
     ) -> Option<LinkId> {
         let peer = self.by_instance.get(&instance)?;
         let up = peer.connection()?;

@@ -118,15 +118,15 @@ impl RebuildCatalog {
                     unreachable: again.unreachable,
                     voters,
                 };
-                let coordinator = (plan.dbid, plan.coordinator.clone());
+                let (dbid, coordinator) = (plan.dbid, plan.coordinator.clone());
                 let location = CoordinatorTarget {
-                    host: Some(coordinator.1.host.clone()),
-                    data_dir: Some(coordinator.1.data_dir.clone()),
+                    host: Some(coordinator.host.clone()),
+                    data_dir: Some(coordinator.data_dir.clone()),
                     ..location
                 };
                 plan = plan_of(&found, &location, Force::Yes)
                     .map_err(refusal)?
-                    .with_coordinator(coordinator);
+                    .with_coordinator(dbid, coordinator);
                 plan.voters = places;
                 plan.add_caveats(
                     shown.iter().filter(|doubt| matches!(doubt, Caveat::CatalogAbandoned { .. })),

@@ -228,9 +228,9 @@ impl Plan {
         let mut made = Vec::new();
         for item in &mut self.items {
             if let Some((place, instance @ None)) = &mut item.target {
-                let whose = (item.shard, item.preferred);
                 let row = new_row(
-                    whose,
+                    item.shard,
+                    item.preferred,
                     place,
                     addresses_of(&layout, &place.host),
                     recover.max_rate.unwrap_or(0),

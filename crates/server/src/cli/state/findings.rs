@@ -67,7 +67,16 @@ pub(in crate::cli) fn add(
     for (place, expiry) in hosts.chain(own).filter(|(_, expiry)| expiry.is_near(now)) {
         let since = moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now);
         let why = "from that date on, new connections are refused".to_owned();
-        let next = format!("{}; nothing needs a restart", expiry.advice());
+        let renewal = match expiry.party() {
+            Some((kind, name)) => format!(
+                "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
+                 old files"
+            ),
+            None => {
+                "create another authority with `outrigger cert NEWDIR`, and change to it".into()
+            }
+        };
+        let next = format!("{renewal}; nothing needs a restart");
         blocks.push(block([expiry.to_string(), place, since, why, next].map(Cell::from)));
     }
     let is_wrong = !blocks.is_empty();

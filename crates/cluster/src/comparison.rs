@@ -6,11 +6,10 @@
 use std::time::Duration;
 
 use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
+use outrigger_node::Error;
 use outrigger_replica::compare::{Comparison, ComparisonReport, NextAction};
 use outrigger_replica::transfer::{TransferRequest, TransferResponse};
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::error::Error;
 
 /// Compares two replicas and returns what was found.
 ///

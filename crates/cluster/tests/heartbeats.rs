@@ -3,7 +3,7 @@
 #[path = "../../../fuzz/bodies/heartbeat.rs"]
 mod body;
 
-use outrigger_net::heartbeat::{
+use outrigger_cluster::heartbeat::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
     HeartbeatRequest, InstancePhase, ReplicaProgress,
 };

@@ -6,19 +6,19 @@
 //! instance does not know are marked as unknown. Neither datagram carries a command.
 //!
 //! Decoding accepts any bytes and allocates nothing, and it distinguishes corrupt datagrams from
-//! foreign ones. The cluster's failure detector (`crates/cluster/src/detect`) evaluates heartbeats.
+//! foreign ones. [`crate::detect`] evaluates heartbeats.
 
 use bytes::{BufMut, BytesMut};
+use outrigger_net::codec::{CodecError, FieldReader};
+use outrigger_net::shard_config::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
-
-use crate::codec::{CodecError, FieldReader};
-use crate::shard_config::ConfigVersion;
 
 /// Length of every heartbeat datagram in bytes.
 pub const DATAGRAM_BYTES: usize = 192;
 /// First bytes of a heartbeat; the first one is not ASCII.
 pub const MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'B'];
-/// Version of the layout of both datagrams.
+/// Version of the layout of both datagrams. Raise [`outrigger_net::rpc::VERSION`] with it, because
+/// that is the one which a process reports.
 pub const HEARTBEAT_VERSION: u16 = 1;
 
 const REQUEST: u8 = 1;

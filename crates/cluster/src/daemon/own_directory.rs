@@ -1,0 +1,54 @@
+//! Checks that a process runs on the directory of the instance that its agent has assigned.
+
+use std::path::Path;
+use std::time::Duration;
+
+use outrigger_node::process::replica_error;
+use outrigger_node::{Error, ErrorKind};
+use outrigger_replica::control::Identity;
+use outrigger_replica::runtime::Replica;
+use outrigger_wal::disk::plain::OpenDirectory;
+
+/// How often a process checks that its log still exists.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the identity in a data directory, which must be the one that an agent has assigned.
+///
+/// # Errors
+/// The directory holds no instance, or another one, as after disks were mounted in the wrong order.
+pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, Error> {
+    let found = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
+    if assigned.instance == found.instance {
+        return Ok(found);
+    }
+    Err(Error::path(
+        dir,
+        format!(
+            "holds another instance: {} of content {}, not {} of content {}",
+            found.instance, found.shard, assigned.instance, assigned.shard
+        ),
+        "mount the right disk there; if it is lost, move this directory aside and run \
+         `outrigger recover`",
+    )
+    .with_kind(ErrorKind::System))
+}
+
+/// Returns when the log of a running process has been deleted or hidden. Its open files would go on
+/// accepting writes that nobody can read again.
+pub(super) async fn removed(dir: &Path) -> Error {
+    let mut log = OpenDirectory::open(&dir.join("wal")).ok();
+    while let Some(directory) = log.take() {
+        tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
+        let check = move || {
+            let is_gone =
+                directory.is_replaced() || matches!(directory.path().try_exists(), Ok(false));
+            (!is_gone).then_some(directory)
+        };
+        log = tokio::task::spawn_blocking(check).await.ok().flatten();
+    }
+    Error::path(
+        dir,
+        "was deleted, moved or hidden by a mount while its process ran",
+        "put it back, or run `outrigger recover`",
+    )
+}
