@@ -362,3 +362,19 @@ async fn a_refusing_peer_is_dialled_with_backoff() {
     // 10 + 20 + ... + 640 + 1000 + 1000 ms, and at least half of it.
     assert!(began.elapsed() >= Duration::from_millis(1600), "{:?}", began.elapsed());
 }
+
+/// Only the first greeting is checked against the certificate, so a later one could name anybody.
+#[tokio::test]
+async fn a_second_greeting_closes_the_connection_and_is_not_delivered() {
+    let settings = TransportConfig::default();
+    for (is_from_dialler, greeting) in [(true, samples::hello(3)), (false, welcome())] {
+        let (listener, mut acceptor) = listen(&settings).await;
+        let (_dialer, mut dialler) = dial_one(listener.local_addr(), &settings);
+        let (dialled, accepted) = shake_hands(&mut dialler, &mut acceptor).await;
+        let (sender, receiver) =
+            if is_from_dialler { (&dialled, &mut acceptor) } else { (&accepted, &mut dialler) };
+        send(sender, &greeting);
+        let (_, error) = receiver.closed().await;
+        assert!(matches!(error, Some(Error::UnexpectedMessage { .. })), "{error:?}");
+    }
+}

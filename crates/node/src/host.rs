@@ -302,9 +302,10 @@ impl ReplicaHost {
     /// # Errors
     /// Something could not be written. The next start then replays the log.
     pub fn close(&self) -> Result<(), Error> {
-        // ORDER: the threads that read the log exit before it is closed.
-        let threads = self.threads.lock().take();
-        drop(threads);
+        // ORDER: the threads that read the log exit before it is closed. The probe exits after
+        // that, because otherwise a slow close would be reported as a disk that hangs.
+        let (readers, _probe) = self.threads.lock().take().unzip();
+        drop(readers);
         match self.replica.close() {
             Err(error @ ReplicaError::InDoubt { .. }) => {
                 tracing::warn!(

@@ -141,8 +141,8 @@ pub(crate) struct Checker {
     /// The status of each write as its client learned it: whether it took effect.
     client_answers: BTreeMap<WriteId, bool>,
     acked: BTreeMap<Lsn, u64>,
-    /// The highest applied LSN of any serving replica.
-    visible_end: Lsn,
+    /// The highest applied LSN of a serving replica, by the number of its epoch.
+    visible_ends: BTreeMap<u64, Lsn>,
     /// By epoch: the end of the log when its primary stepped down.
     stepped_down_at: BTreeMap<u64, Lsn>,
     /// Commits that were accepted as lost. They count again if the next primary turns out to hold
@@ -431,22 +431,23 @@ impl Checker {
         };
         let names = &self.write_positions;
         self.client_answers.retain(|name, _| names.contains_key(name));
-        self.visible_end = self.visible_end.min(top);
+        self.visible_ends.values_mut().for_each(|end| *end = top.min(*end));
     }
 
     /// Records what the readers of a serving replica can see.
-    pub(crate) fn record_visible(&mut self, applied: Lsn) {
-        self.visible_end = self.visible_end.max(applied);
+    pub(crate) fn record_visible(&mut self, epoch: Epoch, applied: Lsn) {
+        let end = self.visible_ends.entry(epoch.number).or_default();
+        *end = applied.max(*end);
     }
 
-    /// Checks that a replica that begins to serve shows at least what readers have seen before.
-    /// A primary that was paused may begin after a later epoch has committed. Its local reads are
-    /// then as stale as those of any primary that does not know yet that it is deposed.
+    /// Checks that a replica that begins to serve shows at least what readers have seen up to its
+    /// epoch. Later epochs do not count: a primary that was paused may begin after one has
+    /// committed, and is then as stale as any primary that does not know yet that it is deposed.
     pub(crate) fn check_visible(&self, node: usize, epoch: Epoch, applied: Lsn) -> Verdict {
-        if applied < self.visible_end && epoch.number >= self.last_epoch {
+        let seen = self.visible_ends.range(..=epoch.number).map(|(_, end)| *end).max();
+        if let Some(seen) = seen.filter(|seen| applied < *seen) {
             return Err(format!(
-                "node {node} serves with {applied} applied, but readers have seen {}",
-                self.visible_end
+                "node {node} serves with {applied} applied, but readers have seen {seen}"
             ));
         }
         Ok(())

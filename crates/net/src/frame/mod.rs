@@ -12,7 +12,7 @@
 
 mod decoder;
 mod head;
-mod meta;
+pub(crate) mod meta;
 pub(crate) mod page_aligned_body;
 
 use bytes::{Bytes, BytesMut};

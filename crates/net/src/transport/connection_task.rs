@@ -195,6 +195,12 @@ impl<W: ConnectionObserver> Task<'_, W> {
         reader.open(limits);
         self.observer.on_opened();
         while let Some(frame) = reader.next().await? {
+            // Only the first greeting was checked against the certificate, and an owner that has
+            // forgotten this connection would take another one at its word.
+            if matches!(frame.message, Message::Hello { .. } | Message::Welcome { .. }) {
+                let kind = crate::frame::meta::kind(&frame.message);
+                return Err(Error::UnexpectedMessage { kind, place: "after the handshake" });
+            }
             // The answer shows the side that dialled that the path works, even while it waits for a
             // slow response.
             if self.side == Side::Accepted && matches!(frame.message, Message::Keepalive) {

@@ -1,11 +1,18 @@
 //! Tests of what a node has from its host: the disk probe, and certificates.
 
-use std::time::Duration;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use outrigger_wal::disk::probe::PROBE_NAME;
+use serde::{Deserialize, Serialize, Serializer};
+use tokio::time::timeout;
 
+use super::admin::GroupState;
+use super::protocol::{NodeRequest, NodeResponse, ask, target};
 use super::tests::{Counters, Group, add, founding_config, wait_for_role};
 use super::{Node, NodeRole};
+use crate::state_machine::StateMachine;
 
 #[tokio::test]
 async fn a_primary_whose_disk_accepts_no_writes_is_replaced_and_returns_with_its_disk() {
@@ -43,10 +50,74 @@ async fn a_primary_whose_disk_accepts_no_writes_is_replaced_and_returns_with_its
     assert_eq!(first.status().borrow().failed, None);
 }
 
+#[tokio::test]
+async fn a_witness_whose_vote_waits_for_the_disk_answers_after_the_primary_has_left() {
+    let group = Group::new(3);
+    let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    assert_eq!(third.write(add("a")).await, Ok(1));
+    second.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    third.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    // A sync of the vote holds its lock, and here it never returns.
+    let vote = Arc::clone(&third.shared.local.vote);
+    let (locked, is_locked) = std::sync::mpsc::channel();
+    let (_disk, hang) = std::sync::mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        let _guard = vote.lock();
+        locked.send(()).unwrap();
+        hang.recv().ok();
+    });
+    is_locked.recv().unwrap();
+    first.shutdown().await.unwrap();
+    let local = &third.shared.local;
+    let witness = target(vec![group.peers[2].clone()], local.group().unwrap(), local.instance);
+    // The control thread answers this request, and it also forwards writes.
+    let request = NodeRequest::DescribeAt { address: group.peers[1].clone() };
+    let answer = timeout(Duration::from_secs(20), ask(None, &witness, &request)).await;
+    assert!(matches!(answer, Ok(Ok(NodeResponse::Description(_)))), "{answer:?}");
+}
+
+/// A state that is saved only when a disk probe has succeeded meanwhile.
+#[derive(Clone, Default, Deserialize)]
+struct SlowToSave(Option<PathBuf>);
+
+impl Serialize for SlowToSave {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if let Some(probe) = &self.0 {
+            let written = || probe.metadata().and_then(|it| it.modified()).ok();
+            let (before, began) = (written(), Instant::now());
+            while written() == before {
+                assert!(began.elapsed() < Duration::from_secs(20), "nobody probes the disk");
+                std::thread::yield_now();
+            }
+        }
+        serializer.serialize_newtype_struct("SlowToSave", &self.0)
+    }
+}
+
+impl StateMachine for SlowToSave {
+    type Command = PathBuf;
+    type Reply = ();
+
+    fn apply(&mut self, probe: PathBuf) {
+        self.0 = Some(probe);
+    }
+}
+
+/// Otherwise an instance that takes long to stop would report that its disk hangs.
+#[tokio::test]
+async fn the_disk_is_probed_until_the_replica_has_closed() {
+    let group = Group::new(1);
+    let dir = group.dir.path().join("0");
+    let mut config = founding_config(dir.clone(), &group.peers[0], &group.peers);
+    config.settings.disk_probe_interval = Duration::from_millis(50);
+    let node = Node::<SlowToSave>::open(config).await.unwrap();
+    node.write(dir.join(PROBE_NAME)).await.unwrap();
+    node.shutdown().await.unwrap();
+}
+
 #[cfg(feature = "tls")]
 #[tokio::test]
 async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administer() {
-    use super::admin::GroupState;
     use crate::identity::dev_ca::{CertificateAuthority, Subject};
     use crate::identity::{Certificates, ProcessKind};
 

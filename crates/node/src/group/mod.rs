@@ -281,7 +281,8 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// `session` must be unique; each of its commands needs another `sequence`, in ascending
     /// order. The group remembers the latest 256 replies of the latest 4,096 sessions, so use one
-    /// for each client, not for each command. Writes of a session that has ended have no effect.
+    /// for each client, not for each command. Writes of a session that has ended have no effect,
+    /// unless 262,144 others have ended since.
     ///
     /// # Errors
     /// As [`Node::write`], or [`WriteError::SessionEnded`].

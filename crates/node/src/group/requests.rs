@@ -67,7 +67,7 @@ impl NodeRequests {
         self.tasks.spawn(async move { reply.send(&response.await) });
     }
 
-    /// Answers a candidate on another thread, because a vote waits for the disk.
+    /// Answers a candidate. The vote is only locked on other threads, because it waits for the disk.
     fn vote(&self, request: VoterRequest, reply: Reply<VoterRequest>) {
         let (local, caller) = (Arc::clone(&self.local), reply.caller().clone());
         let connection = Arc::clone(&self.primary_connection);
@@ -83,12 +83,14 @@ impl NodeRequests {
                 let vote = Arc::clone(&local.vote);
                 drop(local);
                 caller.closed().await;
-                // Another connection may have taken its place meanwhile.
-                if *connection.lock() == Some(caller.id())
-                    && let Some(host) = vote.lock().as_mut()
-                {
-                    host.primary_disconnected();
-                }
+                tokio::task::spawn_blocking(move || {
+                    // Another connection may have taken its place meanwhile.
+                    if let Some(host) = vote.lock().as_mut()
+                        && *connection.lock() == Some(caller.id())
+                    {
+                        host.primary_disconnected();
+                    }
+                });
             }
         });
     }

@@ -116,9 +116,12 @@ impl<C: ControlPlane> World<C> {
         }
         C::on_applied(self, node);
         self.deliver(node, Input::Applied(to));
-        if is_checked && self.is_serving(node) {
+        if is_checked
+            && self.is_serving(node)
+            && let Some(epoch) = self.core(node).and_then(|core| core.serving_epoch())
+        {
             let node = &self.nodes[node];
-            self.shards[node.shard].checker.record_visible(node.store.applied());
+            self.shards[node.shard].checker.record_visible(epoch, node.store.applied());
         }
         self.answer_applied(node);
     }
