@@ -207,12 +207,13 @@ fuzz_all() {
   return $bad
 }
 
-# simulators SEEDS: a shard, a group, a whole cluster and an archive hold under that many seeds.
+# simulators SEEDS [CLUSTER_SEEDS]: a shard, a group, an archive and a whole cluster lose nothing.
 simulators() {
   local world
-  for world in '' --group --cluster --archive; do
+  for world in '' --group --archive; do
     "$bin/outrigger-sim" $world --seeds "$1"
   done
+  "$bin/outrigger-sim" --cluster --seeds "${2:-$1}"
 }
 
 # The simulator must fail. Another failure (a panic, a wrong option, too few events) proves nothing,

@@ -7,7 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
-pub mod error;
+mod error;
 pub mod frame;
 pub mod handshake;
 

@@ -11,7 +11,7 @@ mod error;
 pub mod format;
 mod index;
 mod log;
-pub mod lsn;
+mod lsn;
 pub mod recover;
 pub mod salvage;
 mod scrub;

@@ -16,7 +16,7 @@
 //! the voter of the host.
 
 pub(crate) mod certificate;
-pub mod message;
+mod message;
 mod network_view;
 
 use std::collections::BTreeMap;

@@ -10,7 +10,7 @@ pub mod addresses;
 mod backup;
 mod image;
 mod partition_map;
-pub mod record;
+pub(crate) mod record;
 pub mod state;
 pub mod tables;
 

@@ -25,7 +25,7 @@ use serde_json::Value;
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_outrigger");
 /// Time limit of everything that a test waits for.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Time between two checks of a condition.
+/// Shortest time between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The result of a command.
@@ -147,12 +147,14 @@ pub(crate) fn cluster_file(home: &Path, hosts: &[Vec<String>], standby: Option<&
 }
 
 /// Waits until the condition holds.
+#[track_caller]
 pub(crate) fn wait_until(mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < TIMEOUT, "it does not come to hold");
-        // The sleep leaves the processor to the processes that this waits for.
-        std::thread::sleep(POLL_INTERVAL);
+        // Most checks start a process, so frequent ones would take the processors from the
+        // processes that this waits for.
+        std::thread::sleep((began.elapsed() / 8).clamp(POLL_INTERVAL, 20 * POLL_INTERVAL));
     }
 }
 

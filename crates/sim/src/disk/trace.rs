@@ -20,16 +20,7 @@ impl Trace {
 
     pub(super) fn add_bytes(&mut self, bytes: &[u8]) {
         self.add(bytes.len() as u64);
-        let (words, rest) = bytes.as_chunks::<8>();
-        for word in words {
-            // One multiplication per word, because file contents are most of the hashed data.
-            self.0 = (self.0 ^ u64::from_le_bytes(*word))
-                .wrapping_mul(0x9E37_79B9_7F4A_7C15)
-                .rotate_left(29);
-        }
-        for byte in rest {
-            self.add(u64::from(*byte));
-        }
+        self.add(u64::from(crc32fast::hash(bytes)));
     }
 
     pub(super) fn add_submitted(&mut self, now: Micros, op: OpId, io: &DiskOp) {
