@@ -14,12 +14,12 @@ use super::partition_map::PartitionMap;
 use super::tables::{ClusterRunState, Dbid, Host, Instance};
 
 /// Maximum number of reports in a [`Change::RecordReports`].
-pub const MAX_REPORTS: usize = 1_000;
+pub(crate) const MAX_REPORTS: usize = 1_000;
 /// Maximum size of an encoded record, in bytes. It has to fit into one block of the catalog's log.
 const MAX_RECORD_BYTES: usize = 240 << 10;
 
 /// Maximum size of an encoded catalog, in bytes. It has to fit into one record.
-pub const MAX_RESTORED_BYTES: usize = MAX_RECORD_BYTES - 1024;
+pub(crate) const MAX_RESTORED_BYTES: usize = MAX_RECORD_BYTES - 1024;
 
 /// Id of a record, by which its author finds the outcome.
 #[derive(
