@@ -74,7 +74,7 @@ pub enum Change {
     /// Records durable LSNs that replicas have reported (S6). Without any, it only shows that the
     /// catalog accepts changes.
     RecordReports {
-        /// At most [`MAX_REPORTS`] reports, with their shards.
+        /// At most 1,000 reports, with their shards.
         reports: Vec<(ShardId, DurableReport)>,
     },
     /// Adds or replaces a host.

@@ -67,7 +67,8 @@ impl NodeRequests {
         self.tasks.spawn(async move { reply.send(&response.await) });
     }
 
-    /// Answers a candidate. The vote is only locked on other threads, because it waits for the disk.
+    /// Answers a candidate. The vote is only locked on other threads, because it waits for the
+    /// disk.
     fn vote(&self, request: VoterRequest, reply: Reply<VoterRequest>) {
         let (local, caller) = (Arc::clone(&self.local), reply.caller().clone());
         let connection = Arc::clone(&self.primary_connection);
