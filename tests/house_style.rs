@@ -464,6 +464,9 @@ const RETIRED: &[&str] = &[
     "damage",
     "damaged",
     "fate",
+    "folder",
+    "folders",
+    "for people",
     "handed over",
     "hands over",
     "himself",
@@ -590,7 +593,7 @@ fn prose_is_at_most_100_columns_wide() -> io::Result<()> {
     Ok(())
 }
 
-/// Texts that shipped code may search for, because they are no message of ours for people.
+/// Texts that shipped code may search for, because they are not messages of ours.
 const PARSED: [(&str, &str); 5] = [
     ("crates/node/src/identity/", "lines of the list of signed certificates, and names in them"),
     ("crates/cluster/src/settings.rs", "the value of a setting"),

@@ -42,7 +42,7 @@ impl StateMachine for Accounts {
     }
 }
 
-/// An error ends the connection, so the client learns that its command is in doubt.
+/// An error closes the connection, so the client learns that its command is in doubt.
 async fn serve(node: Node<Accounts>, mut client: TcpStream) -> Result<(), Error> {
     let (input, mut output) = client.split();
     let mut lines = BufReader::new(input).lines();

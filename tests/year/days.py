@@ -35,7 +35,7 @@ def a_process_dies(cluster):
 @day
 def a_host_reboots(cluster):
     machine = cluster.any_machine()
-    machine.end_agent(SIGTERM)
+    machine.stop_agent(SIGTERM)
     last_a_while(cluster)
     machine.boot()
 
@@ -54,7 +54,7 @@ def several_hosts_crash(cluster):
 def an_agent_restarts_without_its_small_files(cluster):
     machine = cluster.any_machine()
     shell(f"find {machine.disk} -ignore_readdir_race -regex '.*\\(/lock\\|[.]pid\\)' -delete")
-    machine.end_agent(SIGHUP)
+    machine.stop_agent(SIGHUP)
     machine.boot()
 
 
@@ -96,16 +96,16 @@ def the_standby_is_activated(cluster):
 
 
 @day
-def a_machine_is_restored_from_an_image(cluster):
+def a_machine_is_restored_from_a_disk_snapshot(cluster):
     machine = cluster.any_machine()
     machine.signal_all(SIGSTOP)
-    shell(f"sync -f {machine.disk}; cp -a {machine.disk} image")
+    shell(f"sync -f {machine.disk}; cp -a {machine.disk} disk-snapshot")
     machine.signal_all(SIGCONT)
     last_a_while(cluster)
     cluster.recover()
     machine.power_off()
     machine.erase()
-    shell(f"cp -a image/. {machine.disk}; rm -r image")
+    shell(f"cp -a disk-snapshot/. {machine.disk}; rm -r disk-snapshot")
     machine.boot()
 
 
@@ -285,7 +285,7 @@ def the_program_is_replaced(cluster):
     cluster.install()
     machine = cluster.any_machine()
     cluster.type(f"restart --host {machine.name} -a")
-    machine.end_agent(SIGHUP)
+    machine.stop_agent(SIGHUP)
     machine.boot()
 
 

@@ -51,7 +51,7 @@ class Machine:
                                           stdout=subprocess.PIPE, stderr=log)
         assert self.agent.stdout.readline(), f"the agent of {self.name} did not start"
 
-    def end_agent(self, how):
+    def stop_agent(self, how):
         self.agent.send_signal(how)
         self.agent.wait(90)
 
@@ -64,7 +64,7 @@ class Machine:
 
     def power_off(self):
         """Kills every process. The page cache survives; tests/power_cut.sh loses it."""
-        wait_until("its processes end", lambda: not self.signal_all(signal.SIGKILL))
+        wait_until("its processes exit", lambda: not self.signal_all(signal.SIGKILL))
         self.agent.wait()
 
     def erase(self):

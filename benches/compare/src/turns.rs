@@ -138,7 +138,7 @@ impl Table {
         self.cases.push(results);
     }
 
-    /// Prints everything as JSON, or the summary for people.
+    /// Prints everything as JSON, or the summary as text.
     pub(crate) fn finish(mut self, json: bool) -> Result<(), AnyError> {
         self.load_average_after = load_average();
         if json {

@@ -2,7 +2,7 @@
 
 use crate::ArchiveError;
 
-/// Calls the archive from an async task. The process can end while the call hangs.
+/// Calls the archive from an async task. The process can exit while the call hangs.
 ///
 /// # Errors
 /// Those of `work`, or no thread starts.
@@ -16,6 +16,6 @@ pub async fn detached<T: Send + 'static>(
             .name("archive".to_owned())
             .spawn(move || drop(sender.send(work()))),
     );
-    let cause = "a thread has ended, or cannot be started; check the process limit (ulimit -u)";
+    let cause = "a thread has exited, or cannot be started; check the process limit (ulimit -u)";
     result.await.map_err(|_| ArchiveError::Local(cause.to_owned()))?
 }

@@ -67,7 +67,7 @@ pub struct FollowSource {
 }
 
 impl FollowSource {
-    /// Returns the history behind a plan.
+    /// Returns the history that a plan restores.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         Self {
@@ -121,7 +121,7 @@ struct Shared {
     stopped: Condvar,
 }
 
-/// The thread that follows an archive while its replica is primary. It ends when this is dropped.
+/// The thread that follows an archive while its replica is primary. It exits when this is dropped.
 pub struct Follower {
     archive: Archive,
     shared: Arc<Shared>,

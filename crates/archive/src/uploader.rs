@@ -2,7 +2,7 @@
 //!
 //! Every replica runs an uploader, and moves its slot by the manifest. The preferred mirror
 //! uploads. The primary takes over if the archive stands still, and it alone begins timelines and
-//! testifies that an idle archive is complete. Safety does not depend on these roles.
+//! confirms that an idle archive is complete. Safety does not depend on these roles.
 
 use std::time::Duration;
 

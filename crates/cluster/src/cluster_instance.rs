@@ -109,7 +109,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
                 }
                 tracing::error!(
                     %error,
-                    "the instance has ended; see `outrigger state -e`"
+                    "the instance has stopped; see `outrigger state -e`"
                 );
                 ExitCode::from(2)
             }
@@ -300,7 +300,7 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
             };
             tracing::error!(
                 %cause,
-                "this instance cannot serve clients any more, and ends; a mirror takes over, see \
+                "this instance cannot serve clients any more, and exits; a mirror takes over, see \
                  `outrigger state -e`"
             );
             let error = Error::new(ErrorKind::Closed, format!("clients cannot be served: {cause}"));

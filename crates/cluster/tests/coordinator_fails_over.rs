@@ -394,7 +394,7 @@ fn after_a_forced_activation_nothing_fails_over_before_each_replica_has_reported
 
 #[test]
 fn an_instance_that_knows_a_newer_catalog_stops_unproved_failovers() {
-    // Voters that were restored from an image let an old coordinator start again.
+    // Voters that were restored from a disk snapshot let an old coordinator start again.
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.shrinks = false;
     fleet.fake(0, true).forgets = true;

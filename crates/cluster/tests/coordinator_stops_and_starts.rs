@@ -28,7 +28,7 @@ fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
     fleet.kill(dbid_of(2, false));
     fleet.run(1_000);
     let ClusterRunState::ShutDown { reason: why } = fleet.up() else { panic!("{:?}", fleet.up()) };
-    assert!(why.contains("content 2") && why.contains("its process ended"), "{why}");
+    assert!(why.contains("content 2") && why.contains("its process exited"), "{why}");
     assert!((0..4).all(|shard| !fleet.running(dbid_of(shard, false))));
     assert!(
         !stop_order(&fleet).contains(&Dbid(1)),

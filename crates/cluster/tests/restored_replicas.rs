@@ -1,7 +1,8 @@
 //! Replicas that are rolled back to disk snapshots, and what the coordinator says about them.
 //!
-//! This lost acknowledged rows. All hosts lost power, a mirror was put back, and its primary never
-//! returned. The durable floors were in the coordinator's memory only, so the mirror was promoted.
+//! This lost acknowledged rows. All hosts lost power, a mirror was rolled back, and its primary
+//! never returned. The durable floors were in the coordinator's memory only, so the mirror was
+//! promoted.
 
 use outrigger_cluster::admin::{CaveatKind, RecoverMode, Request};
 use outrigger_cluster::agent::ExitCause;
@@ -57,7 +58,7 @@ fn after_power_failure(mirror_lsn: u64) -> Fleet {
 }
 
 #[test]
-fn an_old_image_of_a_mirror_is_not_promoted_after_a_restart_of_everything() {
+fn a_rolled_back_mirror_is_not_promoted_after_a_restart_of_everything() {
     let mut fleet = after_power_failure(4_096);
     assert_eq!(fleet.primary(0), instance_of(0, false));
     assert_eq!(caveats(&mut fleet), [(dbid_of(0, true), CaveatKind::BelowFloor)]);

@@ -347,7 +347,7 @@ fn a_failed_flush_is_permanent_and_reads_continue() {
     assert_eq!(store.get(b"a").unwrap().unwrap().as_ref(), b"1");
 }
 
-/// A moment without disk space used to end the instance. Often the space was taken by the log of a
+/// A moment without disk space used to stop the instance. Often the space was taken by the log of a
 /// replica on the same disk.
 #[test]
 fn a_store_continues_once_its_full_disk_has_space() {

@@ -11,7 +11,7 @@ use outrigger_wal::format::BlockError;
 
 use crate::codec::CodecError;
 
-/// Error that ends a connection, or prevents one.
+/// Error that closes a connection, or prevents one.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

@@ -181,7 +181,7 @@ pub enum Message {
         /// The sender's log history.
         history: History,
     },
-    /// Refuses the peer and ends the connection. The envelope has the current epoch and version.
+    /// Refuses the peer and closes the connection. The envelope has the current epoch and version.
     Refuse { reason: RefusalReason, text: String },
     /// A primary tells a replica where to continue. The replica truncates its log to `from` first.
     Start {

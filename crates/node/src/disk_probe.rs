@@ -13,7 +13,7 @@ use outrigger_wal::disk::probe::Probe;
 
 use crate::error::Error;
 
-/// The thread that probes the disks. It ends when this is dropped, or once the write in which it
+/// The thread that probes the disks. It exits when this is dropped, or once the write in which it
 /// hangs returns.
 #[derive(Debug)]
 pub(crate) struct DiskProbe {

@@ -1,9 +1,9 @@
 //! Verification of the store against its checksums: briefly before an instance opens, then slowly
 //! while it runs.
 //!
-//! A mirror with a corrupt store does not follow its primary. It ends and is rebuilt. A marker file
-//! keeps the finding for the next start. A primary goes on with a corrupt store, and a mirror that
-//! has one still becomes primary if no other replica can.
+//! A mirror with a corrupt store does not follow its primary. It exits and is rebuilt. A marker
+//! file keeps the finding for the next start. A primary goes on with a corrupt store, and a mirror
+//! that has one still becomes primary if no other replica can.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -63,7 +63,7 @@ impl PrimarySilence {
                 self.had_primary = true;
                 status.at_micros.saturating_sub(heard)
             }
-            // The connection has closed, as it does when the process of the primary ends.
+            // The connection has closed, as it does when the process of the primary exits.
             None if self.had_primary => u64::MAX,
             None => status.at_micros,
         };

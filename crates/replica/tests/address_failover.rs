@@ -187,5 +187,5 @@ fn without_another_address_the_connection_is_kept_until_its_timeout() {
     silence(&mut world, 100);
     assert!(!hung_up(&world));
     silence(&mut world, 200);
-    assert!(hung_up(&world), "half a second of silence still ends the connection");
+    assert!(hung_up(&world), "half a second of silence still closes the connection");
 }

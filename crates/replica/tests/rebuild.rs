@@ -710,8 +710,10 @@ fn invalid_requests_are_refused_and_do_not_block() {
         matches!(twice, TransferResponse::Ranges { .. }),
         "a lost response can be requested again"
     );
-    let behind = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: u64::MAX };
-    assert!(matches!(reply(behind), TransferResponse::ChunkPart { bytes, .. } if bytes.is_empty()));
+    let past_end = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: u64::MAX };
+    assert!(
+        matches!(reply(past_end), TransferResponse::ChunkPart { bytes, .. } if bytes.is_empty())
+    );
     for (from, skip) in [(Lsn(1), 0), (Lsn(u64::MAX), 0), (Lsn(SEGMENT), u32::MAX)] {
         let range = BlockRange { from, skip, to: Lsn(u64::MAX) };
         let answer = reply(TransferRequest::ReadBlocks { session: Some(session), range });

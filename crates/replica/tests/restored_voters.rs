@@ -1,6 +1,6 @@
 //! A voter that is rolled back to a disk snapshot.
 //!
-//! This lost acknowledged rows. Voters 1 and 2 activated the standby. Voter 2 was put back, and
+//! This lost acknowledged rows. Voters 1 and 2 activated the standby. Voter 2 was rolled back, and
 //! formed a majority with voter 0 for the old coordinator, which then commanded with its old
 //! catalog.
 
@@ -21,7 +21,7 @@ fn first_value() -> RegisterValue {
     RegisterValue { config: pair(), voters: VoterList::new(vec![Vec::new(); 3]) }
 }
 
-fn image(id: u64) -> Acceptor {
+fn snapshot(id: u64) -> Acceptor {
     Acceptor::create(CLUSTER, VoterId(id), first_value()).unwrap()
 }
 
@@ -31,12 +31,12 @@ fn candidate(instance: InstanceId) -> PaxosProposer {
 }
 
 impl Voters {
-    /// Returns the voters after the activation of B, with voter 2 put back.
+    /// Returns the voters after the activation of B, with voter 2 rolled back.
     fn restored() -> Self {
-        let mut voters = Self([0, 1, 2].map(|id| (image(id), 0)));
+        let mut voters = Self([0, 1, 2].map(|id| (snapshot(id), 0)));
         let activated = voters.run(&mut candidate(B), &[1, 2], |b, out| b.activate(7, false, out));
         assert_eq!(activated.unwrap().epoch.number, 2);
-        voters.0[2].0 = image(2);
+        voters.0[2].0 = snapshot(2);
         voters
     }
 
@@ -90,9 +90,9 @@ fn voters_are_no_majority_while_they_lack_an_epoch_that_a_host_has_worked_under(
     let mut voters = Voters::restored();
     voters.0[2].1 = 2;
     assert_eq!(voters.start_old_coordinator(&[0, 2]), None);
-    voters.0[1] = (image(1), 2);
+    voters.0[1] = (snapshot(1), 2);
     assert_eq!(voters.start_old_coordinator(&[0, 1, 2]), None, "not even all of them");
-    assert_eq!(voters.0[0].0, image(0), "nothing was promised");
+    assert_eq!(voters.0[0].0, snapshot(0), "nothing was promised");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_voter_that_has_missed_an_epoch_counts_beside_one_that_has_it() {
     let mut b = candidate(B);
     assert_eq!(voters.run(&mut b, &[0, 2], |b, out| b.start(epoch(3), out)), None);
     // Voter 0 receives the value after its reply, and is asked again.
-    voters.0[0].0 = image(0).caught_up(std::slice::from_ref(&voters.0[1].0), Rules::all());
+    voters.0[0].0 = snapshot(0).caught_up(std::slice::from_ref(&voters.0[1].0), Rules::all());
     let started = voters.run(&mut b, &[0, 2], |b, out| b.resend(out)).unwrap();
     assert_eq!((started.primary, started.accepted_loss), (B, None));
 }
@@ -123,10 +123,10 @@ fn catching_up_regains_promises_and_breaks_none() {
         let (cluster, id) = (voter.cluster(), voter.id());
         voter.step(&VoterRequest { cluster, voter: id, from: A, op: 1, request }, rules).0.unwrap()
     };
-    let others = [promise(image(0)), Voters::restored().0[1].0.clone()];
-    let regained = image(2).caught_up(&others, rules);
+    let others = [promise(snapshot(0)), Voters::restored().0[1].0.clone()];
+    let regained = snapshot(2).caught_up(&others, rules);
     assert_eq!((regained.promised(), regained.accepted()), (epoch(9), others[1].accepted()));
-    assert_eq!(promise(image(2)).caught_up(&others, rules), promise(image(2)));
+    assert_eq!(promise(snapshot(2)).caught_up(&others, rules), promise(snapshot(2)));
     let stranger = promise(Acceptor::create(ClusterId(99), VoterId(0), first_value()).unwrap());
-    assert_eq!(image(2).caught_up(&[stranger], rules), image(2));
+    assert_eq!(snapshot(2).caught_up(&[stranger], rules), snapshot(2));
 }

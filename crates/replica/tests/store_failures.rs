@@ -211,7 +211,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
     assert!(a.close().is_err(), "closing it reports the failure, too");
 }
 
-/// A full disk used to end the instance. Its mirror then took over, with a disk that was just as
+/// A full disk used to stop the instance. Its mirror then took over, with a disk that was just as
 /// full.
 #[test]
 fn a_replica_waits_for_a_store_whose_disk_is_full() {

@@ -50,7 +50,7 @@ pub enum Error {
     /// Standard output cannot be written.
     #[error("standard output: cannot be written: {0}; check the free space of its disk")]
     Output(io::Error),
-    /// Ctrl-C, or another signal that ends the process.
+    /// Ctrl-C, or another signal that kills the process.
     #[error("interrupted; {left}")]
     Interrupted {
         /// The remaining effects of the command.

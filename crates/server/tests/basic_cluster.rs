@@ -261,7 +261,7 @@ fn a_full_disk_for_log_lines_does_not_stop_the_process() {
         .spawn()
         .unwrap();
     wait_until(|| {
-        assert_eq!(agent.try_wait().unwrap(), None, "it has ended");
+        assert_eq!(agent.try_wait().unwrap(), None, "it has exited");
         std::net::TcpStream::connect(free).is_ok()
     });
     agent.kill().unwrap();

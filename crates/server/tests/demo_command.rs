@@ -1,4 +1,4 @@
-//! The demo as a new user runs it: it proves that no row is lost, and cleans up however it ends.
+//! The demo as a new user runs it: it proves that no row is lost, and cleans up however it exits.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -79,7 +79,7 @@ fn recover_restarts_processes_that_hang() {
 }
 
 #[test]
-fn a_primary_ends_when_an_old_copy_takes_the_place_of_its_directory() {
+fn a_primary_exits_when_an_old_copy_takes_the_place_of_its_directory() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     let (dir, copy) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("copy"));
     wait_until(|| cluster.shell("cp -aT data/sdw2/primary/gpseg1 copy").code == Some(0));

@@ -208,7 +208,7 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     cluster.write(200);
     wait_archived(&cluster);
     let original = cluster.state().unwrap()["cluster"].clone();
-    // The directories of hosts that crashed are what images of them would hold.
+    // The directories of hosts that crashed are what disk snapshots of them would hold.
     (1..=3).for_each(|host| cluster.kill_host(host));
     let old = cluster.renumber(3, &format!("{PATIENT}\n{keys}"));
     cluster.shell("cp cluster.toml copy.toml").ok();

@@ -88,12 +88,14 @@ fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
 
 /// The old coordinator once commanded again in this situation, and acknowledged rows were lost.
 #[test]
-fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {
+fn an_agent_that_was_rolled_back_lets_no_old_coordinator_start() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
-    cluster.shell("mkdir image && cp data/sdw3/agent/agent-? data/sdw3/agent/voter-? image").ok();
+    cluster
+        .shell("mkdir snapshot && cp data/sdw3/agent/agent-? data/sdw3/agent/voter-? snapshot")
+        .ok();
     let restore = |cluster: &mut Hosts| {
         cluster.kill_host(3);
-        cluster.shell("cp image/* data/sdw3/agent").ok();
+        cluster.shell("cp snapshot/* data/sdw3/agent").ok();
         cluster.start_agent(3);
     };
     cluster.kill_host(1);
@@ -110,7 +112,7 @@ fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {
     cluster.shell("mv data/sdw2/standby away").ok();
     cluster.start_agent(2);
     restore(&mut cluster);
-    wait_until(|| cluster.shell("cmp image/voter-0 data/sdw3/agent/voter-0").code == Some(1));
+    wait_until(|| cluster.shell("cmp snapshot/voter-0 data/sdw3/agent/voter-0").code == Some(1));
     cluster.shell("mv -T away data/sdw2/standby").ok();
     cluster.start_agent(1);
     cluster.write(20);
@@ -121,12 +123,12 @@ fn an_agent_that_was_put_back_lets_no_old_coordinator_start() {
 fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.kill_host(2);
-    cluster.shell("cp -a data/sdw2/standby image").ok();
+    cluster.shell("cp -a data/sdw2/standby snapshot").ok();
     // Until its loss is recorded, the state would pass for that of the restarted standby.
     wait_until(|| cluster.replicas(-1).iter().filter(|it| it["in_sync"] == true).count() == 1);
     cluster.start_agent(2);
     wait_for_standby(&cluster);
-    // The first save of the voter may still hold a commit LSN that the image reaches.
+    // The first save of the voter may still hold a commit LSN that the snapshot reaches.
     for millis in [1001, 1002] {
         cluster.shell("cp data/sdw3/agent/voter-0 seen").ok();
         cluster.ask(&format!("config --set switchover_timeout={millis}ms")).ok();
@@ -134,7 +136,7 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     }
     cluster.kill_host(1);
     cluster.kill_host(2);
-    cluster.shell("rm -r data/sdw2/standby && mv image data/sdw2/standby").ok();
+    cluster.shell("rm -r data/sdw2/standby && mv snapshot data/sdw2/standby").ok();
     cluster.start_agent(2);
     wait_until(|| {
         let ran = cluster.ask("activate-standby --standby sdw2:7000 -a");

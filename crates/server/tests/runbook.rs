@@ -265,7 +265,7 @@ fn corrupt(dir: &Path, how: &str) {
 fn a_lost_or_corrupt_standby_is_replaced() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let standby = 10;
-    let refused_to_open = "it ended with code 2";
+    let refused_to_open = "it exited with code 2";
     let mut gone = situation("Replace the standby");
     cluster.kill(standby);
     corrupt(&cluster.path("data/sdw2/standby"), "log");

@@ -142,7 +142,7 @@ pub enum ProcessState {
     },
     /// Its data was rebuilt. It starts next.
     Rebuilt,
-    /// It ended by itself.
+    /// It exited by itself.
     Exited {
         /// The cause, for programs.
         cause: ExitCause,
@@ -157,16 +157,16 @@ pub enum ProcessState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ExitCause {
-    /// It ended without an error.
+    /// It exited without an error.
     Completed,
-    /// It ended while no agent could see its exit code.
+    /// It exited while no agent could see its exit code.
     Unobserved,
     /// A signal or an administrator ended it, or its host went down. Also an error whose cause
     /// lies outside of the data, such as a taken port.
     Interrupted,
     /// It was a rebuild, and no replica served it a base backup.
     SourceUnavailable,
-    /// It ended with an error that may lie in its data.
+    /// It exited with an error that may lie in its data.
     Failed,
 }
 

@@ -4,7 +4,7 @@
 //! Each specification has a number (`run`), and the agent carries out each number once. Repeated
 //! and late messages therefore have no effect. An instance that exits by itself is started again:
 //! after a pause, or when the agent starts, as after a reboot. Whether its replica takes part is
-//! for the coordinator to decide. A rebuild that ends is left to the coordinator.
+//! for the coordinator to decide. A rebuild that exits is left to the coordinator.
 //!
 //! # Guarantees
 //! - The agent refuses coordinators of a lower epoch. The highest epoch is durable before the agent
@@ -233,7 +233,7 @@ impl Agent {
             {
                 local.process = ProcessState::Removed;
             } else if carried_out && spec.desired_state == DesiredState::Removed {
-                // The previous agent may have ended before the data was removed and reported. The
+                // The previous agent may have exited before the data was removed and reported. The
                 // removal runs again.
                 self.state.done.remove(dbid);
             }
@@ -671,7 +671,7 @@ impl DesiredState {
         matches!(self, Self::New | Self::Up | Self::Rebuild(_))
     }
 
-    /// Returns whether an agent starts a process again that ended in this state.
+    /// Returns whether an agent starts a process again that exited in this state.
     const fn is_started_again(self) -> bool {
         matches!(self, Self::New | Self::Up)
     }

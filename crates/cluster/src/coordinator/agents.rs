@@ -181,7 +181,8 @@ impl Agents {
                 ProcessState::Running { .. } => {
                     Some(detect::Input::AgentReportsRunning { instance })
                 }
-                // The agent is still saving the first order of this instance, so nothing has ended.
+                // The agent is still saving the first order of this instance, so nothing has
+                // exited.
                 ProcessState::Stopped if seen.run == 0 => None,
                 ProcessState::Exited { .. } | ProcessState::Stopped
                     if known != Some(&seen.process) =>

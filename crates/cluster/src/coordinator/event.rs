@@ -204,7 +204,7 @@ pub enum Event {
     Alarm {
         /// For programs.
         kind: AlarmKind,
-        /// For people.
+        /// The message for the operator.
         text: String,
     },
 }

@@ -86,7 +86,7 @@ impl RecoverySchedule {
         let attempts = self.attempts.entry(dbid).or_default();
         if cause == ExitCause::SourceUnavailable {
             // This does not count as a failure. The pause does not grow, because the process has
-            // already waited before it ended.
+            // already waited before it exited.
             if !is_source_up || now < attempts.retry_at {
                 return None;
             }

@@ -14,8 +14,8 @@ use super::CATALOG;
 use super::served_catalog::ServedCatalog;
 use crate::catalog::record::MAX_REPORTS;
 
-/// How long a report may be known to this coordinator alone. A disk that is put back to an earlier
-/// state while all hosts are down is noticed if it lacks more than this.
+/// How long a report may be known to this coordinator alone. A disk that is rolled back to an
+/// earlier state while all hosts are down is noticed if it lacks more than this.
 const RECORD_INTERVAL_MICROS: u64 = 1_000_000;
 
 /// The reported progress of a replica.

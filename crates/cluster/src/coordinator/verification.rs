@@ -1,7 +1,7 @@
 //! S8: whether the catalog is known to have the newest configuration of each shard.
 //!
 //! After a forced activation of a standby the catalog may lack changes. It certainly does if an
-//! instance has followed a newer coordinator, as after voters were restored from an image.
+//! instance has followed a newer coordinator, as after voters were restored from a disk snapshot.
 //!
 //! A shard is verified when every replica of it has reported to this coordinator, or when an
 //! administrator has accepted the loss of what the others have (S10). The catalog is verified when

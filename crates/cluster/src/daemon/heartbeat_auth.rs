@@ -126,7 +126,7 @@ pub(crate) struct HeartbeatKeyring {
 impl HeartbeatKeyring {
     /// Starts without keys. Whenever a request is signed with an unknown key, `send_key` gets a new
     /// one and returns whether a coordinator accepted it. It may block: it runs on a thread of its
-    /// own, which ends with the keyring.
+    /// own, which exits with the keyring.
     pub(crate) fn start(send_key: impl Fn(u128) -> bool + Send + 'static) -> Result<Self, Error> {
         let known = Arc::new(Mutex::new(VecDeque::<Arc<HeartbeatKey>>::new()));
         let (wanted, queue) = sync_channel(1);

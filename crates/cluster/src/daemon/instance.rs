@@ -1,7 +1,7 @@
 //! An instance: one replica of one shard, and its clients.
 //!
 //! Nothing in the data directory is opened before its lock is held. SIGTERM and Ctrl-C shut the
-//! instance down cleanly, and it ends by itself when its replica fails. It answers heartbeats from
+//! instance down cleanly, and it exits by itself when its replica fails. It answers heartbeats from
 //! before its log is recovered until it is closed.
 
 use std::path::Path;

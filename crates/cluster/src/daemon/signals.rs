@@ -12,7 +12,7 @@ pub enum Stop {
     Interrupted,
 }
 
-/// Receives SIGTERM and SIGINT. While this exists they no longer end the process by themselves.
+/// Receives SIGTERM and SIGINT. While this exists they no longer kill the process by themselves.
 #[derive(Debug)]
 pub struct Signals {
     terminate: Signal,
@@ -63,7 +63,7 @@ pub fn die_with(parent: u32) -> Result<(), Error> {
         )
     };
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| failed(error.into()))?;
-    // The parent may have ended before the call above.
+    // The parent may have exited before the call above.
     let alive = getppid().is_some_and(|pid| pid.as_raw_nonzero().get().unsigned_abs() == parent);
     if alive { Ok(()) } else { Err(failed(std::io::Error::other("the parent has already ended"))) }
 }

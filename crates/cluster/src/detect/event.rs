@@ -26,10 +26,10 @@ pub enum Input {
     Connected { instance: InstanceId },
     /// The connection of an instance to the coordinator exited.
     Disconnected { instance: InstanceId },
-    /// The agent saw the process of an instance end.
+    /// The agent saw the process of an instance exit.
     Exited {
         instance: InstanceId,
-        /// The incarnation that ended, if the agent knows it. Later heartbeats of that process do
+        /// The incarnation that exited, if the agent knows it. Later heartbeats of that process do
         /// not count.
         incarnation: Option<u64>,
     },

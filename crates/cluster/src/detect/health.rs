@@ -31,7 +31,7 @@ pub enum Health {
 /// The reason why an instance counts as dead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailureReason {
-    /// Its agent saw the process end.
+    /// Its agent saw the process exit.
     Exited,
     /// Its host refuses connections to its port.
     Refused,
@@ -90,7 +90,7 @@ impl FailureReason {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Exited => "its process ended",
+            Self::Exited => "its process exited",
             Self::Refused => "its port refuses connections",
             Self::Silent => "no heartbeat",
             Self::Disk => "its disk does not complete writes",

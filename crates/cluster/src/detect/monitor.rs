@@ -248,7 +248,7 @@ impl InstanceMonitor {
             Some(Suspicion { counter: self.last_counter.saturating_add(1), since: now });
     }
 
-    /// Records the end of the process. A report about an earlier process is late and ignored.
+    /// Records the exit of the process. A report about an earlier process is late and ignored.
     pub(super) fn record_exit(&mut self, incarnation: Option<u64>, now: Micros) {
         let live = self.last_heartbeat.map(|heartbeat| heartbeat.incarnation);
         if let (Some(gone), Some(live)) = (incarnation, live)

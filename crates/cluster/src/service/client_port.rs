@@ -2,7 +2,7 @@
 //!
 //! The first message decides for the whole connection. Clients are accepted only while this process
 //! is the acting coordinator; otherwise they try the next address. All other connections go to the
-//! handler behind this one.
+//! next handler.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub trait RoutedRequests: RequestHandler {
     /// Called when a client has connected, before its first request.
     fn connected(&self, client: &ClientHandle);
 
-    /// Called when the connection of a client has ended.
+    /// Called when the connection of a client has closed.
     fn disconnected(&self, client: ConnectionId);
 }
 

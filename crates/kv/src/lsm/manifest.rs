@@ -102,7 +102,7 @@ pub(super) fn check(path: &Path) -> Result<(), StoreError> {
 /// Returns whether the number of parts that a table claims is plausible.
 ///
 /// The crate allocates memory for that number before it verifies it. One flipped bit could
-/// therefore exhaust the memory and end the process. The crate finds any other corruption of a
+/// therefore exhaust the memory and kill the process. The crate finds any other corruption of a
 /// table itself.
 fn part_count_fits(table: &Path) -> io::Result<bool> {
     let file = File::open(table)?;

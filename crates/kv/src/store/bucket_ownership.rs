@@ -320,11 +320,11 @@ impl BucketOwnership {
         hold: OwnershipChange,
     ) -> FrozenBuckets<'_> {
         let (mut closing, table) = (self.frozen.write(), self.table.read());
-        let is_given_up = |bucket: &u16| {
+        let is_released = |bucket: &u16| {
             let known = table.buckets.get(bucket).copied();
             matches!(Ownership::after_change(known, hold), Some(Ownership::NotOwned { .. }))
         };
-        let buckets: Vec<u16> = buckets.into_iter().filter(is_given_up).collect();
+        let buckets: Vec<u16> = buckets.into_iter().filter(is_released).collect();
         for bucket in &buckets {
             let records = closing.entry(*bucket).or_default();
             *records = records.saturating_add(1);

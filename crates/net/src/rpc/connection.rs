@@ -283,7 +283,7 @@ impl PendingResponse {
     pub async fn wait(self) -> Result<Bytes, RpcError> {
         self.receiver.await.map_err(|_| {
             let reason = self.shared.pending.lock().close_reason.clone();
-            RpcError(reason.unwrap_or_else(|| "the connection ended".to_owned()))
+            RpcError(reason.unwrap_or_else(|| "the connection closed".to_owned()))
         })
     }
 }

@@ -243,7 +243,7 @@ pub trait ConnectionHandler: Send + Sync {
     /// Handles a message. The first message of a connection is its `Hello`.
     fn message(&self, connection: &ConnectionHandle, envelope: Envelope, message: Message);
 
-    /// Called when a connection that had sent a message has ended.
+    /// Called when a connection that had sent a message has closed.
     fn closed(&self, connection: ConnectionId);
 }
 

@@ -98,7 +98,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Returns the next frame, or `None` if the peer closed the connection between two frames.
     ///
     /// # Errors
-    /// Any error that ends the connection: the socket's, a deadline, or a protocol violation.
+    /// Any error that closes the connection: the socket's, a deadline, or a protocol violation.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing; the next call continues.

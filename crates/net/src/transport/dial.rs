@@ -1,4 +1,4 @@
-//! Dialer: keeps one connection open, and dials again when it ends.
+//! Dialer: keeps one connection open, and dials again when it closes.
 //!
 //! There is one connection at a time. The delay between attempts grows until a handshake succeeds,
 //! so a peer that refuses is not flooded. The state machine sends the greeting at `Connected`.
@@ -70,8 +70,8 @@ async fn redial_loop(addresses: Vec<String>, settings: TransportConfig, on_event
     }
 }
 
-/// Runs a connection until it ends or fails over to another address. An error means that it ended
-/// before the first event.
+/// Runs a connection until it closes or fails over to another address. An error means that it
+/// closed before the first event.
 async fn run_until_path_failover(
     reached: DialledStream,
     addresses: &[String],

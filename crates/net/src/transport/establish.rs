@@ -14,7 +14,7 @@ use super::tcp::prepare;
 use super::{OnEvent, TransportConfig};
 use crate::error::Error;
 
-/// Runs a connection from its socket to its end. An error means that it ended before the first
+/// Runs a connection on its socket until it closes. An error means that it closed before the first
 /// event.
 pub(super) async fn establish_and_run<W: ConnectionObserver>(
     stream: TcpStream,

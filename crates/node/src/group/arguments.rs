@@ -49,7 +49,7 @@ struct Arguments {
 
 impl NodeConfig {
     /// Reads the configuration from the command line. After `--help` or a mistake, it prints the
-    /// usage and ends the process. Needs the feature `clap`.
+    /// usage and exits the process. Needs the feature `clap`.
     #[must_use]
     pub fn from_args() -> Self {
         let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());

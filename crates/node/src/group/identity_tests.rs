@@ -217,7 +217,7 @@ async fn group_with_a_rolled_back_founder() -> Group {
     let founder = group.open_with(0, &group.peers[..1]).await;
     assert_eq!(founder.write(add("a")).await, Ok(1));
     founder.shutdown().await.unwrap();
-    copy_directory(&path("0"), &path("image"));
+    copy_directory(&path("0"), &path("disk-snapshot"));
     let founder = open(&group, 0, &group.peers[..1]).await;
     let (second, third) = (group.open(1).await, group.open(2).await);
     founder.add_node(&group.peers[1], true).await.unwrap();
@@ -229,7 +229,7 @@ async fn group_with_a_rolled_back_founder() -> Group {
         node.shutdown().await.unwrap();
     }
     std::fs::remove_dir_all(path("0")).unwrap();
-    std::fs::rename(path("image"), path("0")).unwrap();
+    std::fs::rename(path("disk-snapshot"), path("0")).unwrap();
     group
 }
 

@@ -346,7 +346,7 @@ impl Member {
 
     /// Falls silent, so that a mirror takes over. A primary whose disk hangs cannot step down
     /// durably, so it announces nothing, and the next epoch fences it.
-    fn give_way(&self) {
+    fn fall_silent(&self) {
         let reason = "the disk of this node accepts no writes";
         tracing::error!("{reason}, so a mirror takes over");
         self.replica().fail(reason.to_owned());
@@ -505,7 +505,7 @@ async fn watch_replica(weak: Weak<Member>) {
         let is_overdue = !member.host.probe_delay().is_zero();
         disk_wait = if is_overdue { disk_wait + WATCH_INTERVAL } else { Duration::ZERO };
         if disk_wait > member.local.config.settings.disk_probe_timeout && has_successor(&status) {
-            return member.give_way();
+            return member.fall_silent();
         }
         if status.failed.is_some() {
             // Without this, the voters would still hear a primary that does not serve.

@@ -53,7 +53,7 @@ async fn a_rolled_back_mirror_does_not_serve_and_says_why_until_its_primary_retu
     second.shutdown().await.unwrap();
     assert_eq!(first.write(add("a")).await, Ok(1));
     wait_for_in_sync(&first, 1).await;
-    copy_directory(&path("1"), &path("image"));
+    copy_directory(&path("1"), &path("disk-snapshot"));
     let second = group.open(1).await;
     wait_for_in_sync(&first, 2).await;
     assert_eq!(first.write(add("a")).await, Ok(2));
@@ -66,7 +66,7 @@ async fn a_rolled_back_mirror_does_not_serve_and_says_why_until_its_primary_retu
         node.shutdown().await.unwrap();
     }
     std::fs::remove_dir_all(path("1")).unwrap();
-    std::fs::rename(path("image"), path("1")).unwrap();
+    std::fs::rename(path("disk-snapshot"), path("1")).unwrap();
 
     let (second, _third) = tokio::join!(group.open(1), group.open(2));
     let mut status = second.status();

@@ -8,8 +8,8 @@ use crate::transfer::chunk::take_bytes;
 
 /// Returns the first key whose pairs differ, and whether each side has it.
 ///
-/// Both ranges have equal beginnings and were cut by the same rule. So a shorter range continues
-/// with the first key after it.
+/// Both ranges have equal beginnings and were limited by the same rule. So a shorter range
+/// continues with the first key after it.
 pub(super) fn first_difference(ranges: [(&RangeDigest, &Bytes); 2]) -> Option<(Bytes, [bool; 2])> {
     let [(one, mut a), (other, mut b)] =
         ranges.map(|(listed, encoded)| (listed, decoded(encoded).into_iter()));

@@ -1,4 +1,4 @@
-//! A refused request: the reason is for programs, the text for people.
+//! A refused request: a typed reason that programs act on, and a message.
 
 use std::fmt;
 

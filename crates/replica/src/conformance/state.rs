@@ -92,7 +92,7 @@ fn read_until(
         let stop = done.load(Ordering::Acquire);
         let applied = store.state.applied();
         let found = store.state.hash(&KeyRange::all())?;
-        ensure!(found.at >= applied, "a snapshot at {} behind applied {applied}", found.at);
+        ensure!(found.at >= applied, "a snapshot at {} before applied {applied}", found.at);
         ensure!(found.at >= last, "a reader went back from {last} to {}", found.at);
         let Some(hash) = expected.get(&found.at) else {
             return Err(Failure(format!("a reader saw LSN {}, inside a batch", found.at)));

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_ends_in_time_and_never_lies_behind_the_store() {
+    fn a_pause_ends_in_time_and_never_lies_before_the_store() {
         let mut queue = ApplyQueue::new(Lsn(50), Lsn(40));
         assert_eq!(queue.pause(Lsn(10), Micros(5)), Lsn(50));
         assert_eq!(queue.limit(Micros(4), Lsn(90)), Lsn(50));

@@ -54,7 +54,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Handles the end of a connection, whichever side closed it.
+    /// Handles the closing of a connection, whichever side closed it.
     pub(super) fn on_closed(&mut self, link: LinkId) {
         let now = self.now;
         if let Some(peers) = self.phase.peers_mut()

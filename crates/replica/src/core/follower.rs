@@ -32,7 +32,7 @@ const MAX_UNWRITTEN_BYTES: u64 = 64 << 20;
 /// Size of one message of a requested log tail, in bytes.
 const TAIL_CHUNK_BYTES: u64 = 256 << 10;
 
-/// Reason to refuse a connection or message, for programs and for people.
+/// Reason to refuse a connection or message, as a typed value and as text.
 type Refusal = (RefusalReason, String);
 
 impl ReplicaCore {

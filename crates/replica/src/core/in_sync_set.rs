@@ -73,7 +73,7 @@ impl ReplicaCore {
         for (link, reason) in changes.outdated {
             self.drop_connection(link, reason, out);
         }
-        // ORDER: the end of a connection adds to what is forgotten here.
+        // ORDER: the closing of a connection adds to what is forgotten here.
         if let Some(peers) = self.phase.peers_mut() {
             peers.forget_catch_up(&changes.left);
         }

@@ -529,7 +529,7 @@ impl ReplicaCore {
         }
         let (mut sealed, mut io) = (std::mem::take(&mut self.sealed_blocks), Vec::new());
         // Someone always waits for the next byte to become durable, here or on the primary. If much
-        // is queued behind it, one sync covers many writes, and the next sync follows at once.
+        // is queued after it, one sync covers many writes, and the next sync follows at once.
         self.log.set_awaited(self.log.durable().saturating_add(1));
         self.log.poll(self.now, &mut sealed, &mut io);
         sealed.clear();

@@ -107,7 +107,7 @@ impl Applier {
         Ok(Self { queue, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Queues blocks. The thread takes them once it is woken. If it has ended, it has already
+    /// Queues blocks. The thread takes them once it is woken. If it has exited, it has already
     /// reported the cause.
     pub(super) fn queue(&self, blocks: Blocks) {
         self.queue.state.lock().blocks.extend(blocks);

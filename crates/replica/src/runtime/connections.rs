@@ -66,7 +66,7 @@ struct Table {
 
 impl Table {
     /// Records whether a dialled peer had answered when its connection closed.
-    fn on_link_ended(&mut self, link: LinkId, entry: &ConnectionEntry) {
+    fn on_link_closed(&mut self, link: LinkId, entry: &ConnectionEntry) {
         let Some(peer) = self.peers.get(&link) else { return };
         if entry.is_welcomed {
             self.unresponsive.remove(peer);
@@ -187,7 +187,7 @@ impl Connections {
     pub(super) fn close(&self) {
         self.stop.notify_one();
         let thread = self.thread.lock().take();
-        // The caller may be the network thread itself, which then ends after this.
+        // The caller may be the network thread itself, which then exits after this.
         if let Some(thread) = thread.filter(|thread| thread.thread().id() != current().id()) {
             // A panic of the thread was reported already.
             drop(thread.join());
@@ -261,7 +261,7 @@ impl Connections {
         self.table.lock().sent_bytes.clear();
     }
 
-    /// Forgets a connection, once the core knows that it has ended.
+    /// Forgets a connection, once the core knows that it has closed.
     pub(super) fn forget(&self, link: LinkId) {
         self.table.lock().peers.remove(&link);
     }
@@ -271,7 +271,7 @@ impl Connections {
         if let Some(id) = table.by_link.remove(&link)
             && let Some(gone) = table.connections.remove(&id)
         {
-            table.on_link_ended(link, &gone);
+            table.on_link_closed(link, &gone);
             gone.outbox.close();
         }
         table.peers.remove(&link);
@@ -342,7 +342,7 @@ impl Connections {
             PeerEvent::Frame { id, frame, permit: held } => self.on_frame(shared, id, frame, held),
             PeerEvent::Closed { id, error } => {
                 if let Some(error) = error {
-                    tracing::debug!(%error, "a connection ended");
+                    tracing::debug!(%error, "a connection closed");
                 }
                 let mut table = self.table.lock();
                 let closed = table.connections.remove(&id);
@@ -350,7 +350,7 @@ impl Connections {
                     && let Kind::Replication(link_id) = link.kind
                 {
                     table.by_link.remove(&link_id);
-                    table.on_link_ended(link_id, link);
+                    table.on_link_closed(link_id, link);
                 }
                 drop(table);
                 match closed.map(|closed| closed.kind) {

@@ -1,6 +1,6 @@
 //! Thread that monitors the log's disk space and the CPU load, and reports the slots as metrics.
 //!
-//! It has its own thread because a hanging file system may never answer. It ends with the replica.
+//! It has its own thread because a hanging file system may never answer. It exits with the replica.
 
 use std::path::PathBuf;
 use std::sync::Weak;

@@ -65,7 +65,7 @@ impl World {
         Self::opened(disk, tail_bytes)
     }
 
-    /// Ends the process, and starts another one with the same disk.
+    /// Kills the process, and starts another one with the same disk.
     pub(crate) fn restarted(self) -> Self {
         Self::opened(self.disk, 0)
     }

@@ -23,7 +23,7 @@ use super::rolling_restart::restart;
 use super::state::replicas::{CATALOG, ReplicaEntry, data_pairs, pairs};
 use super::state::{findings, problems};
 use crate::launcher::archive;
-use crate::launcher::host_survey::{ENDED_PROCESS_TIMEOUT, HostSurvey};
+use crate::launcher::host_survey::{EXITED_PROCESS_TIMEOUT, HostSurvey};
 use crate::output::print_error;
 use crate::wait_progress::WaitProgress;
 use crate::{Error, Verdict};
@@ -181,9 +181,9 @@ async fn wait_for_coordinator(client: &AdminClient, hosts: &[tables::Host]) -> R
             Ok(state) => break state,
             Err(error) => error,
         };
-        if begun.elapsed() >= limit.min(ENDED_PROCESS_TIMEOUT) {
+        if begun.elapsed() >= limit.min(EXITED_PROCESS_TIMEOUT) {
             let survey = HostSurvey::ask(&client.cluster, hosts.to_vec()).await;
-            if survey.has_coordinator_ended() || begun.elapsed() >= limit {
+            if survey.has_coordinator_exited() || begun.elapsed() >= limit {
                 return Err(survey.diagnosis().map_or(error, Error::NoCoordinator));
             }
         }
@@ -311,7 +311,7 @@ async fn wait_until_up(client: &AdminClient) -> Result<(Page, bool), Error> {
             let has_ended =
                 |at: &ReplicaEntry<'_>| matches!(at.process(), Some(ProcessState::Exited { .. }));
             if !missing.is_empty() && wanted.filter(|at| !at.is_alive()).all(has_ended) {
-                limit = limit.min(ENDED_PROCESS_TIMEOUT);
+                limit = limit.min(EXITED_PROCESS_TIMEOUT);
             }
             let is_served = pairs.iter().all(|pair| pair.is_usable());
             if missing.is_empty() && is_served && state.run_state == ClusterRunState::Running {
@@ -472,7 +472,7 @@ async fn wait_until_down(client: &AdminClient, host: Option<&str>) -> Result<Vec
                     changed = Instant::now();
                 }
             }
-            // The coordinator exits by itself when everything else has ended; its agent then
+            // The coordinator exits by itself when everything else has stopped; its agent then
             // confirms it.
             Err(_) if host.is_none() => return Ok(Vec::new()),
             Err(error) => return Err(error),

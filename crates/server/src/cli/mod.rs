@@ -128,7 +128,7 @@ enum Verb {
     State(state::State),
     /// Watch the cluster live: contents, hosts, lag, rates, problems and history
     ///
-    /// Without a terminal, or with --json, this prints one view and ends.
+    /// Without a terminal, or with --json, this prints one view and exits.
     Top(monitoring::top::Top),
     /// Show a table of the catalog, with WarehousePG's columns
     Catalog(catalog::Catalog),

@@ -80,7 +80,7 @@ impl Cell {
     }
 }
 
-/// The name of a value: for people, and as a JSON key.
+/// The name of a value: as a label, and as a JSON key.
 pub(super) type Label = (&'static str, &'static str);
 
 /// A value with its name.

@@ -1,4 +1,4 @@
-//! Timestamps for people and for file names, in UTC.
+//! Timestamps for messages and for file names, in UTC.
 
 /// Formats microseconds since 1970 as `2026-11-23 18:08:02.123456+00`.
 pub(super) fn utc(micros: u64) -> String {

@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::archive;
-use super::host_survey::ENDED_PROCESS_TIMEOUT;
+use super::host_survey::EXITED_PROCESS_TIMEOUT;
 use crate::Error;
 use crate::output::print_line;
 use crate::wait_progress::WaitProgress;
@@ -109,7 +109,7 @@ async fn wait_in_sync(
                     // The cause may be gone, and the agent's next attempt a minute away.
                     drop(admin_rpc::ask(cluster, address, &Request::Start, REQUEST_TIMEOUT).await);
                 }
-                if first_exit.get_or_insert_with(Instant::now).elapsed() >= ENDED_PROCESS_TIMEOUT {
+                if first_exit.get_or_insert_with(Instant::now).elapsed() >= EXITED_PROCESS_TIMEOUT {
                     return Err(Error::Partial(format!("{missing}; {REPEAT}")));
                 }
             }

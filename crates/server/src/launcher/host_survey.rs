@@ -12,7 +12,7 @@ use outrigger_cluster::placement::CATALOG;
 use outrigger_net::rpc::{Encoding, RpcClient};
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
-pub(crate) const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const EXITED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit of an agent's answer. All agents are asked at once.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -93,7 +93,7 @@ impl HostSurvey {
     }
 
     /// Returns whether the coordinator's process has exited by itself.
-    pub(crate) fn has_coordinator_ended(&self) -> bool {
+    pub(crate) fn has_coordinator_exited(&self) -> bool {
         self.acting().is_some_and(|(_, at)| matches!(at.process, ProcessState::Exited { .. }))
     }
 
@@ -105,7 +105,7 @@ impl HostSurvey {
         let voters = &self.backup.voters;
         let lost = silent.iter().filter(|host| voters.contains(&host.agent_addresses)).count();
         let (all, left) = (voters.len(), voters.len().saturating_sub(lost));
-        if lost > 0 && left <= all / 2 && !self.has_coordinator_ended() {
+        if lost > 0 && left <= all / 2 && !self.has_coordinator_exited() {
             return Some(format!(
                 "a coordinator needs {} of {all} voting agents, and has {left}; start the agents \
                  of {names}",

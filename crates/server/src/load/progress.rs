@@ -14,7 +14,7 @@ impl Progress {
         let target =
             if is_terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let bar = ProgressBar::with_draw_target(Some(rows), target);
-        // The number behind `per_sec` is that of its decimal places.
+        // The number after `per_sec` sets its decimal places.
         let style = "{bar:30} {pos}/{len} rows  {per_sec:0}  {eta} left";
         if let Ok(style) = ProgressStyle::with_template(style) {
             bar.set_style(style);

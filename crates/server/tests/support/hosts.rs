@@ -303,7 +303,7 @@ impl Drop for Hosts {
     }
 }
 
-/// Returns whether a process exists and has not ended.
+/// Returns whether a process exists and has not exited.
 pub(crate) fn is_alive(pid: Pid) -> bool {
     let text = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
     text.is_ok_and(|text| {

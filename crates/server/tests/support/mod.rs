@@ -1,5 +1,5 @@
-//! Runs the `outrigger` binary: commands that end by themselves, and processes that are killed with
-//! the test.
+//! Runs the `outrigger` binary: commands that exit by themselves, and processes that are killed
+//! with the test.
 #![allow(
     dead_code,
     clippy::unwrap_used,
@@ -100,7 +100,7 @@ impl Running {
     /// Reads the output up to a line that contains this text.
     pub(crate) fn wait_for(&mut self, what: &str) {
         let found = self.lines.by_ref().map_while(Result::ok).find(|line| line.contains(what));
-        assert!(found.is_some(), "it ended without saying {what:?}");
+        assert!(found.is_some(), "it exited without saying {what:?}");
     }
 
     /// Sends SIGINT, like Ctrl-C.

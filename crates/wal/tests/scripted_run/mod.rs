@@ -144,7 +144,7 @@ impl<B: DiskHook> WatchedDisk<B> {
         Self { disk, hook, expected, operations: 0, unsynced: 0, now: Micros(0), refused }
     }
 
-    /// Ends the process, and passes the disk to the next one.
+    /// Kills the process, and passes the disk to the next one.
     fn end(&mut self) {
         self.disk.kill();
         self.disk = self.disk.reopen();

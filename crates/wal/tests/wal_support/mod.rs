@@ -206,7 +206,8 @@ impl Story {
         (0..usize::try_from(len).unwrap()).map(|at| stamp[at % 8] ^ (at / 8) as u8).collect()
     }
 
-    /// Ends the process or cuts the power, and recovers the log. More crashes may happen meanwhile.
+    /// Kills the process or cuts the power, and recovers the log. More crashes may happen
+    /// meanwhile.
     pub(crate) fn crash(&mut self) {
         let durable = self.log.durable();
         loop {

@@ -100,7 +100,7 @@ pub(super) async fn listen(address: &str, raft: Raft) -> io::Result<()> {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let raft = raft.clone();
-            // An error ends the connection, and the other node opens a new one.
+            // An error closes the connection, and the other node opens a new one.
             tokio::spawn(async move { drop(serve(raft, stream).await) });
         }
     });

@@ -148,7 +148,7 @@ impl ChildProcesses {
                     let waiting = spawn_named(dbid, move || {
                         let mut fds = [PollFd::new(&handle, PollFlags::IN)];
                         while poll(&mut fds, None).is_err() {}
-                        let how = "it ended; how is unknown, because an earlier agent started it"
+                        let how = "it exited; how is unknown, because an earlier agent started it"
                             .to_owned();
                         let event = Input::Exited { dbid, cause: ExitCause::Unobserved, text: how };
                         drop(events.send(AgentEvent::Agent(event)));
@@ -181,7 +181,7 @@ impl ChildProcesses {
         }
     }
 
-    /// Plans the next start of an instance that has exited. The pause doubles while it ends soon.
+    /// Plans the next start of an instance that has exited. The pause doubles while it exits soon.
     pub(super) fn start_later(&mut self, dbid: Dbid) {
         let now = Instant::now();
         let first = Starts { last: now, pause: MIN_START_PAUSE, due: None };
@@ -386,7 +386,7 @@ impl ChildProcesses {
         }
     }
 
-    /// Stops all processes and waits until they have ended.
+    /// Stops all processes and waits until they have exited.
     pub(super) async fn stop_all(&mut self, stop_timeout: u64) {
         let all: Vec<_> = self.running.keys().copied().collect();
         all.into_iter().for_each(|dbid| self.stop(dbid));
@@ -523,13 +523,13 @@ fn start_time(pid: Pid) -> Option<String> {
     after_name.split_whitespace().nth(19).map(str::to_owned)
 }
 
-/// Describes the end of a process by its exit status and its own report.
+/// Describes the exit of a process by its exit status and its own report.
 fn exit_event(dbid: Dbid, status: io::Result<ExitStatus>, report: Option<ExitReport>) -> Input {
     let (cause, how) = match status {
         Ok(status) => match (status.code(), status.signal()) {
-            (Some(0), _) => (ExitCause::Completed, "it ended without an error".to_owned()),
+            (Some(0), _) => (ExitCause::Completed, "it exited without an error".to_owned()),
             (Some(130), _) => (ExitCause::Interrupted, "it was interrupted".to_owned()),
-            (Some(code), _) => (ExitCause::Failed, format!("it ended with code {code}")),
+            (Some(code), _) => (ExitCause::Failed, format!("it exited with code {code}")),
             (None, Some(signal)) => (ExitCause::Interrupted, format!("signal {signal} ended it")),
             (None, None) => (ExitCause::Failed, status.to_string()),
         },

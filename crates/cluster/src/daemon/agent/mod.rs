@@ -60,7 +60,7 @@ pub(crate) enum AgentEvent {
 }
 
 /// Runs an agent until it is told to stop. With `die_with_agent` its instances are killed when it
-/// ends, however it ends.
+/// exits, however it exits.
 ///
 /// # Errors
 /// The agent could not start, or it failed.
@@ -124,7 +124,7 @@ pub fn run(
         agent_loop.start()?;
         let stop = agent_loop.run(queue, &mut signals, &mut addresses).await?;
         let Some(stop) = stop else {
-            tracing::info!("SIGHUP: the agent ends, and its instances keep running");
+            tracing::info!("SIGHUP: the agent exits, and its instances keep running");
             return Ok(Stop::Terminated);
         };
         agent_loop.children.stop_all(outrigger_node::settings::millis(config.stop_timeout)).await;

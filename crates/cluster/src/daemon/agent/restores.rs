@@ -95,7 +95,7 @@ impl Restores {
 fn cancel(process: &mut Process) {
     process.progress.outcome = Some(Err("another restore has replaced this one".to_owned()));
     if let Some(mut child) = process.child.take() {
-        // It may have ended by itself.
+        // It may have exited by itself.
         drop(child.kill().and_then(|()| child.wait()));
     }
 }
@@ -119,7 +119,7 @@ fn run(mut command: Command, process: &Mutex<Process>) -> Result<(), String> {
     let child = process.lock().child.take();
     match (child.ok_or("it was cancelled")?.wait().map_err(|cause| cause.to_string())?, report) {
         (status, None) if status.success() => Ok(()),
-        (status, None) => Err(format!("its process has ended with {status}")),
+        (status, None) => Err(format!("its process has exited with {status}")),
         (_, Some(report)) => Err(report.error),
     }
 }

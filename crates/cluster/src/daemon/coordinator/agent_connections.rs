@@ -1,7 +1,7 @@
 //! The coordinator's connections to the agents of its hosts.
 //!
 //! There is one connection to each agent at a time, at the first address that answers. Reports of
-//! an agent, and the end of its connection, are passed on at once.
+//! an agent, and the closing of its connection, are passed on at once.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -29,7 +29,7 @@ use crate::admin::{Answer, CertificateEnd, Notice, Request};
 use crate::archive::ClusterArchive;
 use crate::catalog::Catalog;
 use crate::coordinator::{
-    Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoreEvent, Input,
+    Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoordinatorEvent, Input,
 };
 use crate::daemon::heartbeat_prober::HeartbeatProber;
 use crate::daemon::monitoring::{ClusterReport, HISTORY_ENTRIES, ReplicaReporter};
@@ -170,7 +170,7 @@ impl EventLoop {
         }
     }
 
-    /// Ends the process if its disk hangs and the standby would take over. The standby replaces
+    /// Exits the process if its disk hangs and the standby would take over. The standby replaces
     /// only a silent coordinator, and a clean shutdown would wait for the disk.
     fn check_disk(&mut self, status: &Status) {
         let delay = self.host.probe_delay();
@@ -482,10 +482,14 @@ impl EventLoop {
             Action::Event(event) => {
                 self.event_log.is_stale |= matches!(
                     event,
-                    CoreEvent::ConfigRecorded { .. } | CoreEvent::FailoverStarted { .. }
+                    CoordinatorEvent::ConfigRecorded { .. }
+                        | CoordinatorEvent::FailoverStarted { .. }
                 );
-                if let CoreEvent::HealthChanged { instance, health: Health::Dead { .. }, .. } =
-                    &event
+                if let CoordinatorEvent::HealthChanged {
+                    instance,
+                    health: Health::Dead { .. },
+                    ..
+                } = &event
                 {
                     self.event_log.record_death(*instance);
                 }
@@ -538,14 +542,16 @@ impl EventLoop {
     }
 }
 
-fn log_event(event: &CoreEvent) {
+fn log_event(event: &CoordinatorEvent) {
     match event {
-        CoreEvent::Alarm { text, .. } => tracing::error!(
+        CoordinatorEvent::Alarm { text, .. } => tracing::error!(
             %text,
             "the coordinator raised an alarm; see `outrigger state -e`"
         ),
-        CoreEvent::Refused { text } => outrigger_net::limited!(tracing::info!(%text, "refused")),
-        CoreEvent::ConfigRecorded { shard, version, epoch, primary } => {
+        CoordinatorEvent::Refused { text } => {
+            outrigger_net::limited!(tracing::info!(%text, "refused"))
+        }
+        CoordinatorEvent::ConfigRecorded { shard, version, epoch, primary } => {
             tracing::info!(%shard, version = version.0, %epoch, %primary, "recorded");
         }
         event => tracing::info!(?event, "coordinator"),

@@ -33,7 +33,7 @@ type EventSink = Arc<dyn Fn(Input) + Send + Sync>;
 /// The heartbeat keys of the instances, under TLS.
 type InstanceKeys = Arc<Mutex<BTreeMap<InstanceId, Arc<HeartbeatKey>>>>;
 
-/// The thread that sends heartbeat requests. It ends when this is dropped.
+/// The thread that sends heartbeat requests. It exits when this is dropped.
 pub(crate) struct HeartbeatProber {
     requests: UnboundedSender<ProbeRequest>,
     keys: Option<InstanceKeys>,
@@ -95,7 +95,7 @@ impl HeartbeatProber {
     pub(crate) fn probe(&self, addresses: Vec<String>, ping: &HeartbeatRequest) {
         if self.requests.send(ProbeRequest { addresses, ping: *ping }).is_err() {
             tracing::error!(
-                "the heartbeat thread has ended, so failures are no longer detected; \
+                "the heartbeat thread has exited, so failures are no longer detected; \
                              restart the coordinator"
             );
         }

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn processes_that_end_one_after_the_other_are_no_closed_tcp_port() {
+    async fn processes_that_exit_one_after_the_other_are_no_closed_tcp_port() {
         let (shared, _port) = with_closed_port();
         let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0));
         for incarnation in 1..20 {

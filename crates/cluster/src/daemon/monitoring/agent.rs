@@ -5,7 +5,7 @@ use metrics::gauge;
 use super::{Unhealthy, publish};
 use crate::agent::{Agent, AgentResponse, ProcessState};
 
-/// Reports the children that should run. The agent is healthy unless one of them has ended.
+/// Reports the children that should run. The agent is healthy unless one of them has exited.
 pub(crate) fn report_agent(agent: &Agent) {
     let AgentResponse::Status { instances, .. } = agent.status() else { return };
     let specs = &agent.state().specs;

@@ -38,8 +38,8 @@ pub enum Unhealthy {
     /// Its replica does not.
     #[error(transparent)]
     Replica(outrigger_node::host::Unhealthy),
-    /// A child of this agent should run, and has ended.
-    #[error("the process of dbid {0} has ended")]
+    /// A child of this agent should run, and has exited.
+    #[error("the process of dbid {0} has exited")]
     ChildEnded(Dbid),
 }
 

@@ -129,8 +129,8 @@ fn requests_wait_for_the_new_primary_while_other_shards_serve() {
     ));
     cluster.promote(1);
     cluster.publish(cluster.routing_table());
-    // The write may have met the end of the connection. Then it is in doubt, and is settled by its
-    // sequence number.
+    // The write may have been sent as the connection closed. Then it is in doubt, and is settled by
+    // its sequence number.
     let answer = match cluster.answer(pending_write) {
         Answer::InDoubt(_) => {
             let settle = |kind: fn(u128, u64, u64, Option<Bytes>) -> Request| {

@@ -100,8 +100,8 @@ impl Acceptor {
         (next, reply)
     }
 
-    /// Returns the state with what other voters have accepted and promised. A voter that was put
-    /// back from an image regains by this what it has forgotten.
+    /// Returns the state with what other voters have accepted and promised. A voter that was
+    /// restored from a disk snapshot thereby regains what it has forgotten.
     ///
     /// Any voter may do this at any time: it equals the late arrival of the others' requests.
     #[must_use]

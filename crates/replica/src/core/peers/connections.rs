@@ -55,8 +55,8 @@ impl Peers {
         Some(instance)
     }
 
-    /// Records the end of a connection, and schedules the next attempt. `end` is the end of the
-    /// log, and `roll` a random number. Returns the replica.
+    /// Records that a connection has closed, and schedules the next attempt. `end` is the end of
+    /// the log, and `roll` a random number. Returns the replica.
     ///
     /// `may_forget_join` disables rule S4 in tests.
     pub(in crate::core) fn on_closed(

@@ -311,8 +311,8 @@ impl Shared {
         }
         for event in events.drain(..) {
             if let Input::Closed(link) = &event {
-                // ORDER: the connection is forgotten only when the core learns that it ended. Until
-                // then, bytes that the core sends there are counted.
+                // ORDER: the connection is forgotten only when the core learns that it closed.
+                // Until then, bytes that the core sends there are counted.
                 self.links.forget(*link);
             }
             let now = self.now();

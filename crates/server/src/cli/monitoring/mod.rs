@@ -1,4 +1,4 @@
-//! Live views of a cluster: for people in a terminal or a browser, and for Prometheus.
+//! Live views of a cluster: in a terminal or a browser, and for Prometheus.
 
 mod cluster_metrics;
 mod overview;

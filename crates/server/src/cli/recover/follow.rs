@@ -24,7 +24,7 @@ use crate::output::{is_interactive, print_error};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Longer than the coordinator needs to try the next way of recovery.
-const ENDED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
+const EXITED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than a process runs that cannot start.
 const FAILED_START_TIME: Duration = Duration::from_secs(2);
 /// Longer than the coordinator needs to connect to an agent that was just started.
@@ -106,13 +106,13 @@ impl LagTracker {
 }
 
 /// What a replica has reached. That its primary writes more is no progress, and neither is a
-/// process that starts and ends again and again.
+/// process that starts and exits again and again.
 #[derive(Debug, Default)]
 struct ReplicaProgress {
     seen: BTreeSet<(u64, u64, String)>,
     last: Option<Instant>,
     was_readmitted: bool,
-    /// When it was last seen without a process, and how that had ended.
+    /// When it was last seen without a process, and how that had exited.
     last_exit: Option<(Instant, String)>,
 }
 
@@ -154,7 +154,7 @@ impl ReplicaProgress {
 /// nobody starts it again.
 fn stall_timeout(replica: &ReplicaEntry<'_>, stall_limit: Duration) -> Duration {
     match replica.process() {
-        Some(ProcessState::Exited { .. }) => stall_limit.min(ENDED_PROCESS_TIMEOUT),
+        Some(ProcessState::Exited { .. }) => stall_limit.min(EXITED_PROCESS_TIMEOUT),
         _ => stall_limit,
     }
 }
@@ -220,7 +220,7 @@ impl ProgressDisplay {
         }
     }
 
-    fn recovery_result(self) {
+    fn clear(self) {
         self.bars.values().for_each(ProgressBar::finish_and_clear);
     }
 }
@@ -320,7 +320,7 @@ pub(in crate::cli) async fn follow(
             sleep(POLL_INTERVAL).await;
         }
     }
-    display.recovery_result();
+    display.clear();
     Ok(results.into_values().collect())
 }
 

@@ -204,7 +204,7 @@ impl Recover {
         };
         for dbid in instances.iter().filter(lingers).map(|it| it.dbid.0) {
             for end in ends.iter_mut().filter(|end| end.dbid == Some(dbid)) {
-                end.failed = Some("its old process has not ended yet; try again".to_owned());
+                end.failed = Some("its old process has not exited yet; try again".to_owned());
             }
         }
         for caveat in caveats.iter().filter(|caveat| caveat.kind != CaveatKind::NotCompared) {
@@ -234,7 +234,7 @@ impl Recover {
         restart_coordinator(&self.client, state, standby).await
     }
 
-    /// Has these replicas stopped. Returns those whose processes have not ended after a moment.
+    /// Has these replicas stopped. Returns those whose processes have not exited after a moment.
     async fn stop_replicas(&self, dbids: &[Dbid]) -> Result<Vec<InstanceState>, Error> {
         let mut stopping = Vec::new();
         for &dbid in dbids {

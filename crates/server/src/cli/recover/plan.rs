@@ -256,7 +256,7 @@ impl Plan {
         self.abandoned.iter().map(|item| item.dbid).collect()
     }
 
-    /// Returns the replicas whose processes must end before they can be recovered in place.
+    /// Returns the replicas whose processes must exit before they can be recovered in place.
     pub(super) fn hung(&self) -> Vec<Dbid> {
         let hung = self.items.iter().filter(|item| item.is_hung && item.target.is_none());
         hung.map(|item| item.dbid).collect()

@@ -90,7 +90,7 @@ fn caveat(state: &ClusterState, caveat: &Caveat, now: SystemTime) -> Vec<Fact> {
     let (what, next) = match caveat.kind {
         CaveatKind::NotCompared => (
             "two logs were not compared",
-            "`outrigger recover`; if its partner was restored from an image, copy this data first",
+            "`outrigger recover`; if its partner was restored from a disk snapshot, copy this data first",
         ),
         CaveatKind::BelowFloor => {
             ("a replica lacks commits", "bring the host of the other replica back")
@@ -149,7 +149,7 @@ fn findings(state: &ClusterState) -> Vec<Finding> {
         subject: Subject::Host(at.host.name.clone()),
         what: "an agent does not answer".to_owned(),
         place: format!("host {} ({})", at.host.name, at.host.agent_addresses.join(", ")),
-        why: "the agent has ended, or its host is down or cut off".to_owned(),
+        why: "the agent has exited, or its host is down or cut off".to_owned(),
         next: host_advice(state, &at.host.name),
     });
     let mut found: Vec<_> = hosts.collect();

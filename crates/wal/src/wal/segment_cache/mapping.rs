@@ -11,7 +11,7 @@
 //!   segment is recycled.
 //!
 //! [`Mapping::populate`] returns an error if the device cannot read the bytes. The kernel may still
-//! drop a page after that. If the device can no longer read it then, an access ends the process
+//! drop a page after that. If the device can no longer read it then, an access kills the process
 //! with SIGBUS. Recovery, the scrub and replication must survive a faulty device, so they use plain
 //! reads.
 #![expect(

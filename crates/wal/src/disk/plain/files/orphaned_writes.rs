@@ -2,7 +2,7 @@
 //!
 //! Killing a process neither cancels nor awaits a direct write of its io_uring that has reached the
 //! device. The write can land after the process and its locks are gone, perhaps over bytes of the
-//! next process. Writes of threads exit before their process does.
+//! next process. Writes of threads complete before their process exits.
 
 use std::io;
 

@@ -37,7 +37,7 @@ struct RingWrites {
     slots: Vec<Option<Box<RingWrite>>>,
     closed: bool,
     /// Whether the ring's thread has exited.
-    thread_ended: bool,
+    thread_exited: bool,
 }
 
 impl Ring {
@@ -143,7 +143,7 @@ impl Ring {
         // ORDER: before the hook. The hook may close the disk and wait for the ring's thread, and
         // that thread may be waiting for a completion that was reaped here.
         let writes = self.writes.lock();
-        if writes.closed && !writes.thread_ended {
+        if writes.closed && !writes.thread_exited {
             drop(self.uring.wake(WAKE));
         }
         drop(writes);
@@ -250,6 +250,6 @@ impl Drop for ThreadEndGuard<'_> {
         if thread::panicking() {
             self.0.fail_all_in_flight(&io::Error::other("the io_uring thread panicked"));
         }
-        self.0.writes.lock().thread_ended = true;
+        self.0.writes.lock().thread_exited = true;
     }
 }
