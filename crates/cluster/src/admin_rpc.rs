@@ -12,7 +12,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::admin::{Answer, Request, ShardLocation};
 
-/// Shard of the catalog.
 const CATALOG: ShardId = ShardId(-1);
 
 /// Time after which the next address is dialled, if the earlier ones are still silent.

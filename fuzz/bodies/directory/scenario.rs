@@ -387,7 +387,6 @@ impl LogScenario {
         self.log.end()
     }
 
-    /// Returns the recovery options for this log.
     pub(super) fn recovery_options(&self) -> RecoverOptions {
         recover_options(self.control.as_ref())
     }

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, VecDeque};
 use super::connections::Requester;
 use crate::catalog::Change;
 
-/// A batch of changes.
 #[derive(Debug)]
 struct ChangeBatch {
     queued: VecDeque<Change>,

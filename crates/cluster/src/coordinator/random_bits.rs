@@ -14,7 +14,6 @@ impl RandomBits {
         Self { seed, counter: 0 }
     }
 
-    /// Returns 128 random bits.
     pub(super) fn next(&mut self) -> u128 {
         self.counter = self.counter.wrapping_add(1);
         let mut input = self.seed.to_le_bytes().to_vec();

@@ -24,7 +24,6 @@ struct Suspicion {
     since: Micros,
 }
 
-/// The progress of a recovery.
 #[derive(Clone, Copy, Debug)]
 struct RecoveryProgress {
     /// The highest position that any process of this instance has reached.

@@ -206,7 +206,6 @@ pub fn compare(primary: &History, replica: &History) -> Verdict {
     }
 }
 
-/// Returns the end of the common prefix.
 fn common_prefix_end(primary: &History, replica: &History) -> Option<Lsn> {
     for (index, entry) in primary.epochs.iter().enumerate().rev() {
         let same = |other: &EpochEntry| other.epoch == entry.epoch && other.start == entry.start;

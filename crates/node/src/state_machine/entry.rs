@@ -30,7 +30,6 @@ pub(super) fn encode(head: &Head, command: &[u8]) -> Result<Vec<u8>, postcard::E
     Ok(record)
 }
 
-/// Decodes a record.
 pub(super) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), StoreError> {
     let unreadable = |error: postcard::Error| {
         failure(record, &format!("the command cannot be decoded: {error}"))

@@ -54,7 +54,6 @@ pub enum WriteError {
 /// Maximum size of a command, and of a reply that another node passes on, in bytes.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1_000_000;
 
-/// Encodes a command.
 pub(crate) fn encode_command(command: &impl Serialize) -> Result<Vec<u8>, WriteError> {
     let encoded = encode_message(command)
         .map_err(|error| WriteError::InvalidCommand { reason: error.to_string() })?;

@@ -200,7 +200,6 @@ pub(super) struct Promotion {
     pub(super) was_mirror: bool,
 }
 
-/// State of a primary.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct PrimaryState {

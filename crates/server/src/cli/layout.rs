@@ -27,7 +27,6 @@ use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
 use super::state::tables::mirroring;
 use crate::Error;
 
-/// Returns the layout of the cluster.
 pub(super) fn existing_layout(state: &ClusterState) -> Layout {
     let instances = instances(state);
     let first: BTreeMap<&str, ShardId> = first_shards(state);
@@ -104,7 +103,6 @@ fn instances(state: &ClusterState) -> Vec<PlacedInstance> {
     placed
 }
 
-/// Returns the place of a replica.
 pub(super) fn place_of(replica: &ReplicaEntry<'_>) -> InstanceLocation {
     InstanceLocation {
         host: replica.host().to_owned(),
@@ -242,7 +240,6 @@ pub(super) fn with_dbids(state: &ClusterState, rows: Vec<Instance>) -> Vec<(Dbid
     numbers.map(Dbid).zip(rows).collect()
 }
 
-/// Returns the addresses of a host.
 pub(super) fn addresses_of<'a>(layout: &'a Layout, host: &str) -> &'a [String] {
     layout.host(host).map_or(&[], |host| &host.addresses)
 }

@@ -89,7 +89,6 @@ impl Hosts {
         old
     }
 
-    /// Writes a cluster file.
     pub(crate) fn write_cluster_file(&self, name: &str, hosts: u8, keys: &str) {
         let [agent, coordinator, primaries, mirrors] = PORTS;
         let segments =
@@ -163,7 +162,6 @@ impl Hosts {
         serde_json::from_str(ran.out.lines().next()?).ok()
     }
 
-    /// Returns the replicas of a shard.
     pub(crate) fn replicas(&self, shard: i64) -> Vec<Value> {
         let state = self.state().unwrap_or_default();
         let shards = state["contents"].as_array().cloned().unwrap_or_default();
@@ -181,7 +179,6 @@ impl Hosts {
         wait_until(|| self.ask(&format!("state {option}")).out.contains(what));
     }
 
-    /// Starts the agent of a host.
     pub(crate) fn start_agent(&mut self, host: u8) {
         self.start_agent_from(host, BINARY.as_ref());
     }

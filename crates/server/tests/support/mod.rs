@@ -28,7 +28,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Shortest time between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The result of a command.
 pub(crate) struct CommandResult {
     pub(crate) code: Option<i32>,
     pub(crate) out: String,

@@ -20,7 +20,6 @@ const CHUNK_BYTES: u64 = 256 << 10;
 /// Bytes compared with the device at a time.
 const DEVICE_CHUNK_BYTES: u64 = 1 << 20;
 
-/// A segment to rewrite.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SegmentRewrite {
     pub(super) number: u64,

@@ -16,7 +16,6 @@ const COLUMNS: &[Label] = &[
     ("Copies", "copies"),
 ];
 
-/// Returns the plan.
 pub(super) fn plan(plan: &CatalogRecoveryPlan) -> Page {
     let mut page = Page::default();
     let row = &plan.coordinator;

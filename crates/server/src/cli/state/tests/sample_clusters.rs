@@ -117,7 +117,6 @@ pub(in crate::cli) fn healthy() -> ClusterState {
     }
 }
 
-/// Returns an instance.
 pub(in crate::cli) fn instance(state: &mut ClusterState, dbid: u16) -> &mut InstanceState {
     state.instances.iter_mut().find(|at| at.dbid.0 == dbid).unwrap()
 }
@@ -206,7 +205,6 @@ pub(in crate::cli) fn double_fault() -> ClusterState {
     state
 }
 
-/// Without mirrors.
 pub(in crate::cli) fn without_mirrors() -> ClusterState {
     let mut state = healthy();
     state
@@ -223,7 +221,6 @@ pub(in crate::cli) fn without_mirrors() -> ClusterState {
     state
 }
 
-/// Without a standby.
 pub(in crate::cli) fn without_standby() -> ClusterState {
     let mut state = healthy();
     state.instances.retain(|at| at.dbid.0 != 6);
