@@ -24,7 +24,7 @@ fn a_cluster_works_with_ipv6_alone() {
         // Some containers have no IPv6.
         return;
     }
-    let mut cluster = Hosts::new((1, 1), KEYS);
+    let mut cluster = Hosts::new(1, 1, KEYS);
     // All tests share `::1`, so the ports follow from the IPv4 network that this one has reserved.
     let ip = ip_of(&cluster, "sdw1");
     let network: u16 = ip.split('.').nth(2).unwrap().parse().unwrap();
@@ -47,7 +47,7 @@ fn a_cluster_works_with_ipv6_alone() {
 
 #[test]
 fn init_waits_for_heartbeats_and_warns_of_an_address_that_sends_none() {
-    let mut cluster = Hosts::new((2, 2), KEYS);
+    let mut cluster = Hosts::new(2, 2, KEYS);
     let [ip, own, silent] = ["sdw2", "sdw3", "sdw4"].map(|host| ip_of(&cluster, host));
     let both = format!("[\"{ip}\", \"second.invalid\"]");
     edit(&cluster, "cluster.toml", &[(&format!("[\"{ip}\"]"), &both)]);

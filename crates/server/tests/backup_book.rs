@@ -11,7 +11,7 @@ pub(crate) const ARCHIVED: &str = "archive = 'file:///backups/prod'\narchive_int
 
 /// Returns hosts with running agents and no cluster. They share `/backups` with other sites.
 pub(crate) fn site(shared: &TempDir, agents: u8, listed: u8, keys: &str) -> Hosts {
-    let mut hosts = Hosts::new((agents, listed), "");
+    let mut hosts = Hosts::new(agents, listed, "");
     let shared = format!("{}/", shared.path().display());
     hosts.replacements = vec![("/backups/", shared.clone()), ("/etc/outrigger/", shared)];
     for name in ["cluster.toml", "new.toml", "site2.toml"] {

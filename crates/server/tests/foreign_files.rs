@@ -49,7 +49,7 @@ fn a_directory_that_is_not_free_is_refused_when_it_is_named() {
 #[test]
 fn a_cluster_is_neither_created_nor_enlarged_over_other_files() {
     let keys = format!("{PATIENT}\nmirroring = 'none'");
-    let mut cluster = Hosts::new((3, 2), &keys);
+    let mut cluster = Hosts::new(3, 2, &keys);
     cluster.shell("echo 'data_roots = [\"/data/sdw2\"]' >> data/sdw2/etc/agent.toml").ok();
     (1..=3).for_each(|host| cluster.start_agent(host));
     let refuse = |command: &str, dir: &str| {

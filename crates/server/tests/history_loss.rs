@@ -32,7 +32,7 @@ fn history_is_given_up_only_after_a_plan_and_a_confirmation() {
 
 #[test]
 fn a_retention_in_minutes_or_months_must_say_which() {
-    let hosts = crate::support::hosts::Hosts::new((2, 2), "archive_keep = '1m'");
+    let hosts = crate::support::hosts::Hosts::new(2, 2, "archive_keep = '1m'");
     for command in ["init cluster.toml --dry-run", "backup configure --keep '1 m' -a"] {
         let refused = hosts.ask(command);
         assert!(refused.code == Some(2) && refused.err.contains("ambiguous"), "{}", refused.err);

@@ -95,7 +95,7 @@ fn a_primary_exits_when_an_old_copy_takes_the_place_of_its_directory() {
 
 #[test]
 fn a_coordinator_whose_log_output_hangs_still_fails_over() {
-    let mut cluster = Hosts::new((2, 2), KEYS);
+    let mut cluster = Hosts::new(2, 2, KEYS);
     let log = "data/sdw1/agent/instances/1.log";
     cluster.shell(&format!("mkdir -p $(dirname {log}) && mkfifo {log}")).ok();
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -126,7 +126,7 @@ fn replaced_data_stays_aside_until_the_replica_is_in_sync() {
 
 #[test]
 fn processes_start_with_the_last_known_addresses_of_a_name_that_does_not_resolve() {
-    let mut cluster = Hosts::new((2, 2), KEYS);
+    let mut cluster = Hosts::new(2, 2, KEYS);
     let ip = format!("[\"{}\"]", cluster.localize("sdw2:").trim_end_matches(':'));
     let file = fs::read_to_string(cluster.path("cluster.toml")).unwrap();
     fs::write(cluster.path("cluster.toml"), file.replace(&ip, "[\"sdw2.invalid\"]")).unwrap();
@@ -182,7 +182,7 @@ fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() 
     let bin = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let program = bin.path().join("outrigger");
     fs::hard_link(BINARY, &program).unwrap();
-    let mut cluster = Hosts::new((2, 2), KEYS);
+    let mut cluster = Hosts::new(2, 2, KEYS);
     cluster.start_agent(1);
     let mut agent = Service::start(&cluster, &program);
     cluster.ask("init cluster.toml -a").ok();
@@ -229,7 +229,7 @@ fn a_rebuild_by_root_leaves_files_of_the_owner() {
 
 #[test]
 fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
-    let mut cluster = Hosts::new((2, 2), KEYS);
+    let mut cluster = Hosts::new(2, 2, KEYS);
     (1..=2).for_each(|host| cluster.start_agent(host));
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
     let port = range.split_whitespace().next().unwrap();

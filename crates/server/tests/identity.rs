@@ -152,7 +152,7 @@ fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
 #[test]
 fn the_file_of_another_cluster_changes_nothing_in_production() {
     let mut cluster = production();
-    let mut test = Hosts::new((3, 3), &format!("{PATIENT}\n{STANDBY}"));
+    let mut test = Hosts::new(3, 3, &format!("{PATIENT}\n{STANDBY}"));
     let file = test.path("cluster.toml").display().to_string();
     let commands = ["restart -a --cluster", "add-mirrors -a --cluster", "expand -a"];
     for command in commands {

@@ -85,7 +85,7 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
 
 #[test]
 fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
-    let mut cluster = Hosts::new((3, 3), KEYS);
+    let mut cluster = Hosts::new(3, 3, KEYS);
     (1..=3).for_each(|host| cluster.start_agent(host));
     let dirs = ["data/sdw1/coordinator", "data/sdw2/standby"];
     for (dir, (code, who)) in dirs.into_iter().zip([(2, "on sdw1"), (1, "dbid 8 (sdw2:7000)")]) {

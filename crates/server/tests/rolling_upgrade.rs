@@ -20,7 +20,7 @@ fn upgraded(cluster: &Hosts) -> usize {
 #[test]
 fn two_releases_work_together_and_a_downgrade_is_refused() {
     let standby = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
-    let mut cluster = Hosts::new((3, 3), &format!("{standby}\nfts_probe_timeout = \"10s\""));
+    let mut cluster = Hosts::new(3, 3, &format!("{standby}\nfts_probe_timeout = \"10s\""));
     let previous = std::env::var("OUTRIGGER_PREVIOUS").unwrap_or_else(|_| BINARY.to_owned());
     let stamp = r"s/(outrigger release )[0-9]\.[0-9]\.[0-9]/\10.0.0/g";
     cluster.shell(&format!("LC_ALL=C sed -E '{stamp}' {previous} > old && chmod +x old")).ok();

@@ -17,7 +17,7 @@ fn mirrored() -> String {
 
 #[test]
 fn lost_replicas_are_recovered() {
-    let mut cluster = Hosts::new((5, 4), &mirrored());
+    let mut cluster = Hosts::new(5, 4, &mirrored());
     let mut made = situation("Create a cluster");
     for host in 1..=4 {
         made.run(&mut cluster, &format!("agent --config /data/sdw{host}"));
@@ -439,7 +439,7 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
 
 #[test]
 fn added_hosts_have_their_rows_and_votes_when_expand_ends() {
-    let mut cluster = Hosts::new((5, 3), &mirrored());
+    let mut cluster = Hosts::new(5, 3, &mirrored());
     (1..=3).for_each(|host| cluster.start_agent(host));
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
@@ -516,7 +516,7 @@ fn a_cluster_without_mirrors_shuts_down_and_can_add_mirrors() {
 
 #[test]
 fn a_certificate_that_expires_soon_is_shown_and_renewed_without_a_restart() {
-    let mut cluster = Hosts::new((2, 2), PATIENT);
+    let mut cluster = Hosts::new(2, 2, PATIENT);
     cluster.ask("cert tls --host sdw1 --operator ann").ok();
     cluster.ask("cert tls --host sdw2 --days 29").ok();
     for host in 1..=2 {

@@ -45,7 +45,7 @@ fn only_the_owner_can_read_what_a_cluster_writes() {
 
 #[test]
 fn no_key_that_other_users_can_read_is_used() {
-    let mut hosts = Hosts::new((1, 1), "");
+    let mut hosts = Hosts::new(1, 1, "");
     let refuses = |hosts: &Hosts, line: &str| {
         let error = hosts.shell(line).error(2);
         assert!(error.contains("chmod 600"), "{line}: {error}");
@@ -74,7 +74,7 @@ fn no_key_that_other_users_can_read_is_used() {
 
 #[test]
 fn no_password_in_a_url_is_printed_or_logged() {
-    let hosts = Hosts::new((1, 1), "archive = 's3://id:HUSH@bucket/prefix'");
+    let hosts = Hosts::new(1, 1, "archive = 's3://id:HUSH@bucket/prefix'");
     let s3 = "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b";
     let azure = "AZURE_STORAGE_ACCOUNT_NAME=a AZURE_STORAGE_ACCOUNT_KEY=YQ== AZURE_ALLOW_HTTP=true";
     let list = "outrigger backup list --from";
@@ -108,7 +108,7 @@ fn a_url_with_a_password_never_enters_the_catalog() {
 
 #[test]
 fn pages_are_served_only_under_the_names_of_their_host() {
-    let mut hosts = Hosts::new((2, 2), "");
+    let mut hosts = Hosts::new(2, 2, "");
     start_with_pages(&mut hosts, "metrics_hosts = ['status.example']");
     hosts.start_agent(2);
     hosts.ask("init cluster.toml -a").ok();

@@ -7,7 +7,7 @@ use crate::support::wait_until;
 
 #[test]
 fn certificates_limit_access_across_a_failover_and_a_revocation() {
-    let mut cluster = Hosts::new((2, 2), "fts_probe_timeout = \"3s\"\nreplica_grace = \"1s\"");
+    let mut cluster = Hosts::new(2, 2, "fts_probe_timeout = \"3s\"\nreplica_grace = \"1s\"");
     cluster.ask("cert tls --host sdw1 --host sdw2 --operator ann --client app").ok();
     cluster.ask("cert other --operator ann").ok();
     for host in 1..=2 {
@@ -49,7 +49,7 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
 
 #[test]
 fn a_public_port_in_plaintext_needs_the_plaintext_key() {
-    let mut hosts = Hosts::new((1, 1), "");
+    let mut hosts = Hosts::new(1, 1, "");
     let file = "data/sdw1/etc/agent.toml";
     hosts.shell(&format!("sed -i 's/^listen.*/listen = \"0.0.0.0:0\"/' {file}")).ok();
     hosts.expect_refusal(&format!("agent --config {file}"), "is not a loopback address");

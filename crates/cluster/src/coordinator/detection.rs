@@ -214,7 +214,7 @@ impl Detection {
                 replica.attempts = self.new_attempts(flapping);
             }
             let floor = register.durable_floor(replica.instance);
-            replica.below_floor = self.is_below_floor((shard, replica.instance), floor, now);
+            replica.below_floor = self.is_below_floor(shard, replica.instance, floor, now);
             replica.durable = replica.durable.or(Some(floor.lsn));
         }
         replicas
@@ -278,16 +278,17 @@ impl Detection {
     /// the floor was known do not count.
     pub(super) fn is_below_floor(
         &mut self,
-        replica: (ShardId, InstanceId),
+        shard: ShardId,
+        instance: InstanceId,
         floor: DurableMark,
         now: Micros,
     ) -> bool {
-        let known = self.floors.entry(replica).or_insert((floor, now));
+        let known = self.floors.entry((shard, instance)).or_insert((floor, now));
         if known.0 != floor {
             *known = (floor, now);
         }
         let since = known.1;
-        let Some(seen) = self.observation(replica.1) else { return false };
+        let Some(seen) = self.observation(instance) else { return false };
         let later = seen.last_heard.is_some_and(|asked| asked > since);
         let progress = seen.last_heartbeat.and_then(|beat| beat.progress).filter(|_| later);
         progress.is_some_and(|at| at.epoch.number == floor.epoch && at.durable < floor.lsn)

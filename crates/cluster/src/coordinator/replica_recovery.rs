@@ -28,6 +28,14 @@ use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
 
+/// Who asks for replicas to be readmitted, and how they are rebuilt if they need it.
+#[derive(Clone, Copy)]
+struct Readmission {
+    by: Initiator,
+    mode: RecoverMode,
+    max_rate_bytes: u64,
+}
+
 impl Coordinator {
     /// Readmits the replicas of these shards, or of all if there are none.
     pub(super) fn recover_replicas(
@@ -52,12 +60,12 @@ impl Coordinator {
         let all: Vec<_> = self.catalog.read(|state| state.shards.keys().copied().collect());
         let unverified = all.into_iter().filter(|shard| named(shard) && !self.is_verified(*shard));
         self.recovery.await_verification(unverified.collect());
-        let how = (Initiator::Operator, mode, max_rate_bytes);
+        let readmission = Readmission { by: Initiator::Operator, mode, max_rate_bytes };
         let changes = self.catalog.read(|state| {
             let mut changes = Vec::new();
             for (shard, row) in state.shards.iter().filter(|(shard, _)| named(shard)) {
                 if let Some(config) = row.register.config() {
-                    self.readmission_changes(state, (*shard, config), how, &mut changes);
+                    self.readmission_changes(state, *shard, config, readmission, &mut changes);
                 }
             }
             changes.extend(standby_recovery(&self.catalog, &self.agents, state));
@@ -90,10 +98,12 @@ impl Coordinator {
     fn readmission_changes(
         &self,
         state: &CatalogState,
-        (shard, config): (ShardId, &ShardConfig),
-        (by, mode, max_rate_bytes): (Initiator, RecoverMode, u64),
+        shard: ShardId,
+        config: &ShardConfig,
+        readmission: Readmission,
         changes: &mut Vec<Change>,
     ) {
+        let Readmission { by, mode, max_rate_bytes } = readmission;
         let mut replicas = config.replicas.clone();
         // Only an administrator readmits an instance that was stopped on purpose.
         let stays = |row: &Instance| match row.desired_state {
@@ -179,9 +189,9 @@ impl Coordinator {
         for (shard, by) in by_policy.chain(asked_for) {
             let Some(config) = self.catalog.config(shard) else { continue };
             self.detection.forget_flapping(&config);
-            let how = (by, RecoverMode::Auto, 0);
+            let readmission = Readmission { by, mode: RecoverMode::Auto, max_rate_bytes: 0 };
             self.catalog.read(|state| {
-                self.readmission_changes(state, (shard, &config), how, &mut changes);
+                self.readmission_changes(state, shard, &config, readmission, &mut changes);
             });
         }
         if !changes.is_empty() {

@@ -94,7 +94,7 @@ impl ReplicaCore {
                 Ok(Fetch::Read { file, at, len }) => {
                     self.apply_queue.set_reading();
                     let purpose = ReadPurpose::Apply(next);
-                    out.push(self.reads.begin(purpose, (file, at, len), &mut self.ops));
+                    out.push(self.reads.begin(purpose, file, at, len, &mut self.ops));
                 }
                 Ok(Fetch::AtEnd) => break,
                 Err(error) => {

@@ -262,8 +262,8 @@ impl ReplicaCore {
         }
         match self.log.fetch(at, 1) {
             Ok(Fetch::Read { file, at: offset, len }) => {
-                let (purpose, range) = (ReadPurpose::Start(link, at), (file, offset, len));
-                out.push(self.reads.begin(purpose, range, &mut self.ops));
+                let purpose = ReadPurpose::Start(link, at);
+                out.push(self.reads.begin(purpose, file, offset, len, &mut self.ops));
             }
             Ok(_) => {
                 let reason = "the replica's log does not end at a block boundary of this log";

@@ -407,7 +407,7 @@ impl ReplicaCore {
                 Ok(Fetch::Blocks(blocks)) => stream.send_tail(next, blocks, &mut output),
                 Ok(Fetch::Read { file, at, len }) => {
                     let purpose = ReadPurpose::SendTail(link, next);
-                    out.push(self.reads.begin(purpose, (file, at, len), &mut self.ops));
+                    out.push(self.reads.begin(purpose, file, at, len, &mut self.ops));
                 }
                 Ok(Fetch::AtEnd) => return,
                 Err(error) => {

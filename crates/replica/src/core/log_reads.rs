@@ -56,7 +56,9 @@ impl LogReads {
     pub(super) fn begin(
         &mut self,
         purpose: ReadPurpose,
-        (file, at, len): (FileId, u64, u32),
+        file: FileId,
+        at: u64,
+        len: u32,
         ops: &mut OpIds,
     ) -> Action {
         let op = ops.assign();
@@ -121,8 +123,8 @@ impl ReplicaCore {
             (Ok(None), _) => self.on_log_read(purpose, blocks, out),
             (Ok(Some(needed_len)), _) => {
                 let segment = self.log.segment_bytes();
-                let range = (FileId::Segment(from.0 / segment), from.0 % segment, needed_len);
-                out.push(self.reads.begin(purpose, range, &mut self.ops));
+                let (file, at) = (FileId::Segment(from.0 / segment), from.0 % segment);
+                out.push(self.reads.begin(purpose, file, at, needed_len, &mut self.ops));
             }
             (Err(_), Some(link)) => {
                 // The next session tells the replica that its log was recycled.
@@ -192,11 +194,11 @@ mod tests {
     #[test]
     fn reads_for_a_closed_connection_are_forgotten() {
         let (mut reads, mut ops) = (LogReads::default(), OpIds::new());
-        let range = (FileId::Segment(0), 0, 4096);
+        let file = FileId::Segment(0);
         let (one, other) = (LinkId(1), LinkId(3));
-        reads.begin(ReadPurpose::Ship(one, Lsn(5)), range, &mut ops);
-        reads.begin(ReadPurpose::SendTail(other, Lsn(5)), range, &mut ops);
-        reads.begin(ReadPurpose::Apply(Lsn(5)), range, &mut ops);
+        reads.begin(ReadPurpose::Ship(one, Lsn(5)), file, 0, 4096, &mut ops);
+        reads.begin(ReadPurpose::SendTail(other, Lsn(5)), file, 0, 4096, &mut ops);
+        reads.begin(ReadPurpose::Apply(Lsn(5)), file, 0, 4096, &mut ops);
         assert!(reads.is_shipping(Lsn(5)) && !reads.is_shipping(Lsn(6)));
         reads.forget_link(one);
         assert!(!reads.is_shipping(Lsn(5)) && reads.is_sending_tail());

@@ -30,7 +30,7 @@ impl ReplicaCore {
                         peers.set_reading(link);
                         let len = self.log.readable_bytes(from, room.min(READ_BYTES));
                         let purpose = ReadPurpose::Ship(link, from);
-                        output.push(self.reads.begin(purpose, (file, at, len), &mut self.ops));
+                        output.push(self.reads.begin(purpose, file, at, len, &mut self.ops));
                     }
                     Ok(Fetch::AtEnd) => break,
                     Err(error) => {

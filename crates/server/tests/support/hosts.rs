@@ -36,7 +36,7 @@ pub(crate) struct Hosts {
 impl Hosts {
     /// Prepares this many hosts, and a cluster file with one primary on each of the first `listed`
     /// ones. Nothing runs yet.
-    pub(crate) fn new((hosts, listed): (u8, u8), keys: &str) -> Self {
+    pub(crate) fn new(hosts: u8, listed: u8, keys: &str) -> Self {
         let network = LoopbackNetwork::reserve(hosts, &PORTS).expect("free addresses");
         let home = tempfile::tempdir().expect("a directory");
         let hosts = Self {
@@ -61,7 +61,7 @@ impl Hosts {
 
     /// Returns a running cluster that is in sync and holds no rows.
     pub(crate) fn empty_cluster(hosts: u8, listed: u8, keys: &str) -> Self {
-        let mut cluster = Self::new((hosts, listed), keys);
+        let mut cluster = Self::new(hosts, listed, keys);
         (1..=hosts).for_each(|host| cluster.start_agent(host));
         cluster.ask("init cluster.toml -a").ok();
         cluster.wait_in_sync();

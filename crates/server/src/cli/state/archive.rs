@@ -23,7 +23,8 @@ pub(in crate::cli) struct Problem {
 /// Adds the facts of the archives that the cluster writes and follows.
 pub(super) fn add(page: &mut Page, report: &ArchiveReport) {
     let facts = |url: &str,
-                 (label, moment): (_, Option<Time>),
+                 label,
+                 moment: Option<Time>,
                  lag: u64,
                  failure: Option<&Failure>|
      -> Vec<Fact> {
@@ -50,10 +51,10 @@ pub(super) fn add(page: &mut Page, report: &ArchiveReport) {
         ]
     };
     if let Some(location) = &report.settings.location {
-        let moment = (("Newest restorable moment", "restorable_until"), report.restorable_until());
         let mut facts = facts(
             &location.url,
-            moment,
+            ("Newest restorable moment", "restorable_until"),
+            report.restorable_until(),
             report.shards.iter().map(|it| it.archive.lag_bytes).sum(),
             report.archive_failure(),
         );
@@ -66,12 +67,18 @@ pub(super) fn add(page: &mut Page, report: &ArchiveReport) {
         page.rule().facts("archive", "Archive", facts);
     }
     if let Some(follow) = &report.settings.follow {
-        let moment = (("Has every commit before", "complete_until"), report.followed_until());
+        let label = ("Has every commit before", "complete_until");
         let lag = report.shards.iter().map(|it| it.follow.lag_bytes).sum();
         page.rule().facts(
             "follow",
             "Second site (read-only)",
-            facts(&follow.location.url, moment, lag, report.follow_failure()),
+            facts(
+                &follow.location.url,
+                label,
+                report.followed_until(),
+                lag,
+                report.follow_failure(),
+            ),
         );
     }
 }
