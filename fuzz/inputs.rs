@@ -55,8 +55,9 @@ pub(crate) fn run_inputs(
             };
             *trying.lock().expect("no thread panics while it holds the lock") = (n, input.clone());
             let ended = catch_unwind(AssertUnwindSafe(|| run(&input))).map_err(|panic| {
-                let said = panic.downcast_ref::<String>().cloned();
-                said.or_else(|| panic.downcast_ref::<&str>().map(|said| (*said).to_owned()))
+                let message = panic.downcast_ref::<String>().cloned();
+                message
+                    .or_else(|| panic.downcast_ref::<&str>().map(|message| (*message).to_owned()))
             });
             let is_over = ended.is_err();
             tell.send(ended).expect("the receiver waits for the last input");
@@ -69,7 +70,7 @@ pub(crate) fn run_inputs(
         match told.recv_timeout(HANG_TIMEOUT) {
             Ok(Ok(())) => {}
             Err(RecvTimeoutError::Disconnected) => return known + made,
-            Ok(Err(said)) => break said.unwrap_or_default(),
+            Ok(Err(message)) => break message.unwrap_or_default(),
             Err(RecvTimeoutError::Timeout) => break "the input hangs".to_owned(),
         }
     };

@@ -93,7 +93,7 @@ fn blocks(files: &Files, log: LogId) -> (Vec<Block>, BlockError) {
             let from = usize::try_from(at.since(Lsn(start))).unwrap();
             let block = match Block::open(bytes.slice(from..), at, log) {
                 Ok(block) => block,
-                Err(why) => return (all, why),
+                Err(reason) => return (all, reason),
             };
             assert_eq!(block.hash_before(), hash, "LSN {at}");
             let stored_end = from + block.stored().len();

@@ -24,8 +24,8 @@ pub(crate) fn run(input: &[u8]) {
         return;
     };
     let bytes = Bytes::from(correct_checksums(*mode, bytes.to_vec()));
-    let mut cut = bytes.clone();
-    while EpochEntry::take(&mut cut).is_some() {}
+    let mut remaining = bytes.clone();
+    while EpochEntry::take(&mut remaining).is_some() {}
     if let Ok(mark) = CleanMark::decode(&bytes) {
         assert_eq!(mark.encode(), bytes[..]);
     }

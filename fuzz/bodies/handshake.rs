@@ -89,8 +89,8 @@ fn check_handshake(input: &mut Input<'_>) {
                 capabilities: called.capabilities,
                 history: History::default(),
             };
-            let heard = check_welcome(&caller, &envelope, &hello, &envelope, &welcome);
-            assert_eq!(heard, Ok(chosen), "the peers negotiated different parameters");
+            let checked = check_welcome(&caller, &envelope, &hello, &envelope, &welcome);
+            assert_eq!(checked, Ok(chosen), "the peers negotiated different parameters");
         }
         Err((reason, text)) => {
             assert!(!text.is_empty());

@@ -12,8 +12,8 @@ fn chaos(arguments: &[&str]) -> Output {
 }
 
 fn assert_no_loss(done: &Output) -> Value {
-    let said = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert_eq!(done.status.code(), Some(0), "{said}\n{}", String::from_utf8_lossy(&done.stdout));
+    let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
+    assert_eq!(done.status.code(), Some(0), "{stderr}\n{}", String::from_utf8_lossy(&done.stdout));
     let found: Value = serde_json::from_slice(&done.stdout).unwrap();
     assert!(found["acked"].as_u64().unwrap() > 0, "{found}");
     assert!(found["acked_by_replicas"].as_u64().unwrap() > 0, "{found}");
@@ -34,10 +34,10 @@ fn acknowledged_rows_survive_killed_and_stopped_processes() {
 fn acknowledged_rows_survive_hosts_that_are_cut_off() {
     let done =
         chaos(&["--cycles", "8", "--seed", "24", "--networks", "2", "--longest-stop-ms", "1500"]);
-    let said = String::from_utf8_lossy(&done.stderr);
-    if said.contains("no network namespaces") {
+    let stderr = String::from_utf8_lossy(&done.stderr);
+    if stderr.contains("no network namespaces") {
         // Nothing was tested, which the output has to show.
-        eprintln!("SKIPPED: hosts in network namespaces: {said}");
+        eprintln!("SKIPPED: hosts in network namespaces: {stderr}");
         return;
     }
     let found = assert_no_loss(&done);

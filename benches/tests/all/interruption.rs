@@ -26,9 +26,9 @@ fn assert_interruptible(arguments: &str, mut is_running: impl FnMut(&Path) -> bo
     let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", bench.id()));
     signal(&[Pid::from_child(&bench)], Signal::INT);
     let output = bench.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(130), "{arguments}: {said}");
-    assert!(said.contains("interrupted; "), "{arguments}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(130), "{arguments}: {stderr}");
+    assert!(stderr.contains("interrupted; "), "{arguments}: {stderr}");
     assert_eq!(scratch(), None, "{arguments}");
     let children = children.unwrap_or_default();
     wait_until(|| children.split_whitespace().all(|id| !Path::new("/proc").join(id).exists()));

@@ -51,7 +51,7 @@ struct Host {
     disk: AgentState,
     unsaved: Vec<(u64, AgentState)>,
     asked: Vec<String>,
-    said: Vec<(u64, AgentResponse)>,
+    responses: Vec<(u64, AgentResponse)>,
     op: u64,
 }
 
@@ -62,8 +62,8 @@ impl Host {
 
     fn with(disk: AgentState) -> Self {
         let agent = Agent::new(disk.clone());
-        let (unsaved, asked, said) = (Vec::new(), Vec::new(), Vec::new());
-        Self { agent, disk, unsaved, asked, said, op: 0 }
+        let (unsaved, asked, responses) = (Vec::new(), Vec::new(), Vec::new());
+        Self { agent, disk, unsaved, asked, responses, op: 0 }
     }
 
     fn claimed() -> Self {
@@ -75,25 +75,25 @@ impl Host {
     fn take(&mut self, out: Vec<Action>) {
         for out in out {
             match out {
-                Action::Save { number, state: memory } => self.unsaved.push((number, memory)),
-                Action::Start { dbid, spec: order } => {
-                    self.asked.push(format!("start {dbid} {:?}", order.desired_state));
+                Action::Save { number, state } => self.unsaved.push((number, state)),
+                Action::Start { dbid, spec } => {
+                    self.asked.push(format!("start {dbid} {:?}", spec.desired_state));
                 }
                 Action::StartAgain { dbid } => self.asked.push(format!("pause {dbid}")),
                 Action::Stop { dbid } => self.asked.push(format!("stop {dbid}")),
                 Action::Remove { dbid, .. } => self.asked.push(format!("remove {dbid}")),
-                Action::CheckDataDirs { op, specs: orders } => {
-                    let bad = orders.iter().map(|(dbid, _)| (*dbid, "gone".to_owned())).collect();
+                Action::CheckDataDirs { op, specs } => {
+                    let bad = specs.iter().map(|(dbid, _)| (*dbid, "gone".to_owned())).collect();
                     self.step(Input::DataDirsChecked { op, unusable: bad });
                 }
-                Action::InspectDataDirs { op, specs: orders } => {
+                Action::InspectDataDirs { op, specs } => {
                     let nothing = |(dbid, _)| (dbid, DataDirState::Empty);
                     self.step(Input::DataDirsInspected {
                         op,
-                        data: orders.into_iter().map(nothing).collect(),
+                        data: specs.into_iter().map(nothing).collect(),
                     });
                 }
-                Action::Respond { op, response } => self.said.push((op, response)),
+                Action::Respond { op, response } => self.responses.push((op, response)),
             }
         }
     }
@@ -122,8 +122,8 @@ impl Host {
     fn ask(&mut self, ask: AgentRequest) -> Option<AgentResponse> {
         let op = self.ask_unsaved(ask);
         self.save();
-        let at = self.said.iter().position(|(of, _)| *of == op)?;
-        let response = self.said.remove(at).1;
+        let at = self.responses.iter().position(|(of, _)| *of == op)?;
+        let response = self.responses.remove(at).1;
         Some(AgentResponse::decode(&response.encode().unwrap()).unwrap())
     }
 
@@ -261,9 +261,9 @@ fn orders_are_durable_before_they_are_confirmed_or_executed() {
     let mut host = Host::claimed();
     let orders = vec![(ONE, order(DesiredState::Up, 1))];
     host.ask_unsaved(want_all(3, orders));
-    assert!(host.said.is_empty() && host.asked.is_empty());
+    assert!(host.responses.is_empty() && host.asked.is_empty());
     host.save();
-    assert_eq!(host.said.len(), 1);
+    assert_eq!(host.responses.len(), 1);
     assert_eq!(host.asked(), ["start 2 Up"]);
 }
 
@@ -381,7 +381,7 @@ fn a_watcher_is_notified_only_of_changes() {
     };
     assert_eq!(host.ask(AgentRequest::Watch { known_generation: generation }), None);
     host.step(Input::Started { dbid: ONE, pid: 77 });
-    let (_, response) = host.said.pop().unwrap();
+    let (_, response) = host.responses.pop().unwrap();
     let AgentResponse::Status { generation: later, instances, .. } = response else { panic!() };
     assert!(later > generation);
     assert_eq!(instances[0].process, ProcessState::Running { pid: 77 });

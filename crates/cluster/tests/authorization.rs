@@ -100,9 +100,9 @@ fn the_certificate_decides_and_not_the_claimed_role() {
         (PeerIdentity::Host(name()), Principal::Agent),
         (PeerIdentity::Instance { id: InstanceId(1), host: name() }, Principal::Instance),
     ];
-    for said in [Role::Operator, Role::Client, Role::Instance, Role::Primary] {
+    for claimed in [Role::Operator, Role::Client, Role::Instance, Role::Primary] {
         for (who, party) in &certificates {
-            assert_eq!(Principal::identify(Some(who), said), *party, "{who} as {said:?}");
+            assert_eq!(Principal::identify(Some(who), claimed), *party, "{who} as {claimed:?}");
         }
     }
     assert_eq!(Principal::identify(None, Role::Operator), Principal::Operator);

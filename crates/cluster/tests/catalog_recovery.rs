@@ -476,7 +476,10 @@ fn a_coordinator_unknown_to_the_voters_needs_force_and_a_higher_epoch() {
     let mut forced = inventory();
     edit_accepted(&mut forced, 4, |replica| replica.coordinator_epoch = 1_000_005);
     let refusal = recovery_error(&forced);
-    assert_eq!(refusal, CatalogRecoveryError::UnknownCoordinator { heard: 1_000_005, promised: 5 });
+    assert_eq!(
+        refusal,
+        CatalogRecoveryError::UnknownCoordinator { reported: 1_000_005, promised: 5 }
+    );
     let plan = plan(&forced, &target(), Force::Yes).unwrap();
     assert_eq!(plan.highest_epoch, 1_000_005);
 }
@@ -565,9 +568,9 @@ fn a_recovered_catalog_is_restored_once_and_only_into_its_own_cluster() {
     let foreign = other.apply(9, &Change::Restore { body: body.clone() }, Rules::all());
     assert!(matches!(foreign, Err(CatalogError::WrongCluster { .. })));
     for len in (0..body.len()).step_by(311) {
-        let cut = Change::Restore { body: body.slice(..len) };
+        let truncated = Change::Restore { body: body.slice(..len) };
         let mut empty = CatalogState::default();
-        assert_eq!(empty.apply(9, &cut, Rules::all()), Err(CatalogError::NotACatalog));
+        assert_eq!(empty.apply(9, &truncated, Rules::all()), Err(CatalogError::NotACatalog));
         assert_eq!(empty, CatalogState::default());
     }
 }

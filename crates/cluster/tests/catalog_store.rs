@@ -97,8 +97,8 @@ fn a_refused_swap_still_counts_the_reports_it_carries() {
     log.change(2, Change::SwapConfig { shard: SHARD, seen, new, proposer, reports });
     catalog.apply(&log.records).unwrap();
     assert_eq!(recorded(&catalog), pair());
-    let heard = catalog.read(|state| state.shards[&SHARD].register.durable_floor(B));
-    assert_eq!(heard.lsn, Lsn(222));
+    let floor = catalog.read(|state| state.shards[&SHARD].register.durable_floor(B));
+    assert_eq!(floor.lsn, Lsn(222));
 }
 
 #[test]

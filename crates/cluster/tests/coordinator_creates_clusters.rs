@@ -144,13 +144,13 @@ fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
     fleet.done(&Request::Set { key: "replica_grace".to_owned(), value: 800 });
     let newer = last(&fleet);
     assert!(newer > older);
-    let said = fleet.wants.len();
+    let count_before = fleet.wants.len();
     fleet.world.step(Input::AgentResponse {
         host: "sdw1".to_owned(),
         response: AgentResponse::Accepted { number: older },
     });
     fleet.run(1_200);
-    let again = fleet.wants[said..].iter().filter(|(host, _)| host == "sdw1");
+    let again = fleet.wants[count_before..].iter().filter(|(host, _)| host == "sdw1");
     assert_eq!(again.map(|(_, number)| *number).collect::<Vec<_>>(), [newer]);
 }
 

@@ -634,9 +634,9 @@ fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
         assert_eq!(fleet.switchovers.first(), Some(&(instance_of(0, false), instance_of(0, true))));
         assert_eq!(matches!(answer, Answer::Promoted { .. }), steps_down, "{answer:?}");
         assert_eq!(fleet.primary(0), instance_of(0, steps_down));
-        let said =
+        let message =
             "the commits after LSN 0/1000, up to LSN 0/1000, where the old primary stepped down";
-        assert_eq!(fleet.history(said), usize::from(steps_down));
+        assert_eq!(fleet.history(message), usize::from(steps_down));
         if let Answer::Denied(Denial { text, .. }) = answer {
             assert!(text.contains("has not answered") && text.contains("--old-primary-is-fenced"));
         }

@@ -188,15 +188,15 @@ fn a_rebuild_waits_for_its_primary_and_keeps_its_mode() {
         let dbid = dbid_of(0, true);
         fleet.fake(0, false).silent = true;
         fleet.run(5_000);
-        let why = "sdw1:6000: no greeting within 3 s".to_owned();
-        fleet.fake(0, true).fails = Some((ExitCause::SourceUnavailable, why.clone()));
+        let reason = "sdw1:6000: no greeting within 3 s".to_owned();
+        fleet.fake(0, true).fails = Some((ExitCause::SourceUnavailable, reason.clone()));
         fleet.done(&recover_request(mode));
         fleet.run(45_000);
         assert_eq!(fleet.fake(0, true).starts, 2, "no base backup was available");
         let state = fleet.state();
         let seen =
             state.instances.iter().find(|at| at.dbid == dbid).map(|at| at.health_text.clone());
-        assert_eq!(seen, Some(format!("waiting: {why}")));
+        assert_eq!(seen, Some(format!("waiting: {reason}")));
         fleet.fake(0, true).fails = None;
         fleet.fake(0, false).silent = false;
         fleet.run(5_000);
@@ -598,7 +598,7 @@ fn a_new_coordinator_continues_adding_a_standby() {
     fleet.restart(4, false);
     fleet.run(1_000);
     assert!(fleet.swaps.last().unwrap().1.replica(STANDBY).is_some());
-    let heard = DurableMark::NONE;
-    assert_eq!(fleet.swaps.last().unwrap().1.replica(STANDBY).unwrap().durable, heard);
+    let floor = DurableMark::NONE;
+    assert_eq!(fleet.swaps.last().unwrap().1.replica(STANDBY).unwrap().durable, floor);
     assert_eq!(ShardId(-1), CATALOG);
 }

@@ -165,14 +165,14 @@ fn a_late_or_duplicate_truncation_report_lowers_no_floor() {
             asked += 1;
             world.config().replica(A).unwrap().durable
         };
-        let promise = DurableMark { epoch: 2, lsn: Lsn(700) };
-        assert_eq!(record(&mut world), promise, "{first}");
+        let mark = DurableMark { epoch: 2, lsn: Lsn(700) };
+        assert_eq!(record(&mut world), mark, "{first}");
         // A new coordinator epoch knows only what the catalog has recorded.
         world.step(Input::Serving(None));
         world.begin(7);
         world.connect(A);
         world.report(A, epoch(2), 300, Some(300));
-        assert_eq!(record(&mut world), promise, "{first}, after a restart");
+        assert_eq!(record(&mut world), mark, "{first}, after a restart");
         world.report(A, epoch(2), 800, None);
         assert_eq!(record(&mut world).lsn, Lsn(800));
     }

@@ -27,8 +27,8 @@ fn without_mirrors_a_failed_instance_shuts_down_all_but_the_coordinator() {
     let mut fleet = Fleet::with_cluster(4, 4, false);
     fleet.kill(dbid_of(2, false));
     fleet.run(1_000);
-    let ClusterRunState::ShutDown { reason: why } = fleet.up() else { panic!("{:?}", fleet.up()) };
-    assert!(why.contains("content 2") && why.contains("its process exited"), "{why}");
+    let ClusterRunState::ShutDown { reason } = fleet.up() else { panic!("{:?}", fleet.up()) };
+    assert!(reason.contains("content 2") && reason.contains("its process exited"), "{reason}");
     assert!((0..4).all(|shard| !fleet.running(dbid_of(shard, false))));
     assert!(
         !stop_order(&fleet).contains(&Dbid(1)),

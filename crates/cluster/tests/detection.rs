@@ -11,9 +11,9 @@ use crate::detector_world::{Answers, CLUSTER, World, beat, recovering, shard_of}
 const A: InstanceId = InstanceId(0);
 const B: InstanceId = InstanceId(1);
 
-fn why(health: Health) -> FailureReason {
+fn reason(health: Health) -> FailureReason {
     match health {
-        Health::Dead { reason: why, .. } => why,
+        Health::Dead { reason, .. } => reason,
         other => panic!("{other:?} is not dead"),
     }
 }
@@ -37,7 +37,7 @@ fn an_exited_process_is_reported_by_its_agent_at_once() {
     let mut world = World::of(2);
     world.set(0, Answers::Silent);
     world.tell(Input::Exited { instance: A, incarnation: Some(1) });
-    assert_eq!(why(world.health(A)), FailureReason::Exited);
+    assert_eq!(reason(world.health(A)), FailureReason::Exited);
     assert_eq!(world.changes.len(), 1);
 }
 
@@ -49,7 +49,7 @@ fn a_lost_connection_and_one_refusal_prove_a_death() {
     world.tell(Input::Disconnected { instance: A });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
     world.run(2);
-    assert_eq!(why(world.health(A)), FailureReason::Refused);
+    assert_eq!(reason(world.health(A)), FailureReason::Refused);
     assert!(detected_after(&world, A, began) < 1);
 }
 
@@ -59,7 +59,7 @@ fn two_refusals_prove_a_death_and_the_second_probe_follows_at_once() {
     let began = world.now;
     world.set(0, Answers::Refuses);
     world.run(200);
-    assert_eq!(why(world.health(A)), FailureReason::Refused);
+    assert_eq!(reason(world.health(A)), FailureReason::Refused);
     assert!(detected_after(&world, A, began) <= 101);
 }
 
@@ -90,7 +90,7 @@ fn more_retries_take_more_refusals() {
             assert!(!world.health(A).is_dead(), "{refusal} of {retries}");
             world.tell(Input::ConnectionRefused { instance: A });
         }
-        assert_eq!(why(world.health(A)), FailureReason::Refused);
+        assert_eq!(reason(world.health(A)), FailureReason::Refused);
     }
 }
 
@@ -115,7 +115,7 @@ fn an_answer_from_before_the_connection_was_lost_clears_no_suspicion() {
     world.tell(Input::Heartbeat { from: A, heartbeat: Heartbeat { counter: last, ..beat(A, 1) } });
     assert!(matches!(world.health(A), Health::Suspect { .. }));
     world.tell(Input::ConnectionRefused { instance: A });
-    assert_eq!(why(world.health(A)), FailureReason::Refused);
+    assert_eq!(reason(world.health(A)), FailureReason::Refused);
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn late_and_duplicate_heartbeats_have_no_effect() {
             heartbeat: Heartbeat { counter: old, ..beat(A, 1) },
         });
     }
-    assert_eq!(why(world.health(A)), FailureReason::Silent);
+    assert_eq!(reason(world.health(A)), FailureReason::Silent);
     assert_eq!(world.detector.counters().late, 5);
 }
 
@@ -218,11 +218,11 @@ fn delayed_heartbeats_keep_nobody_alive() {
     let mut world = World::of(1);
     world.slow.insert(A, 2_000_000);
     world.run(1_500);
-    assert_eq!(why(world.health(A)), FailureReason::Silent);
+    assert_eq!(reason(world.health(A)), FailureReason::Silent);
     // The instance dies; its earlier responses arrive late, one by one.
     world.set(0, Answers::Silent);
     world.run(3_000);
-    assert_eq!(why(world.health(A)), FailureReason::Silent);
+    assert_eq!(reason(world.health(A)), FailureReason::Silent);
     assert_eq!(world.changes.len(), 2, "{:?}", world.changes);
 }
 
@@ -259,7 +259,7 @@ fn an_unsolicited_heartbeat_is_refused_and_counted() {
         heartbeat: Heartbeat { counter: 1 << 40, ..beat(A, 1) },
     });
     world.run(200);
-    assert_eq!(why(world.health(A)), FailureReason::Silent);
+    assert_eq!(reason(world.health(A)), FailureReason::Silent);
     assert_eq!((world.detector.counters().mismatches, &world.strangers[..]), (1, &[A][..]));
 }
 
@@ -275,7 +275,7 @@ fn a_heartbeat_of_another_cluster_shard_or_instance_is_refused_and_counted() {
         let mut world = World::of(1);
         world.set(0, Answers::With(beat));
         world.run(1_000);
-        assert_eq!(why(world.health(A)), FailureReason::Silent);
+        assert_eq!(reason(world.health(A)), FailureReason::Silent);
         assert_eq!(world.detector.counters().mismatches, 10);
         // The alarm is raised only once.
         assert_eq!(world.strangers, [A]);
@@ -293,7 +293,7 @@ fn a_second_process_with_the_same_instance_id_is_detected() {
     world.run(100);
     assert_eq!((world.strangers.clone(), world.health(A)), (vec![A], Health::Up));
     world.run(1_000);
-    assert_eq!(why(world.health(A)), FailureReason::Silent);
+    assert_eq!(reason(world.health(A)), FailureReason::Silent);
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn a_late_heartbeat_of_an_exited_process_is_ignored() {
     let last = *world.asked[&A].last().unwrap();
     world.tell(Input::Exited { instance: A, incarnation: Some(1) });
     world.tell(Input::Heartbeat { from: A, heartbeat: Heartbeat { counter: last, ..beat(A, 1) } });
-    assert_eq!(why(world.health(A)), FailureReason::Exited);
+    assert_eq!(reason(world.health(A)), FailureReason::Exited);
     assert_eq!((world.detector.counters().late, world.strangers.len()), (1, 0));
     // The new process is recognized.
     world.up(0, 2);
@@ -325,7 +325,7 @@ fn an_exit_report_of_an_earlier_process_is_ignored() {
 fn an_exit_without_an_incarnation_counts_until_the_next_heartbeat() {
     let mut world = World::of(1);
     world.tell(Input::Exited { instance: A, incarnation: None });
-    assert_eq!(why(world.health(A)), FailureReason::Exited);
+    assert_eq!(reason(world.health(A)), FailureReason::Exited);
     world.run(101);
     assert_eq!(world.health(A), Health::Up);
 }
@@ -361,7 +361,7 @@ fn stalled_recovery_is_dead() {
     world.set(0, Answers::With(recovering(A, 2, Some(4096))));
     let began = world.now;
     world.run(3_000);
-    assert_eq!(why(world.health(A)), FailureReason::Stalled);
+    assert_eq!(reason(world.health(A)), FailureReason::Stalled);
     assert!((2_000..=2_101).contains(&detected_after(&world, A, began)));
     // It makes progress after all.
     world.set(0, Answers::With(recovering(A, 2, Some(8192))));
@@ -377,7 +377,7 @@ fn recovery_without_progress_reports_times_out_like_a_stalled_one() {
     world.run(1_900);
     assert!(!world.health(A).is_dead());
     world.run(300);
-    assert_eq!(why(world.health(A)), FailureReason::Stalled);
+    assert_eq!(reason(world.health(A)), FailureReason::Stalled);
 }
 
 #[test]
@@ -390,7 +390,7 @@ fn recovery_that_restarts_repeatedly_counts_as_stalled() {
             world.run(50);
         }
     }
-    assert_eq!(why(world.health(A)), FailureReason::Stalled);
+    assert_eq!(reason(world.health(A)), FailureReason::Stalled);
 }
 
 #[test]
@@ -413,7 +413,7 @@ fn a_hanging_disk_fails_the_instance() {
         world.run(100);
         assert_eq!(world.health(A).is_dead(), dead, "{age}");
     }
-    assert_eq!(why(world.health(A)), FailureReason::Disk);
+    assert_eq!(reason(world.health(A)), FailureReason::Disk);
     // The disk accepts writes again.
     world.up(0, 1);
     world.run(100);
@@ -421,7 +421,7 @@ fn a_hanging_disk_fails_the_instance() {
     let stuck = Heartbeat { oldest_write_micros: Some(2_500_000), ..beat(A, 1) };
     world.set(0, Answers::With(stuck));
     world.run(100);
-    assert_eq!(why(world.health(A)), FailureReason::Disk);
+    assert_eq!(reason(world.health(A)), FailureReason::Disk);
 }
 
 /// The instance responds in each interval, with these progress counters.
@@ -442,7 +442,7 @@ fn an_instance_with_stalled_threads_is_stuck_until_they_progress() {
     let dead = run_with_progress(&mut world, 40, |_| 30);
     // The first response is the baseline for the others.
     assert_eq!(dead.iter().position(|dead| *dead), Some(30));
-    assert_eq!(why(world.health(A)), FailureReason::Stuck);
+    assert_eq!(reason(world.health(A)), FailureReason::Stuck);
     assert!(run_with_progress(&mut world, 1, |_| 31).iter().all(|dead| !dead));
     assert_eq!(world.health(A), Health::Up);
 }
@@ -485,7 +485,7 @@ fn an_instance_that_reports_its_failure_is_believed() {
     let mut world = World::of(1);
     world.set(0, Answers::With(Heartbeat { phase: InstancePhase::Down, ..beat(A, 1) }));
     world.run(100);
-    assert_eq!(why(world.health(A)), FailureReason::Failed);
+    assert_eq!(reason(world.health(A)), FailureReason::Failed);
 }
 
 #[test]
@@ -501,11 +501,11 @@ fn a_new_instance_has_time_to_start() {
     world.up(2, 1);
     world.run(200);
     assert_eq!(world.health(late), Health::Up);
-    assert_eq!(why(world.health(never)), FailureReason::Silent);
+    assert_eq!(reason(world.health(never)), FailureReason::Silent);
     // From now on it is treated like any other instance.
     world.set(2, Answers::Refuses);
     world.run(102);
-    assert_eq!(why(world.health(late)), FailureReason::Refused);
+    assert_eq!(reason(world.health(late)), FailureReason::Refused);
 }
 
 #[test]
@@ -514,7 +514,7 @@ fn a_process_that_never_started_is_reported_by_its_agent() {
     world.set(2, Answers::Refuses);
     world.watch(InstanceId(2));
     world.tell(Input::Exited { instance: InstanceId(2), incarnation: None });
-    assert_eq!(why(world.health(InstanceId(2))), FailureReason::Exited);
+    assert_eq!(reason(world.health(InstanceId(2))), FailureReason::Exited);
 }
 
 #[test]
@@ -659,9 +659,9 @@ fn idle_of(world: &World, instance: InstanceId, from: Micros) -> u64 {
 #[test]
 fn an_instance_is_idle_until_it_makes_progress() {
     let mut world = World::of(2);
-    let mut said = beat(A, 1);
-    said.phase = InstancePhase::Promoting;
-    world.set(0, Answers::With(said));
+    let mut heartbeat = beat(A, 1);
+    heartbeat.phase = InstancePhase::Promoting;
+    world.set(0, Answers::With(heartbeat));
     world.run(5_000);
     let idle = idle_of(&world, A, Micros(0));
     assert!((4_700..=5_000).contains(&idle), "{idle}");
@@ -671,26 +671,26 @@ fn an_instance_is_idle_until_it_makes_progress() {
     // A restart, another phase and a further block all count as progress.
     for change in 0..4_u64 {
         match change {
-            0 => said.incarnation = 2,
-            1 => said.phase = InstancePhase::Waiting,
+            0 => heartbeat.incarnation = 2,
+            1 => heartbeat.phase = InstancePhase::Waiting,
             2 => {
-                said.progress =
+                heartbeat.progress =
                     Some(ReplicaProgress { durable: Lsn(4096), ..ReplicaProgress::default() })
             }
             _ => {
-                said.progress =
-                    Some(ReplicaProgress { applied: Lsn(4096), ..said.progress.unwrap() })
+                heartbeat.progress =
+                    Some(ReplicaProgress { applied: Lsn(4096), ..heartbeat.progress.unwrap() })
             }
         }
-        world.set(0, Answers::With(said));
+        world.set(0, Answers::With(heartbeat));
         world.run(1_000);
         let idle = idle_of(&world, A, Micros(0));
         assert!((700..=1_000).contains(&idle), "{change}: {idle}");
     }
     // A primary is not idle, however long a commit waits for a mirror. Neither is a recovering
     // instance.
-    said.phase = InstancePhase::Primary;
-    world.set(0, Answers::With(said));
+    heartbeat.phase = InstancePhase::Primary;
+    world.set(0, Answers::With(heartbeat));
     world.run(20_000);
     assert_eq!(idle_of(&world, A, Micros(0)), 0);
     world.set(0, Answers::With(recovering(A, 2, Some(1))));
@@ -701,9 +701,9 @@ fn an_instance_is_idle_until_it_makes_progress() {
 #[test]
 fn silence_does_not_count_as_idle_time() {
     let mut world = World::of(2);
-    let mut said = beat(A, 1);
-    said.phase = InstancePhase::Promoting;
-    world.set(0, Answers::With(said));
+    let mut heartbeat = beat(A, 1);
+    heartbeat.phase = InstancePhase::Promoting;
+    world.set(0, Answers::With(heartbeat));
     world.run(1_000);
     world.set(0, Answers::Silent);
     world.run(30_000);

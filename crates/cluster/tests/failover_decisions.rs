@@ -21,8 +21,8 @@ fn ago(millis: u64) -> Micros {
     Micros(NOW.0 - millis * 1_000)
 }
 
-fn dead(why: FailureReason) -> Health {
-    Health::Dead { reason: why, since: ago(500) }
+fn dead(reason: FailureReason) -> Health {
+    Health::Dead { reason, since: ago(500) }
 }
 
 fn silent(millis: u64) -> Health {
@@ -109,9 +109,9 @@ fn a_suspicion_alone_changes_nothing() {
 
 #[test]
 fn the_mirror_of_an_exited_primary_is_promoted() {
-    for why in [FailureReason::Exited, FailureReason::Refused, FailureReason::Failed] {
-        assert_eq!(Case::of(dead(why), UP).decide(), PROMOTE_B);
-        assert_eq!(Case::of(dead(why), suspect()).decide(), PROMOTE_B);
+    for reason in [FailureReason::Exited, FailureReason::Refused, FailureReason::Failed] {
+        assert_eq!(Case::of(dead(reason), UP).decide(), PROMOTE_B);
+        assert_eq!(Case::of(dead(reason), suspect()).decide(), PROMOTE_B);
     }
 }
 
@@ -258,14 +258,14 @@ fn losing_both_replicas_is_a_double_fault_with_both_lsns() {
 #[test]
 fn a_mirror_that_may_lack_commits_is_never_promoted() {
     for health in [UP, suspect(), RECOVERING] {
-        for why in [
+        for reason in [
             FailureReason::Exited,
             FailureReason::Silent,
             FailureReason::Disk,
             FailureReason::Stalled,
         ] {
-            let case = Case::out_of_sync(dead(why), health);
-            assert!(matches!(case.decide(), Decision::DoubleFault { .. }), "{health:?} {why:?}");
+            let case = Case::out_of_sync(dead(reason), health);
+            assert!(matches!(case.decide(), Decision::DoubleFault { .. }), "{health:?} {reason:?}");
         }
     }
 }
@@ -341,18 +341,18 @@ fn nothing_is_promoted_before_a_forced_catalog_is_verified() {
 
 #[test]
 fn without_mirrors_a_failed_instance_takes_the_cluster_down() {
-    for why in [
+    for reason in [
         FailureReason::Exited,
         FailureReason::Refused,
         FailureReason::Disk,
         FailureReason::Stalled,
         FailureReason::Failed,
     ] {
-        let mut case = Case::of(dead(why), UP);
+        let mut case = Case::of(dead(reason), UP);
         case.mirrors = Mirrors::Absent;
         (case.config, case.replicas) =
             (next(&pair(), |new| drop(new.replicas.pop())), vec![case.replicas[0]]);
-        assert_eq!(case.decide(), Decision::Shutdown { instance: A, reason: why });
+        assert_eq!(case.decide(), Decision::Shutdown { instance: A, reason });
     }
 }
 
@@ -369,10 +369,10 @@ fn without_mirrors_a_short_silence_takes_nothing_down() {
 
 #[test]
 fn a_dead_mirror_is_reported_and_left_to_its_primary() {
-    for why in [FailureReason::Exited, FailureReason::Silent, FailureReason::Disk] {
-        assert_eq!(Case::of(UP, dead(why)).decide(), Decision::MirrorDown { mirrors: vec![B] });
+    for reason in [FailureReason::Exited, FailureReason::Silent, FailureReason::Disk] {
+        assert_eq!(Case::of(UP, dead(reason)).decide(), Decision::MirrorDown { mirrors: vec![B] });
         assert_eq!(
-            Case::out_of_sync(UP, dead(why)).decide(),
+            Case::out_of_sync(UP, dead(reason)).decide(),
             Decision::MirrorDown { mirrors: vec![B] }
         );
     }

@@ -185,14 +185,14 @@ proptest! {
     #[test]
     fn the_failure_impact_matches_a_simulated_loss(request in a_layout_request(8, 4)) {
         let Ok(layout) = plan(&request) else { return Ok(()) };
-        let said = failure_impact(&layout);
+        let impact = failure_impact(&layout);
         let left = |lost: &[&str], role| {
             let all = layout.segments(role);
             all.into_iter().filter(|one| !lost.contains(&one.location.host.as_str())).collect::<Vec<_>>()
         };
         let shards = layout.segments(Role::Primary).len();
         let mut most = 0;
-        for loss in &said.host_losses {
+        for loss in &impact.host_losses {
             let lost = [loss.host.as_str()];
             for load in &loss.load {
                 let own = left(&lost, Role::Primary);
@@ -207,8 +207,8 @@ proptest! {
                 most = most.max(served);
             }
         }
-        prop_assert_eq!(said.most_acting_primaries, most);
-        prop_assert_eq!(said.fatal_hosts.len(), 1, "the coordinator's host, because there is no \
+        prop_assert_eq!(impact.most_acting_primaries, most);
+        prop_assert_eq!(impact.fatal_hosts.len(), 1, "the coordinator's host, because there is no \
                                                     standby");
         for one in &layout.hosts {
             for other in layout.hosts.iter().filter(|other| one.name < other.name) {
@@ -217,7 +217,7 @@ proptest! {
                     left(&lost, Role::Primary).iter().map(|one| one.shard).collect();
                 alive.extend(left(&lost, Role::Mirror).iter().map(|one| one.shard));
                 let is_fatal = alive.len() < shards;
-                let is_named = said.fatal_pairs.iter().any(|fatal| {
+                let is_named = impact.fatal_pairs.iter().any(|fatal| {
                     lost.contains(&fatal.hosts.0.as_str()) && lost.contains(&fatal.hosts.1.as_str())
                 });
                 let catalog = &layout.replica(CATALOG, Role::Primary).unwrap().location.host;

@@ -217,8 +217,8 @@ fn command(name: &str, arguments: &[&str]) -> Result<(), Failure> {
     if ended.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-    Err(format!("{name} {}: {said}", arguments.join(" ")).into())
+    let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
+    Err(format!("{name} {}: {stderr}", arguments.join(" ")).into())
 }
 
 /// One step of splitmix64.

@@ -85,9 +85,9 @@ async fn silent_and_slow_peers_are_dropped_at_the_deadline() {
     let settings = TransportConfig::default();
     let (listener, mut acceptor) = listen(&settings).await;
     let mut silent = Vec::new();
-    for said in [0, 1, 31, 32, 100] {
+    for sent_bytes in [0, 1, 31, 32, 100] {
         let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
-        stream.write_all(&head(&samples::hello(1))[..said]).await.unwrap();
+        stream.write_all(&head(&samples::hello(1))[..sent_bytes]).await.unwrap();
         drop(acceptor.connected().await);
         silent.push(stream);
     }

@@ -270,14 +270,14 @@ async fn an_unidentified_peer_uses_less_than_64_kib() {
 #[tokio::test(start_paused = true)]
 async fn silent_peers_are_dropped_at_the_deadline_of_their_phase() {
     let settings = TransportConfig::default();
-    for (side, said, millis) in [
+    for (side, sent_bytes, millis) in [
         (Side::Accepted, 0, settings.handshake_millis),
         (Side::Accepted, 100, settings.handshake_millis),
         (Side::Dialled, 0, settings.answer_millis),
     ] {
         let (here, mut raw) = duplex(1024);
         let (_, mut events) = spawn(here, side, &settings);
-        raw.write_all(&head(&samples::hello(1))[..said]).await.unwrap();
+        raw.write_all(&head(&samples::hello(1))[..sent_bytes]).await.unwrap();
         let began = Instant::now();
         let _outbox = events.connected().await;
         assert!(matches!(events.closed().await.1, Some(Error::TimedOut { .. })));

@@ -199,8 +199,8 @@ impl RepairLoop {
                     self.scrub.mark_repaired(range.start);
                     self.replica.report_repaired(&range, moved_bytes);
                 }
-                Err((is_everywhere, why)) => {
-                    let cause = format!("{cause}; {why}");
+                Err((is_everywhere, reason)) => {
+                    let cause = format!("{cause}; {reason}");
                     tracing::error!(from = %range.start, to = %range.end, %cause, "a corrupt range of the log \
                         could not be repaired; retrying later");
                     corrupt_ranges.push(UnrepairedRange {
@@ -325,14 +325,14 @@ async fn fetch_from(
     disk: &mut dyn Disk,
     peer: &mut Peer,
 ) -> Result<(), RepairError> {
-    let Peer { target, unreachable: away } = peer;
-    if let Some(why) = away {
-        return Err(RepairError::Refused(why.clone()));
+    let Peer { target, unreachable } = peer;
+    if let Some(reason) = unreachable {
+        return Err(RepairError::Refused(reason.clone()));
     }
     let mut unasked = |RpcError(cause): RpcError| {
-        let why = format!("another replica cannot be reached: {cause}");
-        *away = Some(why.clone());
-        RepairError::Refused(why)
+        let reason = format!("another replica cannot be reached: {cause}");
+        *unreachable = Some(reason.clone());
+        RepairError::Refused(reason)
     };
     let line = client.connect(target).await.map_err(&mut unasked)?;
     while let Some(range) = job.missing() {
@@ -396,16 +396,16 @@ pub(crate) async fn repair_offline(
                 done.repaired_ranges += 1;
                 done.moved_bytes += job.received_bytes();
             }
-            Err((_, why)) => {
+            Err((_, reason)) => {
                 drop(RepairJob::discard(&mut disk));
                 // An unacknowledged write may have left a hole in the torn tail, which no other
                 // replica can fill. The ranges before it are repaired nevertheless.
                 tracing::warn!(
-                    from = %range.start, to = %range.end, %why,
+                    from = %range.start, to = %range.end, why = %reason,
                     "a corrupt range of the log could not be repaired; start a replica that has \
                      it, or rebuild this one"
                 );
-                lost = format!("the log from LSN {} to {}: {why}", range.start, range.end);
+                lost = format!("the log from LSN {} to {}: {reason}", range.start, range.end);
                 done.unrepaired_ranges += 1;
             }
         }

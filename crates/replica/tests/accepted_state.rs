@@ -45,7 +45,7 @@ fn hello_from_peer(world: &mut World, link: u64, number: u64) -> Message {
 }
 
 fn last_answer(world: &World, link: LinkId) -> Message {
-    let last = world.said.iter().rev().find_map(|out| match out {
+    let last = world.actions.iter().rev().find_map(|out| match out {
         Action::Send { link: on, message, .. } if *on == link => Some(message.clone()),
         _ => None,
     });
@@ -69,7 +69,7 @@ fn start_stream(world: &mut World, link: u64, number: u64, in_sync: bool) -> boo
     let (from, hash) = (world.member.log().end(), world.member.log().hash());
     world.hear(link, envelope(link, number), Message::Start { from, hash, in_sync });
     let ready = |out: &Action| matches!(out, Action::Send { link: on, message: Message::Ready { .. }, .. } if *on == link);
-    world.said.iter().any(ready)
+    world.actions.iter().any(ready)
 }
 
 /// The configuration names the primary that connects, so both slots already have everything that
@@ -91,10 +91,10 @@ fn an_outdated_configuration_is_not_requested_again_at_once() {
     let mut world = World::started();
     world.give(config_event(5, PEER));
     let mut world = world.restarted();
-    world.said.clear();
+    world.actions.clear();
     world.give(config_event(4, PEER));
     let is_request = |action: &Action| matches!(action, Action::ReadConfig);
-    assert!(!world.said.iter().any(is_request), "{:?}", world.said);
+    assert!(!world.actions.iter().any(is_request), "{:?}", world.actions);
 }
 
 /// After a restart the same replica refuses the previous primary, even if only the configuration
@@ -114,7 +114,7 @@ fn a_restarted_mirror_refuses_the_previous_primary() {
     // It learns the reason: a primary ends its epoch when a replica has accepted a higher one.
     let told =
         |out: &Action| matches!(out, Action::Send { envelope, .. } if envelope.epoch == epoch(5));
-    assert!(world.said.iter().any(told));
+    assert!(world.actions.iter().any(told));
     assert!(matches!(hello_from_peer(&mut world, 2, 5), Message::Welcome { .. }));
 }
 
@@ -144,12 +144,12 @@ fn a_promotion_waits_for_one_write_of_each_control_slot() {
     world.give(config_event(5, ME));
     assert_eq!(world.member.role(), Role::Primary);
     let became_primary = |out: &Action| matches!(out, Action::Event(event) if format!("{event:?}").contains("BecamePrimary"));
-    assert!(world.said.iter().any(became_primary));
+    assert!(world.actions.iter().any(became_primary));
     // The second write is for the epoch itself, and runs together with the first block.
     assert_eq!(world.slots_written, before + 4);
     let mut world = world.restarted();
     world.give(config_event(5, ME));
-    let asked = world.said.iter().find_map(|out| match out {
+    let asked = world.actions.iter().find_map(|out| match out {
         Action::SwapConfig { new, .. } => Some(new.epoch),
         _ => None,
     });
@@ -192,9 +192,9 @@ fn a_replica_about_to_truncate_its_log_shuts_down_on_request() {
 fn a_truncation_mark_is_cleared_before_the_log_end_is_reported() {
     let (mut world, end) = replica_with_marked_truncation();
     world.give(Input::Closed(LinkId(1)));
-    let said = world.said.len();
+    let count_before = world.actions.len();
     world.hear(LinkId(2), envelope(LinkId(2), 8), world::hello());
-    assert_eq!(world.said.len(), said, "{:?}", world.said.last());
+    assert_eq!(world.actions.len(), count_before, "{:?}", world.actions.last());
     world.release();
     assert!(matches!(last_answer(&world, LinkId(2)), Message::Welcome { .. }));
     assert_eq!(world.restarted().member.log().end(), end);

@@ -12,15 +12,15 @@ use crate::world::{PEER, World};
 
 /// Returns the latest connection that was dialled, and the one that it is an alternative to.
 fn last_dial(world: &World) -> (LinkId, Option<LinkId>) {
-    let dials = world.said.iter().rev().find_map(|out| match out {
-        Action::Dial { link, avoid: beside, .. } => Some((*link, *beside)),
+    let dials = world.actions.iter().rev().find_map(|out| match out {
+        Action::Dial { link, avoid, .. } => Some((*link, *avoid)),
         _ => None,
     });
     dials.unwrap()
 }
 
 fn last_sent(world: &World, on: LinkId, is: fn(&Message) -> bool) -> Option<(Envelope, Message)> {
-    world.said.iter().rev().find_map(|out| match out {
+    world.actions.iter().rev().find_map(|out| match out {
         Action::Send { link, envelope, message, .. } if *link == on && is(message) => {
             Some((*envelope, message.clone()))
         }
@@ -45,7 +45,7 @@ fn start_stream(world: &mut World, link: LinkId, end: Lsn) -> Envelope {
     );
     let started = last_sent(world, link, |message| matches!(message, Message::Start { .. }));
     let Some((_, Message::Start { from, .. })) = started else {
-        panic!("{:?}", world.said.last());
+        panic!("{:?}", world.actions.last());
     };
     world.hear(link, envelope, Message::Ready { at: from });
     envelope
@@ -68,7 +68,7 @@ fn in_sync_primary() -> (World, LinkId, Envelope) {
     world.hear(link, envelope, ack(&world));
     let durable = world.member.log().end();
     world.hear(link, envelope, Message::Joined { durable });
-    let asked = world.said.iter().rev().find_map(|out| match out {
+    let asked = world.actions.iter().rev().find_map(|out| match out {
         Action::SwapConfig { new, .. } if new.is_in_sync(PEER) => Some(new.clone()),
         _ => None,
     });
@@ -89,7 +89,7 @@ fn silence(world: &mut World, millis: u64) {
 
 fn reroutes(world: &World) -> usize {
     let is = |out: &&Action| matches!(out, Action::Event(Event::Rerouted { replica: PEER }));
-    world.said.iter().filter(is).count()
+    world.actions.iter().filter(is).count()
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_replica_with_a_hung_disk_keeps_its_connection() {
     let held = world.member.commit();
     let hash = world.member.log().hash_at(held).unwrap();
     for round in 0..300 {
-        let asked = world.said.len();
+        let asked = world.actions.len();
         world.pass(10_000);
         // Blocks keep arriving, so the replica gets messages all the time, but has nothing new to
         // acknowledge.
@@ -132,7 +132,7 @@ fn a_replica_with_a_hung_disk_keeps_its_connection() {
         world.give(Input::Tick);
         let asks =
             |out: &Action| matches!(out, Action::Send { message: Message::Commit { .. }, .. });
-        if world.said.iter().skip(asked).any(asks) {
+        if world.actions.iter().skip(asked).any(asks) {
             let received = world.member.log().end();
             let ack = Message::Ack { received, durable: held, hash, applied: Lsn::ZERO };
             world.hear(link, envelope, ack);
@@ -154,7 +154,7 @@ fn a_replica_receiving_a_large_block_keeps_its_connection() {
         world.hear(link, envelope, Message::Keepalive);
         assert_eq!(last_dial(&world).0, link, "round {round}");
     }
-    assert!(!world.said.iter().any(|out| matches!(out, Action::Hangup(at) if *at == link)));
+    assert!(!world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == link)));
     let end = world.member.log().end();
     world.hear(link, envelope, ack(&world));
     assert_eq!(world.member.commit(), end);
@@ -167,7 +167,7 @@ fn a_connection_that_recovers_before_the_other_answers_is_kept() {
     let (spare, _) = last_dial(&world);
     world.hear(link, envelope, ack(&world));
     world.give(Input::Connected(spare));
-    assert!(world.said.iter().any(|out| matches!(out, Action::Hangup(at) if *at == spare)));
+    assert!(world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == spare)));
     assert_eq!((reroutes(&world), last_sent(&world, spare, is_hello)), (0, None));
     // The connection is silent again, so the other address is tried again.
     silence(&mut world, 320);
@@ -182,7 +182,7 @@ fn without_another_address_the_connection_is_kept_until_its_timeout() {
     let (spare, _) = last_dial(&world);
     world.give(Input::Closed(spare));
     let hung_up = |world: &World| {
-        world.said.iter().any(|out| matches!(out, Action::Hangup(at) if *at == link))
+        world.actions.iter().any(|out| matches!(out, Action::Hangup(at) if *at == link))
     };
     silence(&mut world, 100);
     assert!(!hung_up(&world));

@@ -45,7 +45,7 @@ fn a_proposal_recorded_with_another_nonce_or_a_lower_number_loses() {
         asked.epoch.nonce ^= nonce;
         record_config(&mut world, asked.clone());
         assert_eq!(world.member.role(), Role::Promoting, "{number} {nonce}");
-        let again = world.said.iter().rev().find_map(|out| match out {
+        let again = world.actions.iter().rev().find_map(|out| match out {
             Action::SwapConfig { new, .. } => Some(new.epoch),
             _ => None,
         });
@@ -64,7 +64,7 @@ fn an_excluded_replica_is_not_dialled() {
     assert_eq!(world.member.role(), Role::Primary);
     let calls = |world: &World| {
         world
-            .said
+            .actions
             .iter()
             .filter(|out| matches!(out, Action::Dial { peer, .. } if *peer == PEER))
             .count()
@@ -76,7 +76,7 @@ fn an_excluded_replica_is_not_dialled() {
     // It is excluded again, and then removed: the connection closes, and no other one is tried.
     let out_again = next_config(&world, |new| new.replicas[1].excluded = true);
     record_config(&mut world, out_again);
-    assert!(matches!(world.said.last(), Some(Action::Hangup(_))), "{:?}", world.said.last());
+    assert!(matches!(world.actions.last(), Some(Action::Hangup(_))), "{:?}", world.actions.last());
     let removed = next_config(&world, |new| new.replicas.truncate(1));
     record_config(&mut world, removed);
     for _ in 0..10_000 {
@@ -116,7 +116,7 @@ fn calls_of_an_excluded_replica_are_refused_unless_its_configuration_is_newer() 
         record_config(&mut world, held);
         let (envelope, message) = hello(&world, version);
         world.hear(LinkId(2), envelope, message);
-        let refused = world.said.iter().any(|out| {
+        let refused = world.actions.iter().any(|out| {
             matches!(
                 out,
                 Action::Send {
@@ -147,13 +147,13 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
     config.replicas[0].durable = DurableMark { epoch: 6, lsn: Lsn(1 << 20) };
     record_config(&mut world, config.clone());
     let below = |out: &Action| matches!(out, Action::Event(Event::BelowDurableFloor { .. }));
-    assert!(world.said.iter().any(below) && world.member.role() == Role::Mirror);
+    assert!(world.actions.iter().any(below) && world.member.role() == Role::Mirror);
     config.epoch = Epoch { number: 8, nonce: 8 };
     config.version = config.version.next();
     config.accepted_loss = Some(AcceptedDataLoss { instance: ME, epoch: 8, end });
     (config.replicas[1].in_sync, config.replicas[1].excluded) = (false, true);
     record_config(&mut world, config.clone());
-    assert_eq!(world.member.serving_epoch(), Some(config.epoch), "{:?}", world.said.last());
+    assert_eq!(world.member.serving_epoch(), Some(config.epoch), "{:?}", world.actions.last());
     // The accepted loss does not limit marks of the new epoch, or of another replica.
     assert_eq!(config.accepted_loss_end(ME, 7), Some(end));
     assert_eq!(config.accepted_loss_end(ME, 8), None);
@@ -161,7 +161,7 @@ fn an_accepted_data_loss_lowers_the_durable_floor() {
 }
 
 fn refusals(world: &World) -> usize {
-    world.said.iter().filter(|out| matches!(out, Action::SwitchoverFailed { .. })).count()
+    world.actions.iter().filter(|out| matches!(out, Action::SwitchoverFailed { .. })).count()
 }
 
 /// Impossible switchovers: the replica does not serve, the epoch or version is wrong, or the

@@ -12,13 +12,13 @@ use crate::world::{CLUSTER, PEER, SHARD, World};
 #[test]
 fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
     let mut world = World::primary_with_blocks();
-    let link = world.said.iter().rev().find_map(|out| match out {
+    let link = world.actions.iter().rev().find_map(|out| match out {
         Action::Dial { link, .. } => Some(*link),
         _ => None,
     });
     let link = link.unwrap();
     world.give(Input::Connected(link));
-    let envelope = world.said.iter().rev().find_map(|out| match out {
+    let envelope = world.actions.iter().rev().find_map(|out| match out {
         Action::Send { envelope, message: Message::Hello { .. }, .. } => Some(*envelope),
         _ => None,
     });
@@ -32,7 +32,7 @@ fn a_log_end_inside_a_block_is_refused_and_the_primary_keeps_serving() {
     let refused = |out: &Action| {
         matches!(out, Action::Event(Event::NeedsBaseBackup { risk: RebuildRisk::Unproven, .. }))
     };
-    assert!(world.said.iter().any(refused), "{:?}", world.said.last());
+    assert!(world.actions.iter().any(refused), "{:?}", world.actions.last());
     assert_eq!(world.member.role(), Role::Primary);
     let commit = world.member.commit();
     assert!(world.member.appender().append_batch(&[b"it goes on"]).is_ok());
@@ -61,11 +61,11 @@ fn a_fetch_from_inside_a_block_is_refused_and_the_replica_keeps_running() {
             let hello = world::hello();
             world.hear(link, envelope, hello);
             let greeted = |out: &Action| matches!(out, Action::Send { link: at, message: Message::Welcome { .. }, .. } if *at == link);
-            assert!(world.said.iter().any(greeted), "call {call}: {:?}", world.said.last());
+            assert!(world.actions.iter().any(greeted), "call {call}: {:?}", world.actions.last());
             let from = Lsn(world.within().0 + after);
             world.hear(link, envelope, Message::Fetch { from, to: Lsn(u64::MAX) });
             let hung_up = |out: &Action| matches!(out, Action::Hangup(at) if *at == link);
-            assert!(world.said.iter().any(hung_up), "call {call}: {:?}", world.said.last());
+            assert!(world.actions.iter().any(hung_up), "call {call}: {:?}", world.actions.last());
             assert_eq!(world.member.role(), Role::Mirror);
         }
     }

@@ -47,11 +47,11 @@ fn some_blocks() -> (MemoryDisk, ControlFile, Vec<(Lsn, RunningHash)>) {
 }
 
 /// Recovers the log with a marked truncation, as the write of the mark has left it.
-fn recover_marked(cut: Truncation, commit: Lsn) -> (RecoveredLog, ControlFile, Lsn) {
+fn recover_marked(truncation: Truncation, commit: Lsn) -> (RecoveredLog, ControlFile, Lsn) {
     let (mut disk, mut control, bounds) = some_blocks();
     let (end, _) = *bounds.last().expect("there are blocks");
-    control.truncation = Some(cut);
-    control.durable.lsn = control.durable.lsn.min(cut.to);
+    control.truncation = Some(truncation);
+    control.durable.lsn = control.durable.lsn.min(truncation.to);
     control.commit = DurableMark { epoch: 1, lsn: commit };
     let recovered = recover_log(&mut disk, &mut control, Lsn::ZERO, Rules::all(), None).unwrap();
     (recovered.expect("the log is there"), control, end)

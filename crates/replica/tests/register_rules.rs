@@ -152,8 +152,8 @@ fn every_forbidden_change_is_refused_with_its_reason() {
             Conflict::DuplicateInstance { twice: A },
         ),
     ];
-    for (new, proposer, why) in refused {
-        assert_eq!(decide(&new, proposer), Err(why), "{proposer:?} proposes {new:?}");
+    for (new, proposer, reason) in refused {
+        assert_eq!(decide(&new, proposer), Err(reason), "{proposer:?} proposes {new:?}");
     }
 }
 
@@ -284,7 +284,7 @@ fn a_truncation_lowers_the_floor_and_late_reports_do_not_raise_it() {
     register.report(&report(A, 2, 50)).unwrap();
     assert_eq!(register.durable_floor(A).lsn, Lsn(50));
     let late = register.report(&report(A, 1, 100));
-    assert_eq!(late, Err(ReportError::Stale { reported: 1, heard: 2 }));
+    assert_eq!(late, Err(ReportError::Stale { reported: 1, floor_epoch: 2 }));
     let back = register.promotion(A, 4).unwrap();
     register
         .compare_and_swap(ConfigVersion(6), &back, Initiator::Coordinator, Rules::all())
@@ -455,7 +455,7 @@ fn an_accepted_loss_makes_one_replica_primary_and_excludes_the_rest() {
     assert_eq!(config.replica(B).unwrap().durable, floor, "the floor drops to the end of its log");
     assert_eq!(register.durable_floor(B), floor);
     let late = register.report(&report(B, 1, 300));
-    assert_eq!(late, Err(ReportError::Stale { reported: 1, heard: 2 }));
+    assert_eq!(late, Err(ReportError::Stale { reported: 1, floor_epoch: 2 }));
     // The same request again succeeds without a change. A different one finds a newer version.
     register.compare_and_swap(ConfigVersion(6), &new, Initiator::Operator, Rules::all()).unwrap();
     assert_eq!(register.config().unwrap().version, ConfigVersion(7));
@@ -529,8 +529,8 @@ fn an_invalid_loss_is_refused_with_its_reason() {
             Conflict::NotAReplica { to: C },
         ),
     ];
-    for (new, why) in refused {
-        assert_eq!(by(&new, Initiator::Operator), Err(why), "{new:?}");
+    for (new, reason) in refused {
+        assert_eq!(by(&new, Initiator::Operator), Err(reason), "{new:?}");
     }
     assert_eq!(register.accept_loss(C, 9, Lsn(1)), Err(Conflict::NotAReplica { to: C }));
 }

@@ -35,7 +35,7 @@ fn follow_peer(world: &mut World, link: LinkId, epoch: Epoch) -> Envelope {
     let (from, hash) = (world.member.log().end(), world.member.log().hash());
     world.hear(link, envelope, Message::Start { from, hash, in_sync: false });
     let ready = |out: &Action| matches!(out, Action::Send { link: on, message: Message::Ready { .. }, .. } if *on == link);
-    assert!(world.said.iter().any(ready), "{:?}", world.said.last());
+    assert!(world.actions.iter().any(ready), "{:?}", world.actions.last());
     envelope
 }
 
@@ -71,7 +71,7 @@ fn a_commit_lsn_counts_only_for_the_blocks_of_its_primary() {
     world.give(Input::Closed(LinkId(1)));
     let envelope = follow_peer(&mut world, LinkId(2), epoch);
     world.give(Input::Frame { link: LinkId(2), envelope, message: data, body });
-    assert!(world.member.log().durable() > before, "{:?}", world.said.last());
+    assert!(world.member.log().durable() > before, "{:?}", world.actions.last());
     assert_eq!(world.member.commit(), before);
     // The commit LSN of that primary itself counts.
     let durable = world.member.log().durable();
@@ -122,6 +122,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
     }));
     assert_eq!(world.member.role(), Role::Mirror);
     assert_eq!(world.member.commit(), committed);
-    let said = |out: &Action| matches!(out, Action::SteppedDown { at, .. } if *at == committed);
-    assert!(world.said.iter().any(said), "{:?}", world.said.last());
+    let is_step_down =
+        |out: &Action| matches!(out, Action::SteppedDown { at, .. } if *at == committed);
+    assert!(world.actions.iter().any(is_step_down), "{:?}", world.actions.last());
 }

@@ -34,13 +34,13 @@ fn primary_with_two_mirrors() -> World {
 
 /// A replica with an empty log answers on its connection, up to the start of the stream.
 fn reconnect(world: &mut World, replica: InstanceId) -> (LinkId, Envelope) {
-    let dialled = world.said.iter().rev().find_map(|out| match out {
+    let dialled = world.actions.iter().rev().find_map(|out| match out {
         Action::Dial { link, peer, .. } if *peer == replica => Some(*link),
         _ => None,
     });
     let link = dialled.unwrap();
     world.give(Input::Connected(link));
-    let greeted = world.said.iter().find_map(|out| match out {
+    let greeted = world.actions.iter().find_map(|out| match out {
         Action::Send { link: on, envelope, message: Message::Hello { .. }, .. } if *on == link => {
             Some(*envelope)
         }
@@ -62,7 +62,7 @@ fn reconnect(world: &mut World, replica: InstanceId) -> (LinkId, Envelope) {
 /// Returns the blocks that were sent on a connection.
 fn sent_blocks(world: &World, link: LinkId) -> Vec<Bytes> {
     let mut blocks = Vec::new();
-    for out in &world.said {
+    for out in &world.actions {
         if let Action::Send { link: on, message: Message::Data { .. }, body, .. } = out
             && *on == link
         {

@@ -49,7 +49,7 @@ fn accept(voter: &mut Acceptor, config: &ShardConfig) -> (bool, PaxosReply) {
 
 fn reject_reason(reply: &PaxosReply) -> Option<RejectReason> {
     match reply {
-        PaxosReply::Rejected { reason: why, .. } => Some(*why),
+        PaxosReply::Rejected { reason, .. } => Some(*reason),
         _ => None,
     }
 }
@@ -133,7 +133,7 @@ fn a_misdirected_request_changes_nothing() {
     let replaced = voter.step(&VoterRequest { voter: VoterId(2), ..promise() }, Rules::all()).1;
     let newest = Some(value(pair()));
     assert!(
-        matches!(replaced.reply, PaxosReply::Misdirected { newest: said, .. } if said == newest),
+        matches!(replaced.reply, PaxosReply::Misdirected { newest: reported, .. } if reported == newest),
         "a candidate with an old list learns the new one"
     );
     let strangers = [
@@ -144,7 +144,7 @@ fn a_misdirected_request_changes_nothing() {
         let (next, response) = voter.step(&ask, Rules::all());
         assert_eq!(next, None);
         assert!(
-            matches!(response.reply, PaxosReply::Misdirected { text: said, .. } if said.contains(text))
+            matches!(response.reply, PaxosReply::Misdirected { text: reported, .. } if reported.contains(text))
         );
     }
 }

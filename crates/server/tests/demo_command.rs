@@ -133,14 +133,14 @@ fn invalid_options_are_refused_before_anything_is_created() {
     assert!(error.contains("none.csv"), "{error}");
     let error = demo(&["--dir", &new, "--input", &path("file"), "--key", "nope"]);
     assert!(error.contains("no column \"nope\""), "{error}");
-    for (arguments, why) in [
+    for (arguments, reason) in [
         (&["--kill", "host", "--hosts", "2"][..], "--hosts 3"),
         (&["--kill", "coordinator", "--hosts", "2"], "no majority"),
         (&["--kill", "mirror", "--mirroring", "none"], "--mirroring none"),
         (&["--mirroring", "spread", "--hosts", "2"], "spread"),
     ] {
         let error = demo(&[&["--dir", &new], arguments].concat());
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(reason), "{error}");
     }
     assert!(!home.path().join("new").exists());
 }
@@ -227,8 +227,8 @@ fn a_lost_standby_blocks_nothing_and_returns_like_a_mirror_that_fails_meanwhile(
 #[test]
 fn without_mirrors_the_cluster_shuts_down_and_starts_only_with_all_data() {
     let found = run_demo(&["--mirroring", "none"]);
-    let why = found["start_refused"].as_str().unwrap();
-    assert!(why.contains("not enough valid instances"), "{found}");
+    let reason = found["start_refused"].as_str().unwrap();
+    assert!(reason.contains("not enough valid instances"), "{found}");
     assert!(found["detect_ms"].is_u64(), "{found}");
 }
 

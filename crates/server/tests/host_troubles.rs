@@ -72,8 +72,11 @@ fn recover_restarts_processes_that_hang() {
     // That primary, the mirror of content 0, and the standby.
     [3, 5, 8].into_iter().for_each(|dbid| suspend(&cluster, dbid));
     wait_until(|| cluster.ask("state -e").out.matches("= dead: no heartbeat").count() == 3);
-    let said = cluster.ask("recover -a").ok();
-    assert!(said.contains("dbid 3 runs, but counts as dead") && !said.contains(" full "), "{said}");
+    let output = cluster.ask("recover -a").ok();
+    assert!(
+        output.contains("dbid 3 runs, but counts as dead") && !output.contains(" full "),
+        "{output}"
+    );
     cluster.wait_in_sync();
     cluster.assert_all_rows();
 }
@@ -237,9 +240,9 @@ fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
     let file = fs::read_to_string(cluster.path("cluster.toml")).unwrap();
     let file = file.replace("= 6000", &format!("= {port}")).replace(&own, "192.0.2.99\"");
     fs::write(cluster.path("cluster.toml"), file).unwrap();
-    let said = cluster.ask("init cluster.toml -a").err;
-    assert!(said.contains(&format!("on sdw1 may take port {port}")), "{said}");
-    assert!(said.contains("192.0.2.99 is no address of sdw2"), "{said}");
+    let output = cluster.ask("init cluster.toml -a").err;
+    assert!(output.contains(&format!("on sdw1 may take port {port}")), "{output}");
+    assert!(output.contains("192.0.2.99 is no address of sdw2"), "{output}");
     assert!(!cluster.path("data/sdw1/coordinator").exists());
 }
 

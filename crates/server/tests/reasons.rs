@@ -33,8 +33,8 @@ fn assert_one_warning(cluster: &Hosts, log: &str, text: &str) {
 }
 
 #[track_caller]
-fn assert_says(said: &(impl ToString + ?Sized), text: &str) {
-    assert!(said.to_string().contains(text), "no {text:?} in: {}", said.to_string());
+fn assert_says(output: &(impl ToString + ?Sized), text: &str) {
+    assert!(output.to_string().contains(text), "no {text:?} in: {}", output.to_string());
 }
 
 #[test]

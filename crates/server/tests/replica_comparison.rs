@@ -50,8 +50,8 @@ fn replicas_are_equal_under_load_and_corruption_is_repaired() {
         flip_bit(&cluster.path(replica), 1);
         let ran = compare(&cluster);
         assert_eq!(ran.code, Some(1), "{}{}", ran.out, ran.err);
-        let said = json(&ran)["differences"][0].as_str().unwrap().to_owned();
-        assert!(said.contains("is corrupt on") && said.contains("LSN 0/1"), "{said}");
+        let output = json(&ran)["differences"][0].as_str().unwrap().to_owned();
+        assert!(output.contains("is corrupt on") && output.contains("LSN 0/1"), "{output}");
         // The comparison has reported the corruption, and the instance repairs it.
         wait_until(|| compare(&cluster).code == Some(0));
     }
@@ -111,14 +111,17 @@ fn corruption_on_both_replicas_makes_the_shard_read_only() {
     flip_bit(&cluster.path(MIRROR), 2);
     flip_bit(&cluster.path(PRIMARY), 2);
     assert_eq!(compare(&cluster).code, Some(1));
-    let mut said = String::new();
+    let mut output = String::new();
     wait_until(|| {
         let ran = cluster.ask(&format!("kv put {key} value --timeout 5"));
-        said = ran.err;
+        output = ran.err;
         ran.code == Some(2)
     });
-    assert!(said.contains("read-only") && said.contains("corrupt on every replica"), "{said}");
-    assert!(said.contains("LSN 0/2"), "{said}");
+    assert!(
+        output.contains("read-only") && output.contains("corrupt on every replica"),
+        "{output}"
+    );
+    assert!(output.contains("LSN 0/2"), "{output}");
     let state = cluster.ask("state -e");
     assert_eq!(state.code, Some(1));
     assert!(state.out.contains("Corrupt log") && state.out.contains("refused"), "{}", state.out);

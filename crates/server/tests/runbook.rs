@@ -364,8 +364,8 @@ fn a_lost_catalog_is_rebuilt() {
     cluster.kill(1);
     std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
     let mut lost = situation("The catalog is lost");
-    let said = lost.run(&mut cluster, "rebuild-catalog");
-    assert!(said.contains("there is no standby"), "{said}");
+    let output = lost.run(&mut cluster, "rebuild-catalog");
+    assert!(output.contains("there is no standby"), "{output}");
     cluster.wait_in_sync();
     lost.run(&mut cluster, "state -e");
     lost.run(&mut cluster, "init-standby");

@@ -200,8 +200,8 @@ fn promote_after_finished_truncation(wait: impl Fn(&mut ShardSim)) {
         cluster.unblock(0, 1);
         cluster.unblock(1, 0);
         cluster.restart(0);
-        let is_cut = |c: &ShardSim| c.core(0).is_some_and(|m| m.counters().truncations == 1);
-        assert!(cluster.run_while(9_000, |c| !is_cut(c)), "{:?}", cluster.violation());
+        let is_truncated = |c: &ShardSim| c.core(0).is_some_and(|m| m.counters().truncations == 1);
+        assert!(cluster.run_while(9_000, |c| !is_truncated(c)), "{:?}", cluster.violation());
         cluster.kill(0);
         cluster.kill(1);
         cluster.run_millis(5);
@@ -232,8 +232,8 @@ fn a_truncated_replica_can_be_promoted_before_it_reports_the_truncation() {
         cluster.unblock(0, 1);
         cluster.unblock(1, 0);
         cluster.restart(0);
-        let is_cut = |c: &ShardSim| c.core(0).is_some_and(|m| m.counters().truncations == 1);
-        assert!(cluster.run_while(9_000, |c| !is_cut(c)), "{:?}", cluster.violation());
+        let is_truncated = |c: &ShardSim| c.core(0).is_some_and(|m| m.counters().truncations == 1);
+        assert!(cluster.run_while(9_000, |c| !is_truncated(c)), "{:?}", cluster.violation());
         // Before or after the first block of the new epoch.
         cluster.run_millis(seed % 2 * 100);
         assert!(cluster.is_in_sync(0), "seed {seed}");

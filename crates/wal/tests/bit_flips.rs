@@ -266,13 +266,13 @@ impl Reference {
         let is_promised = self.is_closed
             && !matches!(wrong, Corruption::FlippedBit(FileId::CleanMark, ..))
             || corrupt_block.is_some_and(|block| block.lsn() < self.log.durable);
-        let mut promises = self.log.control();
+        let mut evidence = self.log.control();
         if let Corruption::ShortFile(..) = wrong {
             // The blocks that record the durability of earlier ones are missing too, but a control
             // file is not.
-            promises.durable = durable_mark(2, self.log.durable);
+            evidence.durable = durable_mark(2, self.log.durable);
         }
-        match recover(&mut files, &options(HERE, promises)) {
+        match recover(&mut files, &options(HERE, evidence)) {
             Err(error) => {
                 assert!(corrupt_block.is_some() && is_promised, "{wrong:?}: {error}");
                 assert_eq!(corrupt_lsn(&error), end, "{wrong:?}");

@@ -149,13 +149,13 @@ fn logs_with_mixed_compression_are_read_truncated_and_verified() {
     let (small, large) =
         (data().filter(|b| !is_compressed(b)), data().filter(|b| is_compressed(b)));
     assert!(small.count() > 10 && large.clone().count() > 10);
-    let cut = large.clone().nth(large.count() / 2).unwrap().lsn();
+    let truncate_at = large.clone().nth(large.count() / 2).unwrap().lsn();
 
     // Truncate where a compressed block begins. The log continues with plain blocks, over the
     // remains of the others.
     let wal = Wal::open(dir.path(), &options(Compress::Off, 0)).unwrap();
-    let wal = wal.truncate(cut).unwrap();
-    known.retain(|(at, _)| at.start < cut);
+    let wal = wal.truncate(truncate_at).unwrap();
+    known.retain(|(at, _)| at.start < truncate_at);
     assert_records(&wal, Lsn::ZERO, &known);
     known.extend(append(&wal, 300..350));
     assert_records(&wal, Lsn::ZERO, &known);

@@ -85,8 +85,11 @@ fn read_only_directory_is_refused_until_it_is_writable() {
     for path in [dir.clone(), place.path().join("new")] {
         let refused = Wal::open(&path, &options()).unwrap_err();
         assert!(matches!(refused, Error::Io(_)), "{refused}");
-        let said = refused.to_string();
-        assert!(said.contains("Read-only") && said.contains(path.to_str().unwrap()), "{said}");
+        let message = refused.to_string();
+        assert!(
+            message.contains("Read-only") && message.contains(path.to_str().unwrap()),
+            "{message}"
+        );
     }
     place.remount("rw");
     assert_eq!(all(&Wal::open(&dir, &options()).unwrap()), [b"kept"]);

@@ -196,13 +196,13 @@ fn interrupted_truncation_reaches_the_same_end() {
     let mut log = Sealer::begun_by(HERE);
     log.data(5_000);
     log.mark_all_durable();
-    let cut = log.data(100).end();
+    let truncate_at = log.data(100).end();
     while log.at.0 < 2 * SEGMENT {
         log.data(200_000);
         log.durable = log.at;
     }
     let mut options = known(&log);
-    options.truncate_at = Some(cut);
+    options.truncate_at = Some(truncate_at);
     for (seed, closed) in [(0, false), (1, true), (2, false)] {
         let mut disk = disk(seed);
         log.write(&mut disk);
@@ -210,7 +210,7 @@ fn interrupted_truncation_reaches_the_same_end() {
             log.close(&mut disk);
         }
         let check = |found: &RecoveredLog| {
-            assert_eq!((found.end, found.hash), (cut, hash_at(&log, cut)));
+            assert_eq!((found.end, found.hash), (truncate_at, hash_at(&log, truncate_at)));
         };
         interrupt_everywhere(seed, &disk, &options, Crash::PowerCut, check);
     }
@@ -220,9 +220,9 @@ fn interrupted_truncation_reaches_the_same_end() {
 #[test]
 fn truncated_bytes_are_saved_before_they_are_removed() {
     let mut log = Sealer::begun_by(HERE);
-    let cut = log.at;
+    let truncate_at = log.at;
     let lost = log.data(5_000);
-    let options = RecoverOptions { truncate_at: Some(cut), ..options(HERE, log.control()) };
+    let options = RecoverOptions { truncate_at: Some(truncate_at), ..options(HERE, log.control()) };
     for n in 0.. {
         let mut first = disk(n);
         log.write(&mut first);
@@ -230,7 +230,7 @@ fn truncated_bytes_are_saved_before_they_are_removed() {
         let outcome = recover(&mut first.reopen(), &options);
         let mut disk = crash(&first, Crash::PowerCut);
         let segment = disk.file_bytes(FileId::Segment(0)).unwrap();
-        let at = usize::try_from(cut.0).unwrap();
+        let at = usize::try_from(truncate_at.0).unwrap();
         let there = segment[at..].starts_with(lost.stored());
         let aside = disk.blocking().list(Dir::Saved).unwrap().0;
         let aside = aside.iter().any(|file| disk.file_bytes(*file).unwrap() == lost.stored());

@@ -17,20 +17,20 @@ fn log_to_truncate() -> (Sealer, Lsn) {
     log.data(5_000);
     log.mark_all_durable();
     log.begin(2, HERE);
-    let cut = log.at;
+    let truncate_at = log.at;
     while log.at.0 < 2 * SEGMENT {
         log.data(200_000);
         log.durable = log.at;
     }
     log.begin(3, HERE);
     log.data(100);
-    (log, cut)
+    (log, truncate_at)
 }
 
-fn truncate_options(log: &Sealer, cut: Lsn) -> RecoverOptions {
+fn truncate_options(log: &Sealer, truncate_at: Lsn) -> RecoverOptions {
     let mut known = options(HERE, log.control());
     known.evidence.durable = durable_mark(3, log.at);
-    known.truncate_at = Some(cut);
+    known.truncate_at = Some(truncate_at);
     known
 }
 
@@ -40,45 +40,49 @@ fn on_disk(log: &Sealer) -> MemoryDisk {
     disk
 }
 
-fn assert_truncated(found: &RecoveredLog, log: &Sealer, cut: Lsn) {
-    let kept = log.blocks.iter().rfind(|block| block.end() == cut).unwrap();
-    assert_eq!((found.end, found.hash), (cut, kept.hash_after()));
-    assert!(found.epochs.iter().all(|entry| entry.start < cut));
-    assert!(found.index.at_or_before(log.at).unwrap() < cut);
+fn assert_truncated(found: &RecoveredLog, log: &Sealer, truncate_at: Lsn) {
+    let kept = log.blocks.iter().rfind(|block| block.end() == truncate_at).unwrap();
+    assert_eq!((found.end, found.hash), (truncate_at, kept.hash_after()));
+    assert!(found.epochs.iter().all(|entry| entry.start < truncate_at));
+    assert!(found.index.at_or_before(log.at).unwrap() < truncate_at);
     assert!(!found.was_clean);
 }
 
 // R24
 #[test]
 fn truncation_removes_and_saves_everything_after_it() {
-    let (log, cut) = log_to_truncate();
+    let (log, truncate_at) = log_to_truncate();
     let mut disk = on_disk(&log);
-    let found = recovered(&mut disk, &truncate_options(&log, cut));
-    assert_truncated(&found, &log, cut);
+    let found = recovered(&mut disk, &truncate_options(&log, truncate_at));
+    assert_truncated(&found, &log, truncate_at);
     assert_eq!(found.segments, [0]);
     assert_eq!(found.torn_tail, None);
     let saved = found.truncated.expect("three segments were removed");
-    assert_eq!((saved.from, saved.file), (cut, FileId::Saved(cut, 0)));
+    assert_eq!((saved.from, saved.file), (truncate_at, FileId::Saved(truncate_at, 0)));
     let kept = snapshot(&mut disk)[&saved.file].clone();
-    for block in log.blocks.iter().filter(|block| block.lsn() >= cut) {
-        let at = usize::try_from(block.lsn().since(cut)).unwrap();
+    for block in log.blocks.iter().filter(|block| block.lsn() >= truncate_at) {
+        let at = usize::try_from(block.lsn().since(truncate_at)).unwrap();
         assert_eq!(kept[at..at + block.stored().len()], block.stored()[..]);
     }
     // Without the pending truncation, nothing counts as missing, because the durable mark in the
     // control file was lowered with it.
     let mut known = options(HERE, log.control());
-    known.evidence.durable = durable_mark(2, cut);
-    assert_eq!(recovered(&mut disk, &known).end, cut);
+    known.evidence.durable = durable_mark(2, truncate_at);
+    assert_eq!(recovered(&mut disk, &known).end, truncate_at);
 }
 
 // R24
 #[test]
 fn truncation_at_any_block_keeps_the_log_before_it() {
     let (log, first) = log_to_truncate();
-    for cut in log.blocks.iter().map(|block| block.lsn()) {
-        if cut >= first {
+    for truncate_at in log.blocks.iter().map(|block| block.lsn()) {
+        if truncate_at >= first {
             let mut disk = on_disk(&log);
-            assert_truncated(&recovered(&mut disk, &truncate_options(&log, cut)), &log, cut);
+            assert_truncated(
+                &recovered(&mut disk, &truncate_options(&log, truncate_at)),
+                &log,
+                truncate_at,
+            );
         }
     }
 }
@@ -87,9 +91,9 @@ fn truncation_at_any_block_keeps_the_log_before_it() {
 #[test]
 fn truncation_at_or_after_the_end_removes_nothing() {
     let (log, _) = log_to_truncate();
-    for cut in [log.at, log.at.saturating_add(4096)] {
+    for truncate_at in [log.at, log.at.saturating_add(4096)] {
         let mut disk = on_disk(&log);
-        let found = recovered(&mut disk, &truncate_options(&log, cut));
+        let found = recovered(&mut disk, &truncate_options(&log, truncate_at));
         assert_eq!((found.end, found.truncated), (log.at, None));
     }
 }
@@ -97,9 +101,9 @@ fn truncation_at_or_after_the_end_removes_nothing() {
 // R24
 #[test]
 fn truncation_inside_a_block_or_below_the_commit_lsn_is_refused() {
-    let (log, cut) = log_to_truncate();
+    let (log, truncate_at) = log_to_truncate();
     let mut disk = on_disk(&log);
-    let error = refused(&mut disk, &truncate_options(&log, cut.saturating_add(8192)));
+    let error = refused(&mut disk, &truncate_options(&log, truncate_at.saturating_add(8192)));
     assert!(matches!(error, Error::NotABoundary { .. }), "{error}");
     let below = log.blocks[1].lsn();
     let error = refused(&mut disk, &truncate_options(&log, below));
@@ -112,13 +116,13 @@ fn truncation_inside_a_block_or_below_the_commit_lsn_is_refused() {
 // R24
 #[test]
 fn new_epoch_cannot_truncate_committed_records() {
-    let (log, cut) = log_to_truncate();
+    let (log, truncate_at) = log_to_truncate();
     let mut disk = on_disk(&log);
-    let mut known = truncate_options(&log, cut);
-    known.evidence.commit = durable_mark(2, cut.saturating_add(4096));
+    let mut known = truncate_options(&log, truncate_at);
+    known.evidence.commit = durable_mark(2, truncate_at.saturating_add(4096));
     known.evidence.epochs.push(outrigger_wal::format::EpochEntry {
         epoch: outrigger_wal::Epoch { number: 4, nonce: 4 },
-        start: cut,
+        start: truncate_at,
         instance: THERE,
     });
     let error = refused(&mut disk, &known);
@@ -138,16 +142,16 @@ fn first_segment_head_is_never_truncated() {
 // R25
 #[test]
 fn only_corruption_below_a_pending_truncation_is_reported() {
-    let (log, cut) = log_to_truncate();
+    let (log, truncate_at) = log_to_truncate();
     let mut disk = on_disk(&log);
-    flip(&mut disk, cut.saturating_add(300), 0);
-    let found = recovered(&mut disk, &truncate_options(&log, cut));
-    assert_eq!(found.end, cut);
+    flip(&mut disk, truncate_at.saturating_add(300), 0);
+    let found = recovered(&mut disk, &truncate_options(&log, truncate_at));
+    assert_eq!(found.end, truncate_at);
 
     let mut disk = on_disk(&log);
     let below = log.blocks[2].lsn();
     flip(&mut disk, below, 0);
-    let error = refused(&mut disk, &truncate_options(&log, cut));
+    let error = refused(&mut disk, &truncate_options(&log, truncate_at));
     assert_eq!(corrupt_lsn(&error), below);
 }
 
@@ -156,12 +160,12 @@ fn only_corruption_below_a_pending_truncation_is_reported() {
 fn pending_truncation_after_a_torn_tail_removes_nothing() {
     let mut log = Sealer::begun_by(HERE);
     let torn = log.data(5_000).lsn();
-    let cut = log.data(5_000).end();
+    let truncate_at = log.data(5_000).end();
     log.data(5_000);
     let mut disk = on_disk(&log);
     flip(&mut disk, torn, 0);
     let mut known = options(HERE, log.control());
-    known.truncate_at = Some(cut);
+    known.truncate_at = Some(truncate_at);
     let found = recover(&mut disk, &known).unwrap().unwrap();
     assert_eq!((found.end, found.truncated), (torn, None));
     assert_eq!(found.torn_tail.map(|saved| saved.from), Some(torn));
@@ -170,11 +174,11 @@ fn pending_truncation_after_a_torn_tail_removes_nothing() {
 // R25
 #[test]
 fn truncation_removes_the_clean_mark() {
-    let (log, cut) = log_to_truncate();
+    let (log, truncate_at) = log_to_truncate();
     let mut disk = on_disk(&log);
     log.close(&mut disk);
-    let found = recovered(&mut disk, &truncate_options(&log, cut));
-    assert_truncated(&found, &log, cut);
+    let found = recovered(&mut disk, &truncate_options(&log, truncate_at));
+    assert_truncated(&found, &log, truncate_at);
     assert!(!snapshot(&mut disk).contains_key(&FileId::CleanMark));
 }
 
@@ -184,9 +188,9 @@ fn forgotten_truncation_removes_only_a_suffix() {
     // A standalone log has no control file that records a pending truncation. After a power cut
     // during the truncation, recovery does not know of it. It finds the log up to some block at or
     // after the truncation point, and reports no corruption. Removed blocks do not reappear.
-    let (log, cut) = log_to_truncate();
+    let (log, truncate_at) = log_to_truncate();
     let lone = options(HERE, DurabilityEvidence::default());
-    let told = RecoverOptions { truncate_at: Some(cut), ..lone.clone() };
+    let told = RecoverOptions { truncate_at: Some(truncate_at), ..lone.clone() };
     let mut ends = BTreeSet::new();
     for n in 0.. {
         let mut disk = SimDisk::new(SimDiskOptions::immediate(n));
@@ -195,7 +199,7 @@ fn forgotten_truncation_removes_only_a_suffix() {
         let outcome = recover(&mut disk.reopen(), &told);
         disk.power_cut();
         let found = recovered(&mut disk.reopen(), &lone);
-        assert!(found.end >= cut, "step {n}: too much was truncated");
+        assert!(found.end >= truncate_at, "step {n}: too much was truncated");
         let last = log.blocks.iter().rfind(|block| block.end() == found.end);
         let last =
             last.unwrap_or_else(|| panic!("step {n}: {} is not a block boundary", found.end));
@@ -204,7 +208,7 @@ fn forgotten_truncation_removes_only_a_suffix() {
         assert_eq!(recovered(&mut disk.reopen(), &lone).end, found.end, "step {n}");
         ends.insert(found.end);
         if outcome.is_ok() {
-            assert_eq!(found.end, cut);
+            assert_eq!(found.end, truncate_at);
             break;
         }
     }

@@ -195,16 +195,19 @@ fn log_can_be_truncated_inside_a_reused_file() {
         .map(|block| block.unwrap().end())
         .collect();
     assert!(ends.len() > 10);
-    for (seed, cut) in (0..).zip(ends) {
+    for (seed, truncate_at) in (0..).zip(ends) {
         let disk = story.disk.duplicate(seed);
         disk.kill();
         let mut disk = disk.reopen();
-        let told = RecoverOptions { truncate_at: Some(cut), ..recover_options(None) };
+        let told = RecoverOptions { truncate_at: Some(truncate_at), ..recover_options(None) };
         let found = recover(&mut disk, &told).unwrap().unwrap();
-        assert_eq!((found.end, found.truncated.is_some()), (cut, cut < story.log.end()));
+        assert_eq!(
+            (found.end, found.truncated.is_some()),
+            (truncate_at, truncate_at < story.log.end())
+        );
         disk.power_cut();
         let again = recover(&mut disk.reopen(), &recover_options(None)).unwrap().unwrap();
-        assert_eq!((again.end, again.hash, again.torn_tail), (cut, found.hash, None));
+        assert_eq!((again.end, again.hash, again.torn_tail), (truncate_at, found.hash, None));
     }
 }
 

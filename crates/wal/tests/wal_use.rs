@@ -293,13 +293,13 @@ fn truncated_log_continues_from_the_truncation_point() {
     assert!(matches!(wal.truncate(Lsn(0)), Err(Error::Recycled { .. })));
 
     let waiting = wal.wait_durable(end.saturating_add(1));
-    let cut = wal.truncate(to).unwrap();
+    let truncated = wal.truncate(to).unwrap();
     assert_eq!(waiting.blocking(), Err(Error::Closed));
     assert_eq!(wal.append(b"old handle"), Err(Error::Closed));
-    let saved = cut.recovered().truncated.expect("records were truncated");
-    assert_eq!((saved.from, cut.recovered().end), (to, to));
-    put(&cut, b"new");
-    drop((wal, cut));
+    let saved = truncated.recovered().truncated.expect("records were truncated");
+    assert_eq!((saved.from, truncated.recovered().end), (to, to));
+    put(&truncated, b"new");
+    drop((wal, truncated));
 
     let wal = Wal::open(dir.path(), &options()).unwrap();
     let mut reader = wal.reader(Lsn(0)).unwrap();
@@ -328,8 +328,8 @@ fn committed_records_are_never_truncated() {
     drop(wal);
     let wal = Wal::open(dir.path(), &options()).unwrap();
     assert_eq!(wal.truncate(boundaries[1]).unwrap_err(), refused(boundaries[1]));
-    let cut = wal.truncate(commit).unwrap();
-    assert_eq!(cut.recovered().end, commit);
+    let truncated = wal.truncate(commit).unwrap();
+    assert_eq!(truncated.recovered().end, commit);
 }
 
 #[test]

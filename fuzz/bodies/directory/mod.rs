@@ -48,7 +48,7 @@ fn apply_event(scenario: &mut LogScenario, [what, a, b]: [u8; 3]) {
         18 => scenario.read_from(a, b),
         19..22 => scenario.crash(crash, a, b),
         22 => scenario.close(b),
-        23 => scenario.cut(a, b),
+        23 => scenario.truncate(a, b),
         24 => scenario.fail(OpKind::Write, a),
         25 => scenario.fail(OpKind::Sync, a),
         26 => scenario.fail(OpKind::Name, a),

@@ -33,9 +33,9 @@ pub(super) enum Crash {
 /// The parts of a control file that concern the log. A standalone log has none.
 #[derive(Default)]
 struct Control {
-    promises: DurabilityEvidence,
+    evidence: DurabilityEvidence,
     keep: Lsn,
-    cut: Option<Lsn>,
+    truncate_at: Option<Lsn>,
 }
 
 /// A log with its disk and everything that was acknowledged about it.
@@ -118,7 +118,7 @@ impl LogScenario {
         if let Some(control) = &mut self.control {
             // An instance records its epoch before it serves in it.
             let start = self.log.end();
-            control.promises.epochs.push(EpochEntry { epoch, start, instance: HERE });
+            control.evidence.epochs.push(EpochEntry { epoch, start, instance: HERE });
         }
         self.log.begin_epoch(epoch, HERE).unwrap();
     }
@@ -175,7 +175,7 @@ impl LogScenario {
     pub(super) fn write_control(&mut self) {
         if let Some(control) = &mut self.control {
             let made = DurableMark { epoch: self.log.epoch().number, lsn: self.log.durable() };
-            control.promises.durable = Some(made);
+            control.evidence.durable = Some(made);
         }
     }
 
@@ -288,7 +288,7 @@ impl LogScenario {
         self.boundaries.retain(|at| *at <= found.end);
         self.boundaries.insert(found.end);
         if let Some(control) = &mut self.control {
-            control.cut = None;
+            control.truncate_at = None;
         }
         self.was_clean |= found.was_clean;
         // ORDER: the mark of a clean close must be removed before anything is written.
@@ -322,7 +322,7 @@ impl LogScenario {
     }
 
     /// Truncates the log at a block boundary. This can be interrupted after some operations.
-    pub(super) fn cut(&mut self, which: u8, interrupted: u8) {
+    pub(super) fn truncate(&mut self, which: u8, interrupted: u8) {
         if !self.settle() {
             return;
         }
@@ -335,9 +335,9 @@ impl LogScenario {
         // marks are lowered to it.
         let mut told = recover_options(self.control.as_ref());
         if let Some(control) = &mut self.control {
-            control.cut = Some(to);
-            for promise in [&mut control.promises.durable, &mut control.promises.commit] {
-                *promise = promise.map(|made| DurableMark { lsn: made.lsn.min(to), ..made });
+            control.truncate_at = Some(to);
+            for mark in [&mut control.evidence.durable, &mut control.evidence.commit] {
+                *mark = mark.map(|made| DurableMark { lsn: made.lsn.min(to), ..made });
             }
             told = recover_options(self.control.as_ref());
         }
@@ -412,9 +412,9 @@ fn recover_options(control: Option<&Control>) -> RecoverOptions {
     };
     let Some(control) = control else { return known };
     RecoverOptions {
-        evidence: control.promises.clone(),
+        evidence: control.evidence.clone(),
         retain_from: control.keep,
-        truncate_at: control.cut,
+        truncate_at: control.truncate_at,
         ..known
     }
 }

@@ -251,8 +251,8 @@ impl Agent {
                 local.busy = false;
                 self.set_process(dbid, ProcessState::Running { pid });
             }
-            Input::Exited { dbid, cause, text: how } => {
-                if self.process_exited(dbid, cause, how) {
+            Input::Exited { dbid, cause, text } => {
+                if self.process_exited(dbid, cause, text) {
                     out.push(Action::StartAgain { dbid });
                 }
             }
@@ -368,7 +368,7 @@ impl Agent {
                     }
                 }
             }
-            AgentRequest::Watch { known_generation: seen } => self.watchers.push((op, seen)),
+            AgentRequest::Watch { known_generation } => self.watchers.push((op, known_generation)),
             AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter => {
                 // The driver handles these requests itself, since it has the voter's file.
                 let text = "this agent has no voter".to_owned();
@@ -479,18 +479,18 @@ impl Agent {
         if cluster != mine {
             return Err(format!("this agent belongs to cluster {mine}, not {cluster}").into());
         }
-        let heard = self.state.coordinator_epoch;
-        if coordinator_epoch < heard {
+        let known_epoch = self.state.coordinator_epoch;
+        if coordinator_epoch < known_epoch {
             let text = format!(
                 "refused a coordinator of epoch {coordinator_epoch}: this agent follows a newer \
-                 one of epoch {heard}; make the old one a standby with `outrigger init-standby`"
+                 one of epoch {known_epoch}; make the old one a standby with `outrigger init-standby`"
             );
             return Err(Denial { reason: DenialReason::StaleEpoch, text });
         }
-        if !is_plausible_epoch(heard, coordinator_epoch) {
+        if !is_plausible_epoch(known_epoch, coordinator_epoch) {
             return Err(format!(
                 "refused a coordinator of epoch {coordinator_epoch}: no elections lead there from \
-                 epoch {heard}, which this agent follows"
+                 epoch {known_epoch}, which this agent follows"
             )
             .into());
         }

@@ -516,7 +516,7 @@ fn describe_run_state(up: &ClusterRunState) -> String {
         ClusterRunState::Creating => "being created".to_owned(),
         ClusterRunState::Running => "up".to_owned(),
         ClusterRunState::Stopped => "stopped".to_owned(),
-        ClusterRunState::ShutDown { reason: why } => format!("down: {why}"),
+        ClusterRunState::ShutDown { reason } => format!("down: {reason}"),
     }
 }
 

@@ -85,29 +85,29 @@ pub enum CatalogRecoveryError {
     },
     /// An instance has seen a coordinator that the voters do not know.
     #[error(
-        "an instance follows a coordinator of epoch {heard}, but the voters that answered know \
+        "an instance follows a coordinator of epoch {reported}, but the voters that answered know \
          only epochs up to {promised}: that coordinator was activated by force, and its catalog \
          may still exist; start all agents, or use --force"
     )]
     UnknownCoordinator {
         /// The highest coordinator epoch that an agent or instance has seen.
-        heard: u64,
+        reported: u64,
         /// The highest epoch that the voters know.
         promised: u64,
     },
     /// The host cannot run the coordinator.
-    #[error("the coordinator cannot run on host {host:?}: {why}; name another host with --host")]
-    UnusableHost { host: String, why: String },
+    #[error("the coordinator cannot run on host {host:?}: {reason}; name another host with --host")]
+    UnusableHost { host: String, reason: String },
     /// The coordinator's data directory is in use.
     #[error(
-        "{path} on host {host} is not empty ({why}): move it away, or name another directory \
+        "{path} on host {host} is not empty ({reason}): move it away, or name another directory \
          with --data-dir"
     )]
     DirectoryInUse {
         host: String,
         path: String,
         /// Its current content.
-        why: String,
+        reason: String,
     },
     /// No known replica of the shard has a configuration.
     #[error(
@@ -132,13 +132,13 @@ pub enum CatalogRecoveryError {
         "content {shard}: {instance} knows of version {} (epoch {epoch}), but the newest \
          configuration that was found is version {}: start the agents of all its hosts. If they \
          all run, that instance has followed a copy of its primary: move its data directory aside",
-        heard.0, newest.0
+        reported.0, newest.0
     )]
     NewerVersionKnown {
         shard: ShardId,
         instance: InstanceId,
         /// The newest version that the replica knows of.
-        heard: ConfigVersion,
+        reported: ConfigVersion,
         /// The highest epoch number that the replica has accepted.
         epoch: u64,
         /// The newest version that was found.
@@ -156,7 +156,8 @@ pub enum CatalogRecoveryError {
 }
 
 fn listed(missing: &[(Dbid, String)]) -> String {
-    let each: Vec<_> = missing.iter().map(|(dbid, why)| format!("dbid {dbid}: {why}")).collect();
+    let each: Vec<_> =
+        missing.iter().map(|(dbid, reason)| format!("dbid {dbid}: {reason}")).collect();
     if each.is_empty() { String::new() } else { format!(" ({})", each.join("; ")) }
 }
 
@@ -214,8 +215,8 @@ pub enum Caveat {
 impl std::fmt::Display for Caveat {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::AgentUnreachable { host, reason: why } => {
-                write!(f, "host {host}: its agent did not answer: {why}")
+            Self::AgentUnreachable { host, reason } => {
+                write!(f, "host {host}: its agent did not answer: {reason}")
             }
             Self::MissingVoters { answered, voters } => write!(
                 f,
@@ -237,7 +238,7 @@ impl std::fmt::Display for Caveat {
             ),
             Self::MissingReports { shard, missing } => {
                 let each: Vec<_> =
-                    missing.iter().map(|(dbid, why)| format!("dbid {dbid}: {why}")).collect();
+                    missing.iter().map(|(dbid, reason)| format!("dbid {dbid}: {reason}")).collect();
                 write!(
                     f,
                     "content {shard}: not every instance has reported ({}); its configuration \

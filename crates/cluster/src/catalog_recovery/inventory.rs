@@ -139,7 +139,7 @@ pub(super) fn matching_control_data(
 pub(super) fn missing_reason(cluster: ClusterId, holding: &InstanceInventory) -> Option<String> {
     match &holding.data {
         DataDirState::Empty => Some(format!("{} does not exist", holding.spec.data_dir)),
-        DataDirState::Unreadable { reason: why } => Some(why.clone()),
+        DataDirState::Unreadable { reason } => Some(reason.clone()),
         DataDirState::Replica(_) if matching_control_data(cluster, holding).is_some() => None,
         DataDirState::Replica(accepted) => Some(format!(
             "{} belongs to instance {} of content {} in cluster {}",

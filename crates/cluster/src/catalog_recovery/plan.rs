@@ -94,7 +94,10 @@ pub fn plan(
     let mut doubts: Vec<_> = inventory
         .unreachable
         .iter()
-        .map(|(host, why)| Caveat::AgentUnreachable { host: host.clone(), reason: why.clone() })
+        .map(|(host, reason)| Caveat::AgentUnreachable {
+            host: host.clone(),
+            reason: reason.clone(),
+        })
         .collect();
     check_voters(inventory, force, &mut doubts)?;
     let old_replicas = check_old_replicas(inventory, force, &mut doubts)?;
@@ -134,12 +137,15 @@ fn check_voters(
 ) -> Result<(), CatalogRecoveryError> {
     let voters = &inventory.voters;
     let (answered, all) = (voters.answered, voters.voters);
-    let heard = inventory.highest_coordinator_epoch();
+    let reported = inventory.highest_coordinator_epoch();
     if force == Force::No && answered <= all / 2 {
         return Err(CatalogRecoveryError::NoMajority { answered, voters: all });
     }
-    if force == Force::No && heard > voters.promised {
-        return Err(CatalogRecoveryError::UnknownCoordinator { heard, promised: voters.promised });
+    if force == Force::No && reported > voters.promised {
+        return Err(CatalogRecoveryError::UnknownCoordinator {
+            reported,
+            promised: voters.promised,
+        });
     }
     if answered < all {
         doubts.push(Caveat::MissingVoters { answered, voters: all });
@@ -204,8 +210,10 @@ fn place_coordinator(
         was.or_else(|| catalogs().find(|(_, row)| row.preferred_role == PreferredRole::Primary));
     let host = target.host.clone().or_else(|| was.map(|(_, row)| row.host.clone()));
     let host = host.unwrap_or_default();
-    let no =
-        |why: &str| CatalogRecoveryError::UnusableHost { host: host.clone(), why: why.to_owned() };
+    let no = |reason: &str| CatalogRecoveryError::UnusableHost {
+        host: host.clone(),
+        reason: reason.to_owned(),
+    };
     let row = backup.rows.hosts.get(&host).ok_or_else(|| no("the catalog has no such host"))?;
     let there = inventory.hosts.iter().find(|at| at.host == host);
     let there = there.ok_or_else(|| no("its agent did not answer"))?;
@@ -217,16 +225,16 @@ fn place_coordinator(
     })?;
     let taken = there.instances.iter().find(|at| at.spec.data_dir == data_dir);
     if let Some(taken) = taken {
-        let why = match &taken.data {
+        let reason = match &taken.data {
             DataDirState::Empty if taken.spec.shard == CATALOG => None,
             DataDirState::Empty => Some(format!("it belongs to instance {}", taken.dbid)),
-            DataDirState::Unreadable { reason: why } => Some(why.clone()),
+            DataDirState::Unreadable { reason } => Some(reason.clone()),
             DataDirState::Replica(replica) => {
                 Some(format!("it holds instance {}", replica.identity.instance))
             }
         };
-        if let Some(why) = why {
-            return Err(CatalogRecoveryError::DirectoryInUse { host, path: data_dir, why });
+        if let Some(reason) = reason {
+            return Err(CatalogRecoveryError::DirectoryInUse { host, path: data_dir, reason });
         }
     }
     let port = was.map(|(_, row)| row.port()).filter(|port| *port > 0);
@@ -318,12 +326,12 @@ impl StateBuilder<'_> {
             replica.version > newest.version || replica.epoch.number > newest.epoch.number
         };
         if let Some((instance, replica)) = self.inventory.replicas(shard).find(newer) {
-            let (heard, epoch) = (replica.version, replica.epoch.number);
+            let (reported, epoch) = (replica.version, replica.epoch.number);
             let newest = newest.version;
             return Err(CatalogRecoveryError::NewerVersionKnown {
                 shard,
                 instance,
-                heard,
+                reported,
                 epoch,
                 newest,
             });
@@ -354,16 +362,16 @@ impl StateBuilder<'_> {
         if !missing.is_empty() {
             self.caveats.push(Caveat::MissingReports { shard, missing });
         }
-        let mut heard = BTreeMap::new();
+        let mut floors = BTreeMap::new();
         let mut about = Identity::default();
         for (instance, replica) in self.inventory.replicas(shard) {
             about = replica.identity;
             if let Some(known) = config.replica(instance) {
-                heard.insert(instance, known.durable.max(replica.durable));
+                floors.insert(instance, known.durable.max(replica.durable));
             }
         }
         let Identity { log, segment_bytes, .. } = about;
-        let register = Register::from_parts(Some(config.clone()), heard);
+        let register = Register::from_parts(Some(config.clone()), floors);
         self.shards.push(RecoveredShard { shard, config, reported });
         Ok(Some(Row { log, segment_bytes, register }))
     }
@@ -382,11 +390,11 @@ impl StateBuilder<'_> {
         let silent = rows.filter_map(|(dbid, row)| {
             let mut holdings = self.inventory.instances();
             let held = holdings.find(|(_, holding)| holding.spec.instance == row.instance);
-            let why = match held {
+            let reason = match held {
                 Some((host, holding)) => missing_reason(host.cluster, holding)?,
                 None => format!("host {} did not report it", row.host),
             };
-            Some((*dbid, why))
+            Some((*dbid, reason))
         });
         silent.collect()
     }

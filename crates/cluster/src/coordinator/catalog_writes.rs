@@ -136,7 +136,7 @@ impl Coordinator {
             match pending {
                 PendingRecord::RecordClusterId | PendingRecord::Reports => {}
                 PendingRecord::Batch { id } => {
-                    self.batch_change_decided(id, result.map_err(|why| why.to_string()), out);
+                    self.batch_change_decided(id, result.map_err(|reason| reason.to_string()), out);
                 }
                 PendingRecord::PartitionMap { id } => {
                     let result = result.map_err(|refused| refused.to_string());

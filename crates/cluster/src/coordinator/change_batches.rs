@@ -146,8 +146,8 @@ impl ChangeBatches {
             {
                 batch.failure = Some("the command has ended".to_owned());
             }
-            if let Err(why) = result {
-                batch.failure.get_or_insert(why);
+            if let Err(reason) = result {
+                batch.failure.get_or_insert(reason);
             }
         }
     }
@@ -160,7 +160,7 @@ impl ChangeBatches {
         let ChangeBatch { requester, text, failure, .. } = self.batches.remove(&id)?;
         let result = match failure {
             None => Ok(text),
-            Some(why) => Err(format!("not all changes were recorded: {why}")),
+            Some(reason) => Err(format!("not all changes were recorded: {reason}")),
         };
         Some(BatchAnswer { requester: requester?, result })
     }

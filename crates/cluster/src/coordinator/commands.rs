@@ -266,7 +266,7 @@ fn no_candidate(
     is_reachable: impl Fn(InstanceId) -> bool,
 ) -> Denial {
     let others = config.replicas.iter().filter(|replica| replica.instance != config.primary);
-    let why: Vec<_> = others
+    let reasons: Vec<_> = others
         .map(|replica| {
             let condition = match (replica.in_sync, is_reachable(replica.instance)) {
                 (false, _) => "not in sync and may lack commits",
@@ -276,8 +276,10 @@ fn no_candidate(
             format!("{} is {condition}", catalog.name_of(replica.instance))
         })
         .collect();
-    let why = if why.is_empty() { "it has no other replica".to_owned() } else { why.join("; ") };
-    let text = format!("no replica of content {shard} can be promoted without data loss: {why}");
+    let reasons =
+        if reasons.is_empty() { "it has no other replica".to_owned() } else { reasons.join("; ") };
+    let text =
+        format!("no replica of content {shard} can be promoted without data loss: {reasons}");
     Denial { reason: DenialReason::DataLoss, text }
 }
 

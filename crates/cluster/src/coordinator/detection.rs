@@ -165,9 +165,9 @@ impl Detection {
 
     /// Returns whether an instance must be asked over its connection, too.
     pub(super) fn needs_link(&self, instance: InstanceId, now: Micros) -> bool {
-        let heard = self.observation(instance).and_then(|seen| seen.last_heard);
+        let last_heard = self.observation(instance).and_then(|seen| seen.last_heard);
         let limit = self.options().interval().saturating_mul(3) / 2;
-        self.link_only.contains_key(&instance) || heard.is_none_or(|at| now.since(at) > limit)
+        self.link_only.contains_key(&instance) || last_heard.is_none_or(|at| now.since(at) > limit)
     }
 
     pub(super) fn heard_over_link(&mut self, instance: InstanceId) {

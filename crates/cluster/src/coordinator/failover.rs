@@ -272,7 +272,7 @@ impl Coordinator {
         &mut self,
         shard: ShardId,
         instance: InstanceId,
-        why: detect::FailureReason,
+        reason: detect::FailureReason,
         out: &mut Vec<Action>,
     ) {
         if self.records.has_shutdown() || self.primary_changes.is_backing_off(shard, self.now) {
@@ -281,15 +281,15 @@ impl Coordinator {
         let (dbid, host) = self.catalog.read(|state| {
             state.row_of(instance).map(|(dbid, row)| (dbid, row.host.clone())).unwrap_or_default()
         });
-        let why = format!(
+        let reason = format!(
             "instance {dbid} on host {host}, the only replica of content {shard}, has failed: \
              {}",
-            why.as_str()
+            reason.as_str()
         );
-        let text = format!("the cluster is shutting down: {why}");
+        let text = format!("the cluster is shutting down: {reason}");
         out.push(Action::Event(Event::Alarm { kind: AlarmKind::Other, text }));
         if !self.append(
-            Change::SetRunState(ClusterRunState::ShutDown { reason: why }),
+            Change::SetRunState(ClusterRunState::ShutDown { reason }),
             PendingRecord::ShutDown,
             out,
         ) {

@@ -119,12 +119,13 @@ impl Coordinator {
     ) -> Result<(), Denial> {
         let config = register.config().ok_or_else(|| no_shard(shard))?;
         let (of, end) = self.current_end(shard, to)?;
-        let heard = config
+        let reported = config
             .replicas
             .iter()
             .map(|replica| register.durable_floor(replica.instance).lsn)
             .max();
-        let what = describe_loss(of, end, config.epoch, stepped_down_at, heard.unwrap_or_default());
+        let what =
+            describe_loss(of, end, config.epoch, stepped_down_at, reported.unwrap_or_default());
         let seen = config.version;
         let nonce = self.random.next();
         let new = register.accept_loss(to, nonce, end).map_err(|conflict| conflict.to_string())?;
@@ -235,18 +236,18 @@ fn describe_loss(
     end: Lsn,
     recorded: Epoch,
     stepped_down_at: Option<Lsn>,
-    heard: Lsn,
+    reported: Lsn,
 ) -> String {
     let until = match stepped_down_at {
         Some(at) => format!("up to LSN {at}, where the old primary stepped down"),
         None => {
             format!(
-                "up to LSN {heard}, the highest reported one; commits after that are not \
+                "up to LSN {reported}, the highest reported one; commits after that are not \
                      known"
             )
         }
     };
-    let most = stepped_down_at.unwrap_or(heard);
+    let most = stepped_down_at.unwrap_or(reported);
     if of < recorded.number {
         // LSNs of different histories cannot be compared: the replica may have log that a later
         // epoch truncated.

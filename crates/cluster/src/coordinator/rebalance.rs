@@ -45,7 +45,7 @@ impl Coordinator {
                     self.switchovers.enqueue(shard);
                     wanted = wanted.saturating_add(1);
                 }
-                Err(why) => refused.push(format!("content {shard}: {why}")),
+                Err(reason) => refused.push(format!("content {shard}: {reason}")),
             }
         }
         if wanted == 0 && !refused.is_empty() {
@@ -134,8 +134,8 @@ impl Coordinator {
                 SwitchoverStep::Request { shard, primary, to } => {
                     self.request_switchover(shard, to, primary, out);
                 }
-                SwitchoverStep::Abandoned { shard, to, why } => {
-                    let text = format!("no switchover of contentid {shard}: {why}");
+                SwitchoverStep::Abandoned { shard, to, reason } => {
+                    let text = format!("no switchover of contentid {shard}: {reason}");
                     self.add_history(self.catalog.dbid_of(to), text, out);
                 }
                 SwitchoverStep::Cancelled { shard, count } => {

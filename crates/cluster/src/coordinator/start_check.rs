@@ -55,7 +55,7 @@ impl StartCheck {
         unusable: impl IntoIterator<Item = (Dbid, impl Into<Denial>)>,
     ) {
         if self.hosts.remove(host) {
-            self.unusable.extend(unusable.into_iter().map(|(dbid, why)| (dbid, why.into())));
+            self.unusable.extend(unusable.into_iter().map(|(dbid, denial)| (dbid, denial.into())));
         }
     }
 
@@ -97,8 +97,8 @@ fn is_started(state: &CatalogState, row: &Instance) -> bool {
 fn unreachable_instances(state: &CatalogState, host: &str) -> Vec<(Dbid, Denial)> {
     let rows = state.instances.iter().filter(|(_, row)| row.host == host && row.shard.0 >= 0);
     let text = format!("the agent of host {host} is not connected");
-    let why = Denial { reason: DenialReason::NotReady, text };
-    rows.map(|(dbid, _)| (*dbid, why.clone())).collect()
+    let denial = Denial { reason: DenialReason::NotReady, text };
+    rows.map(|(dbid, _)| (*dbid, denial.clone())).collect()
 }
 
 /// Returns the shards without a replica that could serve, with reasons; `None` if there are none.
@@ -114,17 +114,17 @@ fn unavailable_shards(state: &CatalogState, unusable: &BTreeMap<Dbid, Denial>) -
         if rows.is_empty() || rows.iter().any(startable) {
             continue;
         }
-        let whys: Vec<_> = rows
+        let reasons: Vec<_> = rows
             .iter()
             .map(|(dbid, _)| {
-                let why = unusable.get(dbid);
-                if let Some(Denial { reason: DenialReason::NotReady, .. }) = why {
+                let denial = unusable.get(dbid);
+                if let Some(Denial { reason: DenialReason::NotReady, .. }) = denial {
                     reason = DenialReason::NotReady;
                 }
-                format!("dbid {dbid}: {}", why.map_or("", |why| why.text.as_str()))
+                format!("dbid {dbid}: {}", denial.map_or("", |denial| denial.text.as_str()))
             })
             .collect();
-        lines.push(format!("content {id}: {}", whys.join("; ")));
+        lines.push(format!("content {id}: {}", reasons.join("; ")));
     }
     (!lines.is_empty()).then(|| {
         let text = format!(

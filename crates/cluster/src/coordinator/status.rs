@@ -137,8 +137,8 @@ impl Coordinator {
                     .iter()
                     .map(|replica| {
                         let row = state.shards.get(&shard);
-                        let heard = row.map(|row| row.register.durable_floor(replica.instance).lsn);
-                        let durable = replica.durable.max(heard).unwrap_or_default();
+                        let floor = row.map(|row| row.register.durable_floor(replica.instance).lsn);
+                        let durable = replica.durable.max(floor).unwrap_or_default();
                         let sync = if replica.in_sync { "in sync" } else { "not in sync" };
                         format!("{} {sync}, durable to {durable}", name(replica.instance))
                     })
@@ -240,9 +240,9 @@ impl Coordinator {
 /// Returns what a rebuild without a backup source waits for. It is retried automatically, so
 /// "down" alone would mislead.
 fn waiting_text(row: &Instance, process: Option<&ProcessState>) -> Option<String> {
-    let Some(ProcessState::Exited { cause, text: how }) = process else { return None };
+    let Some(ProcessState::Exited { cause, text }) = process else { return None };
     let waits = row.desired_state.should_run() && *cause == ExitCause::SourceUnavailable;
-    waits.then(|| format!("waiting: {how}"))
+    waits.then(|| format!("waiting: {text}"))
 }
 
 /// Returns the condition of an instance as text.

@@ -66,7 +66,7 @@ pub(super) enum SwitchoverStep {
     /// Ask the primary to switch over.
     Request { shard: ShardId, primary: InstanceId, to: InstanceId },
     /// Note in the history why a switchover does not happen.
-    Abandoned { shard: ShardId, to: InstanceId, why: &'static str },
+    Abandoned { shard: ShardId, to: InstanceId, reason: &'static str },
     /// Note in the history that the remaining switchovers do not happen.
     Cancelled { shard: ShardId, count: usize },
 }
@@ -160,7 +160,7 @@ impl SwitchoverQueue {
         } else {
             Err("not every replica has reported since a standby was activated by force")
         };
-        let why = match can {
+        let reason = match can {
             Ok(()) if status.up.contains(&to) && status.up.contains(&config.primary) => {
                 let since = on.now;
                 self.current = Some(PlannedSwitchover { since, requested_at: Some(since), ..turn });
@@ -171,9 +171,9 @@ impl SwitchoverQueue {
                 return None;
             }
             Ok(()) => "not both replicas are up",
-            Err(why) => why,
+            Err(reason) => reason,
         };
-        Some(SwitchoverStep::Abandoned { shard, to, why })
+        Some(SwitchoverStep::Abandoned { shard, to, reason })
     }
 
     /// Continues a switchover. It is over unless it becomes the current one again.
@@ -197,8 +197,9 @@ impl SwitchoverQueue {
             return self.begin(turn, &config, on);
         };
         if late || !config.is_in_sync(to) {
-            let why = if late { "it took too long" } else { "the replicas are no longer in sync" };
-            return Some(SwitchoverStep::Abandoned { shard, to, why });
+            let reason =
+                if late { "it took too long" } else { "the replicas are no longer in sync" };
+            return Some(SwitchoverStep::Abandoned { shard, to, reason });
         }
         if status.is_switching || on.now.since(requested_at) < RETRY_MICROS {
             self.current = Some(turn);

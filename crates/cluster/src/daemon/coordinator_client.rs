@@ -118,11 +118,11 @@ impl CoordinatorClient {
             PeerEvent::Connected { outbox, .. } => self.send_hello(outbox),
             PeerEvent::Frame { frame, .. } => self.on_message(&frame.envelope, frame.message),
             PeerEvent::Closed { error, .. } => {
-                let why = error.map_or_else(
+                let reason = error.map_or_else(
                     || "it closed the connection".to_owned(),
                     |error| error.to_string(),
                 );
-                tracing::info!(%why, "lost the connection to the coordinator; reconnecting");
+                tracing::info!(why = %reason, "lost the connection to the coordinator; reconnecting");
                 self.state.lock().connection = None;
             }
             PeerEvent::Unreachable { address, error } => {
@@ -180,14 +180,14 @@ impl CoordinatorClient {
             | Message::CompareAndSwapResult { current: config, .. } => {
                 self.on_config(envelope, config);
             }
-            Message::Switchover { to, timeout_millis: at_most_millis } => {
-                let request = switchover_request(envelope, to, at_most_millis);
+            Message::Switchover { to, timeout_millis } => {
+                let request = switchover_request(envelope, to, timeout_millis);
                 if let Some(sink) = self.config_sink(envelope) {
                     sink.request_switchover(request);
                 }
             }
-            Message::StepDown { to, timeout_millis: at_most_millis } => {
-                let request = switchover_request(envelope, to, at_most_millis);
+            Message::StepDown { to, timeout_millis } => {
+                let request = switchover_request(envelope, to, timeout_millis);
                 if let Some(sink) = self.config_sink(envelope) {
                     sink.request_step_down(request);
                 }
@@ -371,7 +371,7 @@ impl ConfigStore for CoordinatorClient {
         self.send(&mut self.state.lock(), epoch, |_| Message::SteppedDown { epoch, at });
     }
 
-    fn report_switchover_failed(&self, to: InstanceId, why: &str) {
-        tracing::info!(%to, %why, "the switchover did not take place");
+    fn report_switchover_failed(&self, to: InstanceId, reason: &str) {
+        tracing::info!(%to, why = %reason, "the switchover did not take place");
     }
 }

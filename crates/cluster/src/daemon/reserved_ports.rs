@@ -49,7 +49,7 @@ impl ReservedPorts {
 
 /// Reserves every address of a name that this host has: others may know only one of them.
 fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
-    let (mut found, mut why) = (Vec::new(), io::ErrorKind::AddrNotAvailable.into());
+    let (mut found, mut reason) = (Vec::new(), io::ErrorKind::AddrNotAvailable.into());
     for at in Resolver::system().resolve_blocking(address)? {
         match bind_shared(at) {
             Ok(socket) if at.port() == 0 => return Ok(vec![socket]),
@@ -57,10 +57,10 @@ fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                 return Err(port_holder::explain(error, Protocol::Tcp, at));
             }
-            Err(error) => why = error,
+            Err(error) => reason = error,
         }
     }
-    if found.is_empty() { Err(why) } else { Ok(found) }
+    if found.is_empty() { Err(reason) } else { Ok(found) }
 }
 
 fn listen_error(address: &str, cause: &io::Error) -> Error {

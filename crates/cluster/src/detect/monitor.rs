@@ -276,7 +276,7 @@ impl InstanceMonitor {
             return dead(FailureReason::Exited, since);
         }
         let refused = self.refused.filter(|_| self.is_refused(options));
-        let Some(heard) = self.last_heard else {
+        let Some(last_heard) = self.last_heard else {
             return match refused {
                 _ if now.since(self.watched_since) < options.first_heartbeat() => {
                     Health::Suspect { since: self.watched_since }
@@ -288,16 +288,16 @@ impl InstanceMonitor {
         if let Some(Suspicion { since, .. }) = refused {
             return dead(FailureReason::Refused, since);
         }
-        let silence = now.since(heard);
+        let silence = now.since(last_heard);
         if silence >= options.timeout() {
-            return dead(FailureReason::Silent, heard);
+            return dead(FailureReason::Silent, last_heard);
         }
-        if let Some(failed) = self.detect_failure(now, heard, options) {
+        if let Some(failed) = self.detect_failure(now, last_heard, options) {
             return failed;
         }
         let is_suspicious = self.refused.is_some() || self.connection_lost.is_some();
         if is_suspicious || silence >= options.timeout() / 2 {
-            return Health::Suspect { since: heard };
+            return Health::Suspect { since: last_heard };
         }
         match self.recovery {
             Some(RecoveryProgress { best, moved }) => {
@@ -313,17 +313,17 @@ impl InstanceMonitor {
     fn detect_failure(
         &self,
         now: Micros,
-        heard: Micros,
+        last_heard: Micros,
         options: &DetectOptions,
     ) -> Option<Health> {
         let heartbeat = self.last_heartbeat.as_ref()?;
         let dead = |reason, since| Some(Health::Dead { reason, since });
         if heartbeat.phase == InstancePhase::Down {
-            return dead(FailureReason::Failed, heard);
+            return dead(FailureReason::Failed, last_heard);
         }
         let slowest = heartbeat.probe_age_micros.max(heartbeat.oldest_write_micros);
         if let Some(age) = slowest.filter(|age| *age >= options.disk_timeout()) {
-            return dead(FailureReason::Disk, Micros(heard.0.saturating_sub(age)));
+            return dead(FailureReason::Disk, Micros(last_heard.0.saturating_sub(age)));
         }
         let stuck = |turning: &StuckSpan| turning.until.since(turning.since) >= options.stuck();
         if let Some(turning) = self.stuck.filter(stuck) {
@@ -346,7 +346,9 @@ impl InstanceMonitor {
     pub(super) fn next_change(&self, now: Micros, options: &DetectOptions) -> Option<Micros> {
         let silent = self.last_heard.map_or_else(
             || [self.watched_since.plus(options.first_heartbeat()); 2],
-            |heard| [heard.plus(options.timeout() / 2), heard.plus(options.timeout())],
+            |last_heard| {
+                [last_heard.plus(options.timeout() / 2), last_heard.plus(options.timeout())]
+            },
         );
         let stalled = self.recovery.map(|recovery| {
             [recovery.moved.plus(options.stall() / 2), recovery.moved.plus(options.stall())]

@@ -441,7 +441,7 @@ impl Fleet {
                     }
                 }
             }
-            Action::AskAgent { host, request: ask } => self.handle_agent_request(&host, ask),
+            Action::AskAgent { host, request } => self.handle_agent_request(&host, request),
             Action::Ping { ping, .. } => {
                 let alive = self.fakes.values().find(|fake| fake.instance == ping.to);
                 let beat = alive.and_then(|fake| self.beat(fake, ping.counter));
@@ -542,9 +542,9 @@ impl Fleet {
             return;
         }
         match ask {
-            AgentRequest::SetDesiredStates { number, specs: orders, .. } => {
+            AgentRequest::SetDesiredStates { number, specs, .. } => {
                 self.wants.push((host.to_owned(), number));
-                for (dbid, order) in orders {
+                for (dbid, order) in specs {
                     self.take(dbid, order);
                 }
                 if !self.unconfirming.contains(host) {

@@ -207,13 +207,13 @@ impl World {
         instance: InstanceId,
         epoch: Epoch,
         durable: u64,
-        cut: Option<u64>,
+        truncated_to: Option<u64>,
     ) {
         let link = LinkId(u64::try_from(instance.0).unwrap());
         let envelope = Envelope { epoch, ..self.envelope(link) };
-        let (durable, cut) = (Lsn(durable), cut.map(Lsn));
+        let (durable, truncated_to) = (Lsn(durable), truncated_to.map(Lsn));
         let (commit, applied) = (durable, durable);
-        self.frame(link, envelope, Message::Report { durable, commit, applied, truncated_to: cut });
+        self.frame(link, envelope, Message::Report { durable, commit, applied, truncated_to });
     }
 
     /// Returns the epoch number of the coordinator, or 0.

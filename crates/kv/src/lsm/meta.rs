@@ -69,8 +69,8 @@ mod tests {
         let path = Path::new("store");
         assert_eq!(Meta::decode(&bytes, path), Ok(meta));
         for len in 0..bytes.len() {
-            let cut = Meta::decode(&bytes[..len], path);
-            assert!(matches!(cut, Err(StoreError::Corrupt { .. })), "{len} bytes");
+            let truncated = Meta::decode(&bytes[..len], path);
+            assert!(matches!(truncated, Err(StoreError::Corrupt { .. })), "{len} bytes");
         }
         let mut newer = bytes;
         newer[0] = 2;

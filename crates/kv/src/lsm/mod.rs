@@ -216,8 +216,8 @@ impl Shared {
                 || (writer.changes.len() < INSERT_BATCH_CHANGES && taken < most))
                 && let Some(batch) = batches.next()
             {
-                let Writer { sessions: outcomes, changes, .. } = writer;
-                if let Err(error) = store::decide(outcomes, &self.ownership, batch, changes) {
+                let Writer { sessions, changes, .. } = writer;
+                if let Err(error) = store::decide(sessions, &self.ownership, batch, changes) {
                     failed = Some(error);
                     break;
                 }

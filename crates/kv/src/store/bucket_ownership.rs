@@ -515,27 +515,27 @@ mod tests {
 
     #[test]
     fn late_ownership_changes_are_ignored() {
-        let give_up =
+        let release =
             |at, number| OwnershipChange::Release { map_version: at, token: token(number) };
-        let take_up = |since| OwnershipChange::Acquire { map_version: since };
+        let acquire = |since| OwnershipChange::Acquire { map_version: since };
         let receive = |number| OwnershipChange::Receive { token: token(number) };
         let no = |at, number| Some(Ownership::NotOwned { map_version: at, token: token(number) });
         // Released, and acquired again under a later map.
-        assert_eq!(after_changes(&[give_up(3, 1), take_up(5)]), Some(Ownership::OwnedSince(5)));
+        assert_eq!(after_changes(&[release(3, 1), acquire(5)]), Some(Ownership::OwnedSince(5)));
         assert_eq!(
-            after_changes(&[give_up(3, 1), take_up(5), give_up(3, 1)]),
+            after_changes(&[release(3, 1), acquire(5), release(3, 1)]),
             Some(Ownership::OwnedSince(5))
         );
         assert_eq!(
-            after_changes(&[give_up(3, 1), take_up(5), receive(9)]),
+            after_changes(&[release(3, 1), acquire(5), receive(9)]),
             Some(Ownership::OwnedSince(5))
         );
         // Released once more, which outdates the first acquisition.
-        let twice = [give_up(3, 1), take_up(5), give_up(7, 2)];
+        let twice = [release(3, 1), acquire(5), release(7, 2)];
         assert_eq!(after_changes(&twice), no(7, 2));
-        assert_eq!(after_changes(&[&twice[..], &[take_up(5)]].concat()), no(7, 2));
+        assert_eq!(after_changes(&[&twice[..], &[acquire(5)]].concat()), no(7, 2));
         assert_eq!(after_changes(&[&twice[..], &[receive(1)]].concat()), no(7, 2));
-        assert_eq!(after_changes(&[&twice[..], &[give_up(3, 1)]].concat()), no(7, 2));
+        assert_eq!(after_changes(&[&twice[..], &[release(3, 1)]].concat()), no(7, 2));
         assert_eq!(after_changes(&[&twice[..], &[receive(4)]].concat()), no(7, 4));
     }
 
@@ -557,21 +557,21 @@ mod tests {
     fn writes_are_refused_while_a_bucket_release_is_pending() {
         let (holdings, key) = (BucketOwnership::default(), Bytes::from_static(b"key"));
         let may = |map| holdings.may_write([&key].into_iter(), map).is_some();
-        let give_up = |at| OwnershipChange::Release { map_version: at, token: token(at) };
+        let release = |at| OwnershipChange::Release { map_version: at, token: token(at) };
         let close = |hold| holdings.freeze([bucket_of(&key)], hold);
-        let (first, second) = (close(give_up(3)), close(give_up(4)));
+        let (first, second) = (close(release(3)), close(release(4)));
         assert!(!may(0) && !may(9) && holdings.may_read(&key).is_some());
         // The first release could not be appended.
         drop(first);
         assert!(!may(0) && holdings.clone().may_write([&key].into_iter(), 0).is_some());
-        holdings.apply_change(bucket_of(&key), give_up(4));
+        holdings.apply_change(bucket_of(&key), release(4));
         drop(second);
         assert!(!may(0), "the release was applied");
         holdings.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
         // Outdated changes release nothing.
-        let _late = (close(give_up(3)), close(OwnershipChange::Receive { token: token(9) }));
+        let _late = (close(release(3)), close(OwnershipChange::Receive { token: token(9) }));
         assert!(may(5));
-        let word = close(give_up(7));
+        let word = close(release(7));
         assert!(!may(5));
         drop(word);
         assert!(may(5));
@@ -606,8 +606,8 @@ mod tests {
         let put = Op::Put { key: key.clone(), value: Bytes::new() };
         let write = Write { client: ClientId(1), sequence: 1, op: put };
         let hold = OwnershipChange::Release { map_version: 3, token: token(1) };
-        let give_up = Write::unnamed(Op::ChangeOwnership { bucket: bucket_of(&key), change: hold });
-        for (lsn, write) in [(10, give_up), (20, write)] {
+        let release = Write::unnamed(Op::ChangeOwnership { bucket: bucket_of(&key), change: hold });
+        for (lsn, write) in [(10, release), (20, write)] {
             let body = write.encode().unwrap();
             let (lsn, end) = (Lsn(lsn), Lsn(lsn + 10));
             let record = Record { lsn, end, flag: RecordFlag::Record, body };

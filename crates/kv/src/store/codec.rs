@@ -266,11 +266,11 @@ impl Write {
         let mut out = BytesMut::new();
         out.put_u8(MOVE_VERSION);
         match &self.op {
-            Op::ChangeOwnership { bucket, change: hold } => {
+            Op::ChangeOwnership { bucket, change } => {
                 if *bucket >= BUCKETS {
                     return Err(WriteError::InvalidBucket { bucket: *bucket });
                 }
-                let (kind, version, token) = match hold {
+                let (kind, version, token) = match change {
                     OwnershipChange::Release { map_version: at, token } => {
                         (RELEASE, Some(at), Some(token))
                     }
@@ -416,9 +416,9 @@ mod tests {
         for write in samples() {
             let body = write.encode().unwrap();
             for len in 0..body.len().min(64) {
-                let cut = body.slice(..len);
-                if let Ok(found) = Write::decode(&cut) {
-                    assert_eq!(found.encode().unwrap(), cut, "a write has only one encoding");
+                let truncated = body.slice(..len);
+                if let Ok(found) = Write::decode(&truncated) {
+                    assert_eq!(found.encode().unwrap(), truncated, "a write has only one encoding");
                 }
             }
         }

@@ -108,8 +108,8 @@ fn decide_all<W: AsRef<[Write]> + IntoIterator<Item = Write>>(
                 }
                 continue;
             }
-            Op::ChangeOwnership { bucket, change: hold } => {
-                ownership.apply_change(bucket, hold);
+            Op::ChangeOwnership { bucket, change } => {
+                ownership.apply_change(bucket, change);
                 continue;
             }
             Op::MoveRow { token, key, value } => {

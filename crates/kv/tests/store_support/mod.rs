@@ -95,11 +95,11 @@ impl StoreFactory for Lsm {
     fn open_files(&mut self, mut files: StoreFiles) -> Result<TestStore, StoreError> {
         self.made += 1;
         let directory = self.path(self.made);
-        while let Some(FileChunk { position: place, bytes }) = files.next_chunk(1000)? {
-            let path = directory.join(&place.name);
+        while let Some(FileChunk { position, bytes }) = files.next_chunk(1000)? {
+            let path = directory.join(&position.name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             let file = std::fs::File::options().create(true).append(true).open(path).unwrap();
-            assert_eq!(file.metadata().unwrap().len(), place.offset, "{place:?}");
+            assert_eq!(file.metadata().unwrap().len(), position.offset, "{position:?}");
             (&file).write_all(&bytes).unwrap();
         }
         self.open(self.made)

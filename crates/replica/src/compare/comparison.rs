@@ -178,11 +178,11 @@ impl Comparison {
                 .map(|session| session.is_none().then_some(TransferRequest::TakeSnapshot(*at))),
             Phase::RangeDigests { sessions, window, .. } => sessions
                 .map(|session| Some(TransferRequest::ListRanges { session, window: *window })),
-            Phase::DifferingRange { sessions, window, digests: listed, parts, .. } => {
+            Phase::DifferingRange { sessions, window, digests, parts, .. } => {
                 let ask = |at: usize| {
                     let (session, part) = (*sessions.get(at)?, parts.get(at)?);
                     let offset = part.len() as u64;
-                    let is_open = listed.get(at)?.bytes > offset;
+                    let is_open = digests.get(at)?.bytes > offset;
                     is_open.then_some(TransferRequest::ReadChunk {
                         session,
                         window: *window,
@@ -491,8 +491,8 @@ impl Comparison {
 
     /// Compares the pairs of the first range that differs, once all of them have arrived.
     fn compare_pairs(&mut self) {
-        let Phase::DifferingRange { at, digests: listed, parts, .. } = &self.phase else { return };
-        let [one, other] = &**listed;
+        let Phase::DifferingRange { at, digests, parts, .. } = &self.phase else { return };
+        let [one, other] = &**digests;
         let [a, b] = parts;
         if (a.len() as u64) < one.bytes || (b.len() as u64) < other.bytes {
             return;

@@ -67,8 +67,8 @@ impl Difference {
                 "the block at LSN {at} is corrupt on {}: {cause}",
                 if *replica == 0 { one } else { other }
             ),
-            Self::State { at, key, present: has } => {
-                let what = match has {
+            Self::State { at, key, present } => {
+                let what = match present {
                     [true, true] => "has a different value on each".to_owned(),
                     [true, false] => format!("exists only on {one}"),
                     _ => format!("exists only on {other}"),

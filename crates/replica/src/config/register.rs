@@ -175,12 +175,12 @@ pub enum ReportError {
     #[error("the reporting instance has no replica of this shard")]
     NotAReplica,
     /// The replica has reported a higher epoch before (S6).
-    #[error("the report is of epoch {reported}, after one of epoch {heard}")]
+    #[error("the report is of epoch {reported}, after one of epoch {floor_epoch}")]
     Stale {
         /// The epoch of this report.
         reported: u64,
         /// The highest epoch that the replica has reported.
-        heard: u64,
+        floor_epoch: u64,
     },
     /// The epoch was never recorded.
     #[error("the report is of epoch {reported}, but the recorded epoch is {recorded}")]
@@ -414,7 +414,7 @@ impl Register {
         }
         let floor = self.durable_floor(report.instance);
         if reported < floor.epoch {
-            return Err(ReportError::Stale { reported, heard: floor.epoch });
+            return Err(ReportError::Stale { reported, floor_epoch: floor.epoch });
         }
         let mark = DurableMark { epoch: reported, lsn: report.durable };
         self.durable_floors.insert(report.instance, floor.max(mark));

@@ -149,8 +149,8 @@ fn interrupted_restore(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     source.state.apply(&log.records)?;
     let pairs: Vec<Pair> =
         source.state.snapshot(&KeyRange::all())?.collect::<Result<_, StoreError>>()?;
-    let cut = pairs.len() / 2;
-    let failing = pairs.iter().take(cut).cloned().map(Ok).chain(std::iter::once_with(|| {
+    let half = pairs.len() / 2;
+    let failing = pairs.iter().take(half).cloned().map(Ok).chain(std::iter::once_with(|| {
         Err(StoreError::Source { cause: "the link broke".to_owned() })
     }));
     let mut backwards = pairs.iter().rev().cloned().map(Ok);

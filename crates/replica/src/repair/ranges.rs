@@ -50,11 +50,11 @@ mod tests {
 
     #[test]
     fn a_range_over_segments_is_split_from_its_end() {
-        let cut = |range| split_by_segment(range, 100);
-        assert_eq!(cut(Lsn(10)..Lsn(90)), [Lsn(10)..Lsn(90)]);
-        assert_eq!(cut(Lsn(0)..Lsn(100)), [Lsn(0)..Lsn(100)]);
+        let split = |range| split_by_segment(range, 100);
+        assert_eq!(split(Lsn(10)..Lsn(90)), [Lsn(10)..Lsn(90)]);
+        assert_eq!(split(Lsn(0)..Lsn(100)), [Lsn(0)..Lsn(100)]);
         let parts = [Lsn(200)..Lsn(250), Lsn(100)..Lsn(200), Lsn(90)..Lsn(100)];
-        assert_eq!(cut(Lsn(90)..Lsn(250)), parts);
-        assert_eq!(cut(Lsn(5)..Lsn(5)), []);
+        assert_eq!(split(Lsn(90)..Lsn(250)), parts);
+        assert_eq!(split(Lsn(5)..Lsn(5)), []);
     }
 }

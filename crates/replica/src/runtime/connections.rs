@@ -339,7 +339,7 @@ impl Connections {
                     shared.push(Input::Connected(link));
                 }
             }
-            PeerEvent::Frame { id, frame, permit: held } => self.on_frame(shared, id, frame, held),
+            PeerEvent::Frame { id, frame, permit } => self.on_frame(shared, id, frame, permit),
             PeerEvent::Closed { id, error } => {
                 if let Some(error) = error {
                     tracing::debug!(%error, "a connection closed");

@@ -130,10 +130,10 @@ impl StoreFiles {
                     return Ok(Some(FileChunk { position: place, bytes }));
                 }
             }
-            let Some(StoreFile { name, source: holds }) = self.files.next() else {
+            let Some(StoreFile { name, source }) = self.files.next() else {
                 return Ok(None);
             };
-            match holds {
+            match source {
                 FileSource::Inline(bytes) => {
                     self.pending =
                         Some(FileChunk { position: FilePosition { name, offset: 0 }, bytes });

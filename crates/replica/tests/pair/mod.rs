@@ -48,7 +48,7 @@ pub(crate) struct Side {
     coming: VecDeque<Input>,
     held: VecDeque<Input>,
     pub(crate) events: Vec<Event>,
-    pub(crate) said: Vec<Action>,
+    pub(crate) actions: Vec<Action>,
 }
 
 impl Side {
@@ -110,7 +110,7 @@ fn side(at: usize) -> Side {
         coming: VecDeque::new(),
         held: VecDeque::new(),
         events: Vec::new(),
-        said: Vec::new(),
+        actions: Vec::new(),
     }
 }
 
@@ -313,7 +313,7 @@ impl Pair {
                 self.push_config();
             }
             Action::Event(event) => self.sides[at].events.push(event),
-            other => self.sides[at].said.push(other),
+            other => self.sides[at].actions.push(other),
         }
     }
 }

@@ -299,14 +299,14 @@ impl Directory {
         store.checkpoint().unwrap();
         directory.store = Some(store);
         let epoch = primary.log.epoch();
-        let promise =
+        let mark =
             outrigger_wal::recover::DurableMark { epoch: epoch.number, lsn: primary.log.durable() };
         let control = ControlFile {
             identity: identity(REPLICA),
             epoch,
             version: ConfigVersion(4),
-            durable: promise,
-            commit: promise,
+            durable: mark,
+            commit: mark,
             in_sync: true,
             epochs: primary.log.epochs().to_vec(),
             ..ControlFile::default()

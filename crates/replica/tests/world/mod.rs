@@ -37,7 +37,7 @@ pub(crate) struct World {
     pub(crate) member: ReplicaCore,
     disk: MemoryDisk,
     now: u64,
-    pub(crate) said: Vec<Action>,
+    pub(crate) actions: Vec<Action>,
     /// Reads are held back in `held`.
     pub(crate) delays_reads: bool,
     /// Writes of the control file are held back in `held`.
@@ -82,7 +82,7 @@ impl World {
             member,
             disk,
             now: 1,
-            said: Vec::new(),
+            actions: Vec::new(),
             delays_reads: false,
             delays_slots: false,
             held: Vec::new(),
@@ -113,7 +113,7 @@ impl World {
             accepted_loss: None,
         };
         self.give(Input::Config { config, coordinator_epoch: 1 });
-        let asked = self.said.iter().find_map(|out| match out {
+        let asked = self.actions.iter().find_map(|out| match out {
             Action::SwapConfig { new, .. } => Some(new.clone()),
             _ => None,
         });
@@ -175,7 +175,7 @@ impl World {
                     Action::Apply(blocks) => {
                         events.extend(blocks.last().map(|block| Input::Applied(block.end())));
                     }
-                    other => self.said.push(other),
+                    other => self.actions.push(other),
                 }
             }
             let mut done = Vec::new();

@@ -82,7 +82,7 @@ impl Summary {
             (self.requests_failed == 0 || !self.has_mirrors(), "requests failed"),
             (self.out_of_role == 0, "not every instance has its preferred role again"),
         ];
-        checks.into_iter().find_map(|(holds, why)| (!holds).then_some(why))
+        checks.into_iter().find_map(|(holds, reason)| (!holds).then_some(reason))
     }
 
     /// Returns why this run could not have shown a loss, if that is so.
@@ -109,7 +109,7 @@ impl Summary {
                 "the killed replicas missed less than 1 MiB",
             ),
         ];
-        checks.into_iter().find_map(|(holds, why)| (!holds).then_some(why))
+        checks.into_iter().find_map(|(holds, reason)| (!holds).then_some(reason))
     }
 
     /// Returns the figures that the story does not tell.
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_run_that_could_not_have_shown_a_loss_is_inconclusive() {
-        for (inconclusive, why) in [
+        for (inconclusive, reason) in [
             (Summary { rows_acked: 0, ..good() }, "no row"),
             (Summary { acked_before_kill: 0, ..good() }, "no row"),
             (Summary { rows_acked: 600, ..good() }, "nothing was acknowledged after"),
@@ -207,8 +207,8 @@ mod tests {
             (Summary { recover_mode: None, ..good() }, "was recovered"),
             (Summary { missed_bytes: MIN_MISSED_BYTES - 1, ..good() }, "less than 1 MiB"),
         ] {
-            assert!(!inconclusive.is_good(), "{why}");
-            assert!(inconclusive.inconclusive().unwrap().contains(why), "{why}");
+            assert!(!inconclusive.is_good(), "{reason}");
+            assert!(inconclusive.inconclusive().unwrap().contains(reason), "{reason}");
         }
     }
 

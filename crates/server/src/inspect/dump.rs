@@ -96,8 +96,8 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
     if let Some(error) = failed {
         return Err(error);
     }
-    if let (false, Some((lsn, why))) = (options.json, walk.end_cause()) {
-        print_error(format_args!("the log ends at {lsn} ({}): {why}", lsn.0));
+    if let (false, Some((lsn, reason))) = (options.json, walk.end_cause()) {
+        print_error(format_args!("the log ends at {lsn} ({}): {reason}", lsn.0));
     }
     Ok(Verdict::Good)
 }

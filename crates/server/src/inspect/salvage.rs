@@ -181,9 +181,9 @@ fn print_text(directory: &Path, found: &SalvageReport) -> Result<(), Error> {
     }
     for part in &found.parts {
         match part {
-            Part::Run(Run { from, to, epochs, records, continuity: history, .. }) => {
+            Part::Run(Run { from, to, epochs, records, continuity, .. }) => {
                 let epochs: Vec<String> = epochs.iter().map(u64::to_string).collect();
-                let tie = match history {
+                let tie = match continuity {
                     Continuity::Proven => String::new(),
                     Continuity::Unproven => {
                         "; nothing proves that it continues the log before the gap".to_owned()

@@ -88,7 +88,7 @@ pub(crate) async fn load_file(
         output::print_line(format_args!("left out: {line}"))?;
     }
     match result.first_error {
-        Some(why) => Err(Error::Partial(format!("the load ended early: {why}"))),
+        Some(reason) => Err(Error::Partial(format!("the load ended early: {reason}"))),
         None if input.malformed > 0 => {
             Err(Error::Partial(format!("{} malformed lines were left out", input.malformed)))
         }

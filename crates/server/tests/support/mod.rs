@@ -49,10 +49,11 @@ impl CommandResult {
     pub(crate) fn error(self, code: i32) -> String {
         assert_eq!(self.code, Some(code), "{}{}", self.out, self.err);
         // Log lines go to standard error too; they begin with the time.
-        let said = self.err.lines().filter(|line| !line.starts_with(|c: char| c.is_ascii_digit()));
-        let said: Vec<_> = said.collect();
-        assert!(said.len() == 1 && said[0].starts_with("error: "), "{}", self.err);
-        said[0].to_owned()
+        let messages =
+            self.err.lines().filter(|line| !line.starts_with(|c: char| c.is_ascii_digit()));
+        let messages: Vec<_> = messages.collect();
+        assert!(messages.len() == 1 && messages[0].starts_with("error: "), "{}", self.err);
+        messages[0].to_owned()
     }
 }
 

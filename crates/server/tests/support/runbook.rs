@@ -53,8 +53,8 @@ fn commands(text: &str) -> Vec<Command> {
         if let Some(on) = line.strip_prefix("# on sdw") {
             host = on.split_whitespace().next().and_then(|on| on.parse().ok()).expect("a host");
         } else if !line.trim().is_empty() && !line.starts_with('#') {
-            let (line, said) = line.split_once(" # ").unwrap_or((line, ""));
-            let exit = said.trim().strip_prefix("exit ").map(|exit| {
+            let (line, comment) = line.split_once(" # ").unwrap_or((line, ""));
+            let exit = comment.trim().strip_prefix("exit ").map(|exit| {
                 let digits: String = exit.chars().take_while(char::is_ascii_digit).collect();
                 digits.parse().expect("an exit code")
             });

@@ -167,7 +167,7 @@ impl Node {
     }
 
     /// Creates a disk with all durable data for the production recovery.
-    fn disk(&self, cutting: Option<&RecoverOptions>) -> Result<MemoryDisk, ModelError> {
+    fn disk(&self, truncating: Option<&RecoverOptions>) -> Result<MemoryDisk, ModelError> {
         let mut disk = MemoryDisk::new();
         let options = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT_BYTES };
         create(&mut disk, &options).map_err(|error| error.to_string())?;
@@ -179,7 +179,7 @@ impl Node {
         for block in &self.durable.blocks {
             write(FileId::Segment(0), block.lsn().0, block.stored())?;
         }
-        if cutting.is_none() {
+        if truncating.is_none() {
             for slot in [FileId::Control(0), FileId::Control(1)] {
                 blocking
                     .replace(FileId::ControlNew, slot, self.durable.control.clone())
@@ -280,7 +280,9 @@ impl Node {
                     blocks.last().map(|block| block.hash_after().0).hash(&mut hasher);
                 }
                 Pending::ControlSlot(_, bytes) => bytes.hash(&mut hasher),
-                Pending::TruncateLog(cut, hash) => (cut, hash.map(|hash| hash.0)).hash(&mut hasher),
+                Pending::TruncateLog(truncation, hash) => {
+                    (truncation, hash.map(|hash| hash.0)).hash(&mut hasher)
+                }
             }
         }
         match &self.core {

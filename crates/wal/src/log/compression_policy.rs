@@ -120,9 +120,9 @@ impl CompressionPolicy {
             Compress::Off => false,
             Compress::On => true,
             Compress::Auto => {
-                let LoadHints { is_replica_slow, is_cpu_idle: is_processor_idle } = self.hints;
+                let LoadHints { is_replica_slow, is_cpu_idle } = self.hints;
                 let is_bottleneck = is_replica_slow || (!has_slot && self.is_disk_slow());
-                is_bottleneck && is_processor_idle && self.blocks_to_skip == 0
+                is_bottleneck && is_cpu_idle && self.blocks_to_skip == 0
             }
         }
     }

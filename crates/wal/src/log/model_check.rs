@@ -16,8 +16,8 @@ impl Log {
 
     /// Hashes everything that decides the log's behaviour.
     pub fn fingerprint<H: Hasher>(&self, into: &mut H) {
-        let Self { end, hash, durable, commit, epoch, is_sealing: sealing, .. } = self;
-        (end, hash.0, durable, commit, epoch.number, epoch.nonce, sealing).hash(into);
+        let Self { end, hash, durable, commit, epoch, is_sealing, .. } = self;
+        (end, hash.0, durable, commit, epoch.number, epoch.nonce, is_sealing).hash(into);
         self.next_epoch.is_some().hash(into);
         self.busy_since.is_some().hash(into);
         for entry in &self.epochs {

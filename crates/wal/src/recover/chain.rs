@@ -69,7 +69,7 @@ impl Chain {
         let read = read_block(disk, bytes, self.at, self.identity.log)?;
         match read.and_then(|block| self.accept(&block).map(|()| block)) {
             Ok(block) => Ok(Step::Block(block)),
-            Err(why) => Ok(Step::End(why)),
+            Err(reason) => Ok(Step::End(reason)),
         }
     }
 

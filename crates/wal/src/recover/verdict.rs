@@ -59,7 +59,7 @@ impl ChainScan {
         let mut carried = WatermarksByEpoch::new();
         let mut dirty_padding = Vec::new();
         let mut hash_at_truncation = None;
-        let why = loop {
+        let reason = loop {
             if truncate_at == Some(chain.at) {
                 hash_at_truncation = Some(chain.hash.unwrap_or_default());
             }
@@ -76,13 +76,13 @@ impl ChainScan {
                         progress.fetch_max(block.end().0, Ordering::Relaxed);
                     }
                 }
-                Step::End(why) => break why,
+                Step::End(reason) => break reason,
             }
         };
         Ok(Self {
             chain,
             start,
-            break_cause: why,
+            break_cause: reason,
             index,
             watermarks: carried,
             dirty_padding,
@@ -177,7 +177,7 @@ impl ChainScan {
         })
     }
 
-    /// Checks whether the log may be truncated at `cut`, and returns the running hash there.
+    /// Checks whether the log may be truncated at this LSN, and returns the running hash there.
     fn check_truncation(
         &self,
         truncate_at: Lsn,
@@ -221,13 +221,13 @@ impl ChainScan {
         })
     }
 
-    fn corrupt(&self, bytes: &LogBytes, cause: String, promise: DurableFloor) -> Error {
+    fn corrupt(&self, bytes: &LogBytes, cause: String, floor: DurableFloor) -> Error {
         Error::Corrupt {
             file: bytes.file(self.chain.at),
             lsn: self.chain.at,
             cause,
-            durable: promise.lsn,
-            evidence: promise.source,
+            durable: floor.lsn,
+            evidence: floor.source,
         }
     }
 }

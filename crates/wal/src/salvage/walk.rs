@@ -128,10 +128,10 @@ impl<'a> Walk<'a> {
         let block = match read_block(&mut self.disk, &mut self.bytes, self.at, log) {
             Ok(Ok(block)) => block,
             Ok(Err(ChainBreak::Missing)) => return Ok(Err(BlockFailure::Missing)),
-            Ok(Err(why @ ChainBreak::Block(BlockError::Zeros | BlockError::Stale { .. }))) => {
-                return Ok(Err(BlockFailure::Unwritten(why.to_string())));
+            Ok(Err(reason @ ChainBreak::Block(BlockError::Zeros | BlockError::Stale { .. }))) => {
+                return Ok(Err(BlockFailure::Unwritten(reason.to_string())));
             }
-            Ok(Err(why)) => return Ok(Err(BlockFailure::Corrupt(why.to_string()))),
+            Ok(Err(reason)) => return Ok(Err(BlockFailure::Corrupt(reason.to_string()))),
             Err(Error::Io(DiskError::Closed)) => return Err(DiskError::Closed.into()),
             // A sector that the device cannot read, or a block for a newer program. Other blocks
             // may still be readable.
@@ -146,7 +146,7 @@ impl<'a> Walk<'a> {
         let history = if self.chain.at == block.lsn() {
             match self.chain.accept(block) {
                 Ok(()) => return Continuity::Proven,
-                Err(why) => Continuity::Diverged(why.to_string()),
+                Err(reason) => Continuity::Diverged(reason.to_string()),
             }
         } else {
             self.contradiction(block).map_or(Continuity::Unproven, Continuity::Diverged)

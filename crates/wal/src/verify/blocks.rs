@@ -55,7 +55,7 @@ impl Blocks<'_> {
     /// not closed cleanly may end at torn bytes.
     #[must_use]
     pub fn end_cause(&self) -> Option<(Lsn, &str)> {
-        self.stopped.as_ref().map(|(lsn, why)| (*lsn, why.as_str()))
+        self.stopped.as_ref().map(|(lsn, reason)| (*lsn, reason.as_str()))
     }
 
     fn step(&mut self) -> Result<Option<Block>, Error> {
@@ -66,15 +66,15 @@ impl Blocks<'_> {
             match chain.step(&mut self.disk, bytes)? {
                 Step::Block(block) if block.end() <= self.from => {}
                 Step::Block(block) => return Ok(Some(block)),
-                Step::End(why) => {
+                Step::End(reason) => {
                     let at = chain.at;
-                    self.stopped = Some((at, why.to_string()));
+                    self.stopped = Some((at, reason.to_string()));
                     let closed_at = self.closed_at.filter(|closed| at < *closed);
                     return closed_at.map_or(Ok(None), |promised| {
                         Err(Error::Corrupt {
                             file: bytes.file(at),
                             lsn: at,
-                            cause: why.to_string(),
+                            cause: reason.to_string(),
                             durable: promised,
                             evidence: "the clean-close mark",
                         })

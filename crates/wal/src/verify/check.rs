@@ -87,13 +87,13 @@ pub(super) fn check_chain(
     let mut expected = None;
     let mut dirty_padding = Vec::new();
     loop {
-        let why = match chain.step(disk, bytes)? {
+        let reason = match chain.step(disk, bytes)? {
             Step::Block(block) => {
                 record_watermarks(&mut watermarks, block.header());
                 dirty_padding.extend(check_block(disk, bytes, &block, report)?);
                 continue;
             }
-            Step::End(why) => why,
+            Step::End(reason) => reason,
         };
         // The first break shows how far the log should reach. Up to there, every further break is
         // corruption.
@@ -101,14 +101,14 @@ pub(super) fn check_chain(
             Some(to) => to,
             None => {
                 let tail = scan_tail(disk, bytes, chain.at, identity.log)?;
-                let to = first_break(report, bytes, &chain, &watermarks, &tail, directory, &why);
+                let to = first_break(report, bytes, &chain, &watermarks, &tail, directory, &reason);
                 *expected.insert(to)
             }
         };
         if chain.at >= expected_end {
             break;
         }
-        report.add_finding(bytes.file(chain.at), chain.at, &why);
+        report.add_finding(bytes.file(chain.at), chain.at, &reason);
         let Some(next) = next_block(disk, bytes, &chain, expected_end)? else {
             break;
         };
@@ -136,7 +136,7 @@ fn first_break(
     watermarks: &WatermarksByEpoch,
     tail: &TailScan,
     directory: &LogDirectory,
-    why: &ChainBreak,
+    reason: &ChainBreak,
 ) -> Lsn {
     let end = chain.at;
     if let Some(mark) = directory.clean_mark.valid() {
@@ -148,7 +148,7 @@ fn first_break(
             .iter()
             .chain(&tail.watermarks)
             .map(|(epoch, watermarks)| DurableMark { epoch: *epoch, lsn: of(watermarks) })
-            .map(|promise| cap_at_next_epoch(promise, chain.epochs.iter()))
+            .map(|floor| cap_at_next_epoch(floor, chain.epochs.iter()))
             .max()
             .unwrap_or_default()
     };
@@ -162,7 +162,7 @@ fn first_break(
         report.tail = Some(TornTail {
             from: end,
             to: tail.torn_to,
-            cause: why.to_string(),
+            cause: reason.to_string(),
             suspicion: (durable > end).then(|| {
                 format!(
                     "a block says that its sealer was durable up to {durable}; if this instance \

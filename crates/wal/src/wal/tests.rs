@@ -156,10 +156,10 @@ fn interrupted_truncation_removes_only_a_suffix() {
     const KEPT: u64 = 7;
     let whole = tempfile::tempdir().expect("a directory");
     let wal = Wal::open(whole.path(), &options()).expect("a new log");
-    let mut cut = Lsn::ZERO;
+    let mut truncate_at = Lsn::ZERO;
     for n in 0..RECORDS {
         put(&wal, n).expect("the disk works");
-        cut = if n < KEPT { wal.durable() } else { cut };
+        truncate_at = if n < KEPT { wal.durable() } else { truncate_at };
     }
     wal.close().expect("the disk works");
 
@@ -180,19 +180,19 @@ fn interrupted_truncation_removes_only_a_suffix() {
             lives.is_err().then_some(DiskError::Closed)
         };
         fail_with(&wal, Box::new(dies));
-        let outcome = wal.truncate(cut);
-        let is_cut = outcome.is_ok();
+        let outcome = wal.truncate(truncate_at);
+        let is_truncated = outcome.is_ok();
         drop((wal, outcome));
 
         let again = reopened(dir.path());
         let found = readable(&again);
         assert!((KEPT..=RECORDS).contains(&found), "{found} records after {n} operations");
-        assert!(again.recovered().end >= cut);
+        assert!(again.recovered().end >= truncate_at);
         put(&again, found).expect("the log accepts records again");
         drop(again);
         assert_eq!(readable(&reopened(dir.path())), found + 1, "after {n} operations");
         seen.insert(found);
-        if is_cut {
+        if is_truncated {
             assert_eq!(found, KEPT);
             break;
         }
@@ -249,8 +249,8 @@ fn append_during_a_concurrent_read_is_written() {
         let end = wal.shared().with_core(|_| wal.append(record(n)).expect("it is sound").end);
         let (waiting, (tell, told)) = (wal.wait_durable(end), mpsc::channel());
         std::thread::spawn(move || tell.send(waiting.blocking()));
-        let heard = told.recv_timeout(std::time::Duration::from_secs(20));
-        assert!(matches!(heard, Ok(Ok(_))), "append {n}: {heard:?}");
+        let received = told.recv_timeout(std::time::Duration::from_secs(20));
+        assert!(matches!(received, Ok(Ok(_))), "append {n}: {received:?}");
     }
 }
 

@@ -47,8 +47,8 @@ pub(crate) fn must_finish<T: Send + 'static>(
 
 /// Reports that a test was skipped. The text bypasses the output capture of the test, so that it is
 /// always visible.
-pub(crate) fn skipped(why: &str) {
-    std::io::stderr().write_all(format!("SKIPPED: {why}\n").as_bytes()).unwrap();
+pub(crate) fn skipped(reason: &str) {
+    std::io::stderr().write_all(format!("SKIPPED: {reason}\n").as_bytes()).unwrap();
 }
 
 /// A file system in memory with a limited size.

@@ -85,13 +85,13 @@ impl ExpectedLog {
     }
 }
 
-fn recover_options(cut: Option<Lsn>) -> RecoverOptions {
+fn recover_options(truncate_at: Option<Lsn>) -> RecoverOptions {
     RecoverOptions {
         log: Some(LOG),
         shard: Some(CONTENT),
         segment_bytes: Some(SEGMENT),
         instance: HERE,
-        truncate_at: cut,
+        truncate_at,
         ..RecoverOptions::default()
     }
 }
@@ -191,13 +191,13 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
     /// segment.
     fn open(
         disk: &'a mut WatchedDisk<B>,
-        cut: Option<Lsn>,
+        truncate_at: Option<Lsn>,
         room_bytes: u64,
     ) -> Result<Self, Error> {
-        let recovered = recover(disk, &recover_options(cut))?.expect("there is a log");
+        let recovered = recover(disk, &recover_options(truncate_at))?.expect("there is a log");
         assert!(recovered.end >= disk.expected.acked);
-        if cut.is_some() {
-            assert_eq!(cut, Some(recovered.end));
+        if truncate_at.is_some() {
+            assert_eq!(truncate_at, Some(recovered.end));
             disk.expected.ends.retain(|end, _| *end <= recovered.end);
         }
         // Everything that can be read is durable.
@@ -369,15 +369,15 @@ pub(crate) fn run<B: DiskHook + Send>(disk: &mut WatchedDisk<B>) -> Result<(), E
 
     // Continue after a kill with a record in flight, into a third segment. The first segment is
     // recycled.
-    let mut cut = Lsn::ZERO;
+    let mut truncate_at = Lsn::ZERO;
     Session::open(disk, None, 3 * 4096)?.run(|session| {
         for size in [6000, 100, 3000] {
             session.append(&[size])?;
         }
         session.settle()?;
-        cut = session.log.end();
+        truncate_at = session.log.end();
         let mut out = Vec::new();
-        let floor = session.log.recycle_below(cut, &mut out);
+        let floor = session.log.recycle_below(truncate_at, &mut out);
         assert!(floor >= Lsn(SEGMENT), "{floor}");
         session.disk.expected.floor = floor;
         for (op, io) in out {
@@ -390,8 +390,8 @@ pub(crate) fn run<B: DiskHook + Send>(disk: &mut WatchedDisk<B>) -> Result<(), E
     disk.end();
 
     // Truncate the tail. The removed records may reappear until that is complete.
-    disk.expected.acked = cut;
-    Session::open(disk, Some(cut), 0)?.run(|session| {
+    disk.expected.acked = truncate_at;
+    Session::open(disk, Some(truncate_at), 0)?.run(|session| {
         session.append(&[2500])?;
         session.append(&[1])?;
         session.close()

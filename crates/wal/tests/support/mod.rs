@@ -256,14 +256,14 @@ pub(crate) fn snapshot(disk: &mut dyn Disk) -> BTreeMap<FileId, Bytes> {
     files
 }
 
-pub(crate) fn options(instance: InstanceId, promises: DurabilityEvidence) -> RecoverOptions {
+pub(crate) fn options(instance: InstanceId, evidence: DurabilityEvidence) -> RecoverOptions {
     RecoverOptions {
         log: Some(LOG),
         shard: Some(CONTENT),
         segment_bytes: Some(SEGMENT),
         instance,
         is_standalone: false,
-        evidence: promises,
+        evidence,
         truncate_at: None,
         truncate_hash: None,
         retain_from: Lsn::ZERO,
@@ -301,8 +301,8 @@ pub(crate) fn refused(disk: &mut dyn Disk, options: &RecoverOptions) -> Error {
 /// Returns the position of the corruption.
 pub(crate) fn corrupt_lsn(error: &Error) -> Lsn {
     match error {
-        Error::Corrupt { lsn, durable: promised, .. } => {
-            assert!(promised >= lsn);
+        Error::Corrupt { lsn, durable, .. } => {
+            assert!(durable >= lsn);
             *lsn
         }
         other => panic!("expected corruption, not: {other}"),

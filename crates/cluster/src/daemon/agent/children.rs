@@ -467,12 +467,12 @@ fn own_program() -> PathBuf {
 pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
     let bad = |(dbid, spec): &(Dbid, InstanceSpec)| {
         let dir = Path::new(&spec.data_dir);
-        let why = match outrigger_replica::runtime::Replica::read_identity(dir) {
+        let reason = match outrigger_replica::runtime::Replica::read_identity(dir) {
             Ok(found) if found.instance == spec.instance => return None,
             Ok(found) => format!("{} belongs to instance {}", dir.display(), found.instance),
             Err(error) => format!("{}: {error}", dir.display()),
         };
-        Some((*dbid, why))
+        Some((*dbid, reason))
     };
     specs.iter().filter_map(bad).collect()
 }
@@ -574,9 +574,9 @@ mod tests {
             let line = serde_json::to_string(&ExitReport::of(&error)).unwrap();
             let status = ExitStatus::from_raw(2 << 8);
             let event = exit_event(Dbid(2), Ok(status), ExitReport::parse(&line));
-            let Input::Exited { cause, text: how, .. } = event else { panic!("{event:?}") };
+            let Input::Exited { cause, text, .. } = event else { panic!("{event:?}") };
             assert_eq!(cause, expected);
-            assert!(how.ends_with(&error.to_string()), "{how}");
+            assert!(text.ends_with(&error.to_string()), "{text}");
         }
     }
 

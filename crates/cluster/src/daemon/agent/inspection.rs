@@ -40,14 +40,14 @@ fn inspect_dir(dir: &Path) -> DataDirState {
             return DataDirState::Unreadable { reason: format!("{}: {error}", dir.display()) };
         }
     }
-    let mut why = String::new();
+    let mut reason = String::new();
     for _ in 0..MAX_ATTEMPTS {
         match Replica::read_control(dir) {
             Ok(control) => return DataDirState::Replica(Box::new(accepted_state(control))),
-            Err(error) => why = format!("{}: {error}", dir.display()),
+            Err(error) => reason = format!("{}: {error}", dir.display()),
         }
     }
-    DataDirState::Unreadable { reason: why }
+    DataDirState::Unreadable { reason }
 }
 
 fn accepted_state(control: ControlFile) -> ControlState {

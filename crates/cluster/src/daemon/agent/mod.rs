@@ -184,7 +184,7 @@ impl AgentLoop {
                 biased;
                 stop = signals.next() => return Ok(Some(stop)),
                 Some(()) = async { hangup.as_mut()?.recv().await } => return Ok(None),
-                heard = queue.recv() => match heard {
+                received = queue.recv() => match received {
                     Some(AgentEvent::Agent(Input::Request { op, request }))
                         if AgentVoter::handles(&request) => out.push(self.ask_voter(op, &request)),
                     Some(AgentEvent::Vote(request, reply)) => self.vote(request, reply),
@@ -291,22 +291,22 @@ impl AgentLoop {
         while let Some(action) = waiting.pop_front() {
             let mut more = Vec::new();
             match action {
-                Action::Save { number, state: memory } => {
-                    self.save(&memory)?;
+                Action::Save { number, state } => {
+                    self.save(&state)?;
                     // An agent that has lost its state learns only now which processes it has.
                     // ORDER: they are adopted before `Saved` lets the agent start a second one.
-                    for (dbid, pid) in self.children.adopt_running(&memory.specs) {
+                    for (dbid, pid) in self.children.adopt_running(&state.specs) {
                         self.agent.step(Input::Started { dbid, pid }, &mut more);
                     }
-                    self.children.configure(&memory.specs);
+                    self.children.configure(&state.specs);
                     self.agent.step(Input::Saved { number }, &mut more);
                 }
-                Action::Start { dbid, spec: order } => {
+                Action::Start { dbid, spec } => {
                     let event = match self.machine.stays_out().map(str::to_owned) {
                         Some(text) => {
                             Some(Input::Exited { dbid, cause: ExitCause::Interrupted, text })
                         }
-                        None => self.children.start(dbid, &order, &self.agent.state().specs),
+                        None => self.children.start(dbid, &spec, &self.agent.state().specs),
                     };
                     if let Some(event) = event {
                         self.agent.step(event, &mut more);
@@ -314,16 +314,16 @@ impl AgentLoop {
                 }
                 Action::StartAgain { dbid } => self.children.start_later(dbid),
                 Action::Stop { dbid } => self.children.stop(dbid),
-                Action::Remove { dbid, spec: order } => {
-                    let event = self.children.remove(dbid, &order);
+                Action::Remove { dbid, spec } => {
+                    let event = self.children.remove(dbid, &spec);
                     self.agent.step(event, &mut more);
                 }
-                Action::CheckDataDirs { op, specs: orders } => {
-                    let bad = children::check(&orders);
+                Action::CheckDataDirs { op, specs } => {
+                    let bad = children::check(&specs);
                     self.agent.step(Input::DataDirsChecked { op, unusable: bad }, &mut more);
                 }
-                Action::InspectDataDirs { op, specs: orders } => {
-                    let data = inspection::inspect(&orders);
+                Action::InspectDataDirs { op, specs } => {
+                    let data = inspection::inspect(&specs);
                     self.agent.step(Input::DataDirsInspected { op, data }, &mut more);
                 }
                 Action::Respond { op, response } => {

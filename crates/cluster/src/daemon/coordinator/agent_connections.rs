@@ -118,19 +118,19 @@ impl ConnectionTask {
                         host: self.host.clone(),
                         connected: true,
                     });
-                    let RpcError(why) = tokio::select! {
+                    let RpcError(reason) = tokio::select! {
                         broken = self.serve(&connection, &mut requests) => broken,
                         Err(broken) = self.inform(&connection, &mut lines) => broken,
                     };
-                    tracing::info!(host = %self.host, %why, "lost the connection to an agent; \
+                    tracing::info!(host = %self.host, why = %reason, "lost the connection to an agent; \
                         reconnecting");
                     self.send_event(Input::AgentConnection {
                         host: self.host.clone(),
                         connected: false,
                     });
                 }
-                Err(RpcError(why)) => {
-                    tracing::debug!(host = %self.host, %why, "an agent cannot be reached");
+                Err(RpcError(reason)) => {
+                    tracing::debug!(host = %self.host, why = %reason, "an agent cannot be reached");
                 }
             }
             sleep(RETRY_INTERVAL).await;

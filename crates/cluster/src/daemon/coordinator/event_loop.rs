@@ -126,8 +126,8 @@ impl EventLoop {
             if Instant::now() >= next_check {
                 next_check = Instant::now() + CHECK_INTERVAL;
                 let status = self.replica.status();
-                if let Some(why) = status.failed {
-                    return why;
+                if let Some(reason) = status.failed {
+                    return reason;
                 }
                 self.event_log.set_config(status.config.as_deref());
                 let own = status.config.as_ref().and_then(|it| it.replica(self.identity.instance));
@@ -148,13 +148,13 @@ impl EventLoop {
             let idle = next_check.saturating_duration_since(Instant::now());
             let event = tokio::select! {
                 biased;
-                heard = queue.recv() => heard,
+                received = queue.recv() => received,
                 () = tokio::time::sleep(due.unwrap_or(idle).min(idle)) => {
                     Some(LoopEvent::Coordinator(Input::Tick))
                 }
             };
             match event {
-                Some(LoopEvent::NotACatalogReplica(why)) => return why,
+                Some(LoopEvent::NotACatalogReplica(reason)) => return reason,
                 Some(event) => self.handle(event),
                 None => return "the event queue was closed".to_owned(),
             }
@@ -245,8 +245,8 @@ impl EventLoop {
         Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
-    fn handle(&mut self, heard: LoopEvent) {
-        match heard {
+    fn handle(&mut self, received: LoopEvent) {
+        match received {
             LoopEvent::Coordinator(event) => self.step_coordinator(event),
             LoopEvent::Message(connection, envelope, message) => {
                 let link = LinkId(connection.id().0);
@@ -503,7 +503,7 @@ impl EventLoop {
                 self.voter_client.change_voters(change);
             }
             Action::ConnectAgents { agents } => self.agents.set_agents(agents),
-            Action::AskAgent { host, request: ask } => self.agents.send(&host, ask),
+            Action::AskAgent { host, request } => self.agents.send(&host, request),
             Action::PartitionMapDecided { id, result } => self.map_requests.decided(id, result),
             Action::Ping { address, ping } => {
                 let addresses = self.catalog.read(|state| {

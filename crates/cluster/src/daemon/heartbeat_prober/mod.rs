@@ -185,14 +185,14 @@ mod tests {
     }
 
     fn start(sealed: bool) -> (HeartbeatProber, mpsc::Receiver<Input>) {
-        let (inputs, heard) = mpsc::channel();
+        let (inputs, received) = mpsc::channel();
         let inputs = Mutex::new(inputs);
         let tell = move |event| {
             inputs.lock().send(event).ok();
         };
         (
             HeartbeatProber::start(Some(IpAddr::from(Ipv4Addr::LOCALHOST)), sealed, tell).unwrap(),
-            heard,
+            received,
         )
     }
 
@@ -219,13 +219,13 @@ mod tests {
         let beating =
             HeartbeatResponder::start(&[&at], identity(CLUSTER), 7, None, Arc::default(), None)
                 .unwrap();
-        let (pinging, heard) = start(false);
+        let (pinging, received) = start(false);
         pinging.probe(vec![at.clone()], &ping(1));
-        let Input::Heartbeat { from, heartbeat: beat } = heard.recv().unwrap() else { panic!() };
-        assert_eq!((from, beat.incarnation, beat.counter), (A, 7, 1));
+        let Input::Heartbeat { from, heartbeat } = received.recv().unwrap() else { panic!() };
+        assert_eq!((from, heartbeat.incarnation, heartbeat.counter), (A, 7, 1));
         drop(beating);
         pinging.probe(vec![at], &ping(2));
-        assert!(matches!(heard.recv().unwrap(), Input::ConnectionRefused { instance: A }));
+        assert!(matches!(received.recv().unwrap(), Input::ConnectionRefused { instance: A }));
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
         let _beating =
             HeartbeatResponder::start(&[&at], identity(CLUSTER), 7, None, Arc::default(), None)
                 .unwrap();
-        let (pinging, heard) = start(false);
+        let (pinging, received) = start(false);
         // One refuses, the other does not resolve.
         let silent = vec![unused_address(), "no.such.host.invalid:1".to_owned()];
         let addresses = [silent.clone(), vec![at]].concat();
@@ -242,9 +242,9 @@ mod tests {
         let reported = loop {
             counter += 1;
             pinging.probe(addresses.clone(), &ping(counter));
-            match heard.recv_timeout(Duration::from_millis(50)) {
-                Ok(Input::Heartbeat { heartbeat: beat, .. }) => {
-                    beats += u64::from(beat.incarnation == 7)
+            match received.recv_timeout(Duration::from_millis(50)) {
+                Ok(Input::Heartbeat { heartbeat, .. }) => {
+                    beats += u64::from(heartbeat.incarnation == 7)
                 }
                 Ok(Input::UnreachableAddresses { instance: A, addresses: reported })
                     if reported.len() == silent.len() =>
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn with_tls_only_requests_signed_with_a_known_key_are_answered() {
         let at = unused_address();
-        let (pinging, heard) = start(true);
+        let (pinging, received) = start(true);
         let pinging = Arc::new(pinging);
         // Replaces the TLS connection over which keys are sent.
         let (coordinator, keys) = (Arc::downgrade(&pinging), mpsc::channel());
@@ -306,7 +306,7 @@ mod tests {
             counter += 1;
             pinging.probe(vec![at.clone()], &ping(counter));
             if let Ok(Input::Heartbeat { heartbeat: beat, .. }) =
-                heard.recv_timeout(Duration::from_millis(50))
+                received.recv_timeout(Duration::from_millis(50))
             {
                 break beat;
             }

@@ -17,7 +17,7 @@ pub(crate) fn report_agent(agent: &Agent) {
         desired += 1;
         match child.process {
             ProcessState::Running { .. } | ProcessState::Rebuilding { .. } => running += 1,
-            ProcessState::Exited { .. } => health = Err(Unhealthy::ChildEnded(child.dbid)),
+            ProcessState::Exited { .. } => health = Err(Unhealthy::ChildExited(child.dbid)),
             _ => {}
         }
     }

@@ -40,7 +40,7 @@ pub enum Unhealthy {
     Replica(outrigger_node::host::Unhealthy),
     /// A child of this agent should run, and has exited.
     #[error("the process of dbid {0} has exited")]
-    ChildEnded(Dbid),
+    ChildExited(Dbid),
 }
 
 /// What a replica of the catalog knows about the cluster.

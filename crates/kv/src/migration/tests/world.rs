@@ -325,11 +325,11 @@ impl World {
         let at = asked.shard;
         let of = |buckets: &[Bucket], key: &[u8]| buckets.contains(&bucket_of(key));
         match asked.ask.clone() {
-            MigrationRequest::SetOwnership { buckets, change: hold } => {
+            MigrationRequest::SetOwnership { buckets, change } => {
                 let tell =
-                    |bucket: &Bucket| Op::ChangeOwnership { bucket: bucket.number(), change: hold };
+                    |bucket: &Bucket| Op::ChangeOwnership { bucket: bucket.number(), change };
                 let writes: Vec<_> = buckets.iter().map(tell).map(Write::unnamed).collect();
-                let check = Check::Ownership(buckets, hold);
+                let check = Check::Ownership(buckets, change);
                 self.shards[at].append(&writes, |_| Waiter::Mover {
                     asked,
                     check,

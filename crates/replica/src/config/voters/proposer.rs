@@ -173,7 +173,7 @@ impl PaxosProposer {
         seen: ConfigVersion,
         new: &ShardConfig,
         by: Initiator,
-        heard: &BTreeMap<InstanceId, DurableMark>,
+        durable_marks: &BTreeMap<InstanceId, DurableMark>,
         out: &mut Vec<ProposerAction>,
     ) -> Result<(), ProposalError> {
         let Stage::Accepting { value, recorded: Some(recorded), .. } = &self.stage else {
@@ -192,7 +192,7 @@ impl PaxosProposer {
             let (proposed, recorded) = (new.epoch, recorded.config.epoch);
             return Err(Conflict::StaleEpoch { proposed, recorded }.into());
         }
-        let register = Register::from_parts(Some(recorded.config.clone()), heard.clone());
+        let register = Register::from_parts(Some(recorded.config.clone()), durable_marks.clone());
         let config = register.decide(seen, new, by, self.rules)?;
         let voters = recorded.voters.clone();
         self.propose_next(RegisterValue { config, voters }, out);

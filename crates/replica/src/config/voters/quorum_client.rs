@@ -378,7 +378,9 @@ impl QuorumClient {
             }
             ProposerAction::Recorded(config) => self.on_recorded(config, out),
             ProposerAction::Read(found) => self.on_read(found, proposer_actions, out),
-            ProposerAction::Ineligible(why) => self.on_ineligible(&why, proposer_actions, out),
+            ProposerAction::Ineligible(reason) => {
+                self.on_ineligible(&reason, proposer_actions, out)
+            }
             ProposerAction::Preempted { by, .. } => self.on_preempted(by, out),
             ProposerAction::Misdirected { voter, text } => {
                 out.push(Action::Event(Event::Misdirected { voter, text }))
@@ -394,8 +396,8 @@ impl QuorumClient {
 
     fn on_recorded(&mut self, config: ShardConfig, out: &mut Vec<Action>) {
         for replica in &config.replicas {
-            let heard = self.durable_marks.entry(replica.instance).or_default();
-            *heard = replica.durable.max(*heard);
+            let known_mark = self.durable_marks.entry(replica.instance).or_default();
+            *known_mark = replica.durable.max(*known_mark);
         }
         let outcome = self.proposer.outcome();
         if let (Goal::Activate { op, .. }, Some(outcome)) = (self.goal, outcome)

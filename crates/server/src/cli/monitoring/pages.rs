@@ -125,7 +125,7 @@ impl Site {
         match (path, monitoring::cluster().as_deref()) {
             (http::HEALTH_PATH, _) => match monitoring::health() {
                 Ok(()) => Response::ok("text/plain", "ok\n"),
-                Err(why) => Response::error(UNAVAILABLE, why),
+                Err(reason) => Response::error(UNAVAILABLE, reason),
             },
             ("/metrics", report) => {
                 let mut text = process_metrics::render(&self.metrics);

@@ -63,8 +63,9 @@ pub(super) async fn survey_agents(
 ) -> Result<AgentSurvey, Error> {
     let (mut found, mut silent) = ask_all(client, named.to_vec()).await;
     let no = |refusal: outrigger_cluster::catalog_recovery::CatalogRecoveryError| {
-        let why: Vec<_> = silent.iter().map(|(at, why)| format!("; {at}: {why}")).collect();
-        Error::refused(format!("{refusal}{}", why.concat()))
+        let reasons: Vec<_> =
+            silent.iter().map(|(at, reason)| format!("; {at}: {reason}")).collect();
+        Error::refused(format!("{refusal}{}", reasons.concat()))
     };
     let (_, kept, _) = newest_backup(&found).map_err(no)?;
     // The backup of a copy lists the agents of its original, which must not get the orders. This
@@ -115,7 +116,7 @@ async fn ask_all(
             &host.agent_addresses,
         );
         asked.spawn(async move {
-            let why = match ask_agent(&agent, &AgentRequest::Inspect, time_limit).await {
+            let reason = match ask_agent(&agent, &AgentRequest::Inspect, time_limit).await {
                 Ok(AgentResponse::Inventory {
                     cluster,
                     host: name,
@@ -136,7 +137,7 @@ async fn ask_all(
                 Ok(_) => "it sent an unexpected answer; is it of another release?".to_owned(),
                 Err(error) => error.to_string(),
             };
-            Err((host.name, why))
+            Err((host.name, reason))
         });
     }
     let (mut found, mut silent) = (Vec::new(), Vec::new());

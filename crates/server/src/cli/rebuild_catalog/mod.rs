@@ -300,9 +300,9 @@ impl RebuildCatalog {
                 return Ok(address);
             }
             match self.process(host, plan.dbid).await? {
-                Some(ProcessState::Exited { text: how, .. }) => {
+                Some(ProcessState::Exited { text, .. }) => {
                     return Err(refusal(format!(
-                        "the coordinator on host {} cannot start: {how}",
+                        "the coordinator on host {} cannot start: {text}",
                         host.name
                     )));
                 }

@@ -98,7 +98,7 @@ pub(super) async fn replace(
             match act {
                 ProposerAction::Send(ask) => asks.push(ask),
                 ProposerAction::Recorded(config) => return Ok((config.epoch.number, places)),
-                ProposerAction::Ineligible(why) => return Err(refusal(overtaken_text(&why))),
+                ProposerAction::Ineligible(reason) => return Err(refusal(overtaken_text(&reason))),
                 ProposerAction::Preempted { by, .. } => {
                     return Err(refusal(format!(
                         "another coordinator is asking the voters (epoch {by}); check whether \
@@ -129,8 +129,8 @@ pub(super) async fn replace(
     }
 }
 
-fn overtaken_text(why: &Ineligibility) -> String {
-    match why {
+fn overtaken_text(reason: &Ineligibility) -> String {
+    match reason {
         Ineligibility::NotAReplica(newest)
         | Ineligibility::Deposed(newest)
         | Ineligibility::NotInSync(newest)

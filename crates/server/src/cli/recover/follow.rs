@@ -57,7 +57,7 @@ pub(in crate::cli) enum RecoveryStatus {
         how: String,
     },
     Failed {
-        why: String,
+        reason: String,
     },
 }
 
@@ -88,7 +88,7 @@ impl LagTracker {
             return RecoveryStatus::InSync;
         }
         if replica.is_being_removed() {
-            return RecoveryStatus::Failed { why: "it is being removed".to_owned() };
+            return RecoveryStatus::Failed { reason: "it is being removed".to_owned() };
         }
         if let Some(ProcessState::Rebuilding { done_bytes, total_bytes }) = replica.process() {
             let how = recovery_type(replica).to_owned();
@@ -163,7 +163,7 @@ fn stall_timeout(replica: &ReplicaEntry<'_>, stall_limit: Duration) -> Duration 
 pub(in crate::cli) fn progress_line(replica: &ReplicaEntry<'_>, status: &RecoveryStatus) -> String {
     let what = match status {
         RecoveryStatus::InSync => "in sync".to_owned(),
-        RecoveryStatus::Failed { why } => format!("failed: {why}"),
+        RecoveryStatus::Failed { reason } => format!("failed: {reason}"),
         RecoveryStatus::InProgress { done, total, how } => match percent(*done, *total) {
             Some(percent) => format!("{}/{} kB ({percent}%)", done / 1024, total / 1024),
             None => how.clone(),
@@ -267,8 +267,8 @@ pub(in crate::cli) async fn follow(
         let left = methods.keys().copied().filter(|id| !results.contains_key(id));
         for id in left.collect::<Vec<_>>() {
             let Some(replica) = replicas.get(&id) else {
-                let why = "it is no longer in the catalog".to_owned();
-                results.insert(id, missing_instance(id, why));
+                let reason = "it is no longer in the catalog".to_owned();
+                results.insert(id, missing_instance(id, reason));
                 continue;
             };
             let mut status = lags.status(replica);
@@ -290,24 +290,25 @@ pub(in crate::cli) async fn follow(
             {
                 let seconds = stall_timeout(replica, stall_limit).as_secs_f64();
                 let last_exit = progress.get(&id).and_then(|it| it.recent_exit(Instant::now()));
-                let mut why = format!("no progress for {seconds} s: {}", last_exit.unwrap_or(how));
+                let mut reason =
+                    format!("no progress for {seconds} s: {}", last_exit.unwrap_or(how));
                 if replica.is_alive()
                     && let Some(cause) = known_cause(client, replica).await
                 {
-                    why = format!("{why}: {cause}");
+                    reason = format!("{reason}: {cause}");
                 }
-                status = RecoveryStatus::Failed { why };
+                status = RecoveryStatus::Failed { reason };
             }
             if since.elapsed() >= stall_limit.min(AGENT_TIMEOUT)
-                && let Some(why) = missing_agent(&state, replica)
+                && let Some(reason) = missing_agent(&state, replica)
             {
-                status = RecoveryStatus::Failed { why };
+                status = RecoveryStatus::Failed { reason };
             }
             display.show(replica, &status);
             let failed = match status {
                 RecoveryStatus::InProgress { .. } => continue,
                 RecoveryStatus::InSync => None,
-                RecoveryStatus::Failed { why } => Some(why),
+                RecoveryStatus::Failed { reason } => Some(reason),
             };
             let how = methods.get(&id).copied().unwrap_or(INCREMENTAL);
             let mut result = recovery_result(replica, how, failed);
@@ -364,7 +365,7 @@ fn recovery_result(
     }
 }
 
-fn missing_instance(instance: InstanceId, why: String) -> RecoveryResult {
+fn missing_instance(instance: InstanceId, reason: String) -> RecoveryResult {
     RecoveryResult {
         instance,
         host: String::new(),
@@ -373,7 +374,7 @@ fn missing_instance(instance: InstanceId, why: String) -> RecoveryResult {
         shard: -1,
         method: "incremental",
         moved_bytes: None,
-        failed: Some(why),
+        failed: Some(reason),
     }
 }
 

@@ -300,17 +300,18 @@ impl Recover {
             self.client.history(1000).await.unwrap_or_default()
         };
         for pair in &switched {
-            let why = if left.contains(&pair.shard) {
+            let reason = if left.contains(&pair.shard) {
                 let is_member = |dbid| pair.replicas.iter().any(|at| at.dbid() == Some(dbid));
                 let last = history.iter().rfind(|entry| entry.at > begun && is_member(entry.dbid));
-                let why = last.map_or("no switchover within --timeout", |entry| &entry.description);
-                format!("{why}; see `outrigger state -e`")
+                let reason =
+                    last.map_or("no switchover within --timeout", |entry| &entry.description);
+                format!("{reason}; see `outrigger state -e`")
             } else if wanted.contains(&pair.shard) {
                 continue;
             } else {
                 format!("{}; run `outrigger recover` first", pair.note())
             };
-            page.remark("left", format!("not rebalanced: content {}: {why}", pair.shard));
+            page.remark("left", format!("not rebalanced: content {}: {reason}", pair.shard));
         }
         let done = wanted.len() - left.len();
         page.remark(

@@ -16,7 +16,7 @@ pub(in crate::cli) struct Problem {
     pub(super) what: &'static str,
     pub(super) url: String,
     pub(super) since: Time,
-    pub(super) why: String,
+    pub(super) reason: String,
     pub(super) next: &'static str,
 }
 
@@ -93,20 +93,20 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
     };
     let archive = report.settings.location.as_ref().and_then(|location| {
         let silence = "an upload is slow or hangs, a first snapshot is not complete, or a content is down";
-        let (since, why) = cause(report.archive_failure(), report.restorable_until(), silence)?;
+        let (since, reason) = cause(report.archive_failure(), report.restorable_until(), silence)?;
         let next = "remove the cause, and the archive catches up; or `outrigger backup configure --archive NEW_URL`";
-        Some(Problem { what: "archiving fails or lags", url: location.url.clone(), since, why, next })
+        Some(Problem { what: "archiving fails or lags", url: location.url.clone(), since, reason, next })
     });
     let follow = report.settings.follow.as_ref().and_then(|follow| {
         let silence = "the source is down or does not archive, or this site is too slow";
-        let (since, why) = cause(report.follow_failure(), report.followed_until(), silence)?;
+        let (since, reason) = cause(report.follow_failure(), report.followed_until(), silence)?;
         let next = "check the source. If it is lost: `outrigger backup promote`; or `outrigger \
                     restore`, if the archive has later commits that this site cannot follow";
         Some(Problem {
             what: "this site falls behind its source",
             url: follow.location.url.clone(),
             since,
-            why,
+            reason,
             next,
         })
     });

@@ -36,8 +36,8 @@ fn head(state: &ClusterState) -> Vec<Fact> {
         (("Cluster state", "state"), run_state_label(&state.run_state).into()),
         (("Coordinator's epoch", "coordinator_epoch"), state.coordinator_epoch.into()),
     ];
-    if let ClusterRunState::ShutDown { reason: why } = &state.run_state {
-        facts.push((("Why", "why"), why.as_str().into()));
+    if let ClusterRunState::ShutDown { reason } = &state.run_state {
+        facts.push((("Why", "why"), reason.as_str().into()));
     }
     if let Some((moved, planned)) = state.expansion_progress {
         let text = format!("expanding: {moved} of {planned} buckets of rows have moved");

@@ -28,7 +28,7 @@ struct Finding {
     what: String,
     place: String,
     /// The cause, unless the coordinator knows a better one.
-    why: String,
+    reason: String,
     next: String,
 }
 
@@ -41,7 +41,7 @@ pub(in crate::cli) fn add(
     own_expiry: Option<Expiry>,
 ) -> bool {
     let now = SystemTime::now();
-    let describe = |Finding { subject, what, place, why, next }| {
+    let describe = |Finding { subject, what, place, reason, next }| {
         let incident = diagnostics.incident(&subject);
         let since = incident.map_or(Cell::Missing("unknown"), |incident| {
             let at = UNIX_EPOCH + Duration::from_secs(incident.since_seconds);
@@ -49,24 +49,24 @@ pub(in crate::cli) fn add(
             format!("{}{earlier}", moment(at, now)).into()
         });
         let cause = incident.map(|at| at.cause.clone()).filter(|cause| !cause.is_empty());
-        block([what.into(), place.into(), since, cause.unwrap_or(why).into(), next.into()])
+        block([what.into(), place.into(), since, cause.unwrap_or(reason).into(), next.into()])
     };
     // ORDER: caveats come first, because a recovery may discard what they are about.
     let mut blocks: Vec<_> = state.caveats.iter().map(|at| caveat(state, at, now)).collect();
     blocks.extend(coordinator_disk(state, diagnostics).map(describe));
     blocks.extend(findings(state).into_iter().map(describe));
-    for Problem { what, url, since, why, next } in
+    for Problem { what, url, since, reason, next } in
         ArchiveReport::of(diagnostics).iter().flat_map(archive::problems)
     {
         let since = moment(now.min(UNIX_EPOCH + Duration::from_micros(since.0)), now);
-        blocks.push(block([what.into(), url.into(), since.into(), why.into(), next.into()]));
+        blocks.push(block([what.into(), url.into(), since.into(), reason.into(), next.into()]));
     }
     let hosts = diagnostics.certificates.iter();
     let hosts = hosts.map(|(host, end)| (format!("host {host}"), Expiry::from(end.clone())));
     let own = own_expiry.map(|own| ("the directory of --tls".to_owned(), own));
     for (place, expiry) in hosts.chain(own).filter(|(_, expiry)| expiry.is_near(now)) {
         let since = moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now);
-        let why = "from that date on, new connections are refused".to_owned();
+        let reason = "from that date on, new connections are refused".to_owned();
         let renewal = match expiry.party() {
             Some((kind, name)) => format!(
                 "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
@@ -77,7 +77,7 @@ pub(in crate::cli) fn add(
             }
         };
         let next = format!("{renewal}; nothing needs a restart");
-        blocks.push(block([expiry.to_string(), place, since, why, next].map(Cell::from)));
+        blocks.push(block([expiry.to_string(), place, since, reason, next].map(Cell::from)));
     }
     let is_wrong = !blocks.is_empty();
     if is_wrong {
@@ -149,7 +149,7 @@ fn findings(state: &ClusterState) -> Vec<Finding> {
         subject: Subject::Host(at.host.name.clone()),
         what: "an agent does not answer".to_owned(),
         place: format!("host {} ({})", at.host.name, at.host.agent_addresses.join(", ")),
-        why: "the agent has exited, or its host is down or cut off".to_owned(),
+        reason: "the agent has exited, or its host is down or cut off".to_owned(),
         next: host_advice(state, &at.host.name),
     });
     let mut found: Vec<_> = hosts.collect();
@@ -158,7 +158,7 @@ fn findings(state: &ClusterState) -> Vec<Finding> {
             subject: Subject::Host(at.host.name.clone()),
             what: "an agent refuses this coordinator".to_owned(),
             place: format!("host {} ({})", at.host.name, at.host.agent_addresses.join(", ")),
-            why: at.refusal.clone()?,
+            reason: at.refusal.clone()?,
             next: "if a newer coordinator exists, use that one; otherwise move agent-0 and \
                    agent-1 out of the agent's directory, and `systemctl reload outrigger-agent`"
                 .to_owned(),
@@ -169,7 +169,7 @@ fn findings(state: &ClusterState) -> Vec<Finding> {
         subject: Subject::Vote(vote.host.clone()),
         what: state.vote_count().to_string(),
         place: format!("host {}", vote.host),
-        why: status_text(vote.status).to_owned(),
+        reason: status_text(vote.status).to_owned(),
         next: match vote.status {
             VoteStatus::Lost => "it gets a new one; if not, its agent's log says why".to_owned(),
             _ => format!(
@@ -204,13 +204,13 @@ fn coordinator_disk(state: &ClusterState, diagnostics: &Diagnostics) -> Option<F
         subject: Subject::CoordinatorDisk,
         what: "the coordinator's disk accepts no writes, so failovers wait".to_owned(),
         place: format!("{}, {}", coordinator.label(), coordinator.data_dir()),
-        why: String::new(),
+        reason: String::new(),
         next: format!("check the disk and its free space{}", way_out.unwrap_or_default()),
     })
 }
 
 fn cluster(state: &ClusterState) -> Option<Finding> {
-    let (why, next) = match &state.run_state {
+    let (reason, next) = match &state.run_state {
         ClusterRunState::Creating if !state.instances.is_empty() => {
             ("its creation is not complete", "`outrigger init FILE.toml`")
         }
@@ -218,9 +218,9 @@ fn cluster(state: &ClusterState) -> Option<Finding> {
         ClusterRunState::ShutDown { reason } => (reason.as_str(), "`outrigger start`"),
         _ => return None,
     };
-    let [what, place, why, next] =
-        ["the cluster is down", "all hosts", why, next].map(str::to_owned);
-    Some(Finding { subject: Subject::Cluster, what, place, why, next })
+    let [what, place, reason, next] =
+        ["the cluster is down", "all hosts", reason, next].map(str::to_owned);
+    Some(Finding { subject: Subject::Cluster, what, place, reason, next })
 }
 
 fn shard(pair: &Pair<'_>) -> Option<Finding> {
@@ -239,7 +239,7 @@ fn shard(pair: &Pair<'_>) -> Option<Finding> {
         subject: Subject::Shard(shard),
         what: format!("content {shard} {what}"),
         place: pair.replicas.iter().map(ReplicaEntry::label).collect::<Vec<_>>().join(", "),
-        why: pair.note().to_owned(),
+        reason: pair.note().to_owned(),
         next,
     })
 }
@@ -290,7 +290,7 @@ fn instance(state: &ClusterState, replica: &ReplicaEntry<'_>) -> Option<Finding>
         subject: Subject::Instance(replica.dbid()?),
         what: format!("{name} {what}"),
         place: format!("{}, {}", replica.label(), replica.data_dir()),
-        why: replica.symptom(),
+        reason: replica.symptom(),
         next,
     })
 }
@@ -301,7 +301,7 @@ fn network(replica: &ReplicaEntry<'_>) -> Option<Finding> {
         subject: Subject::Network(instance.dbid),
         what: "an instance is reachable on some of its paths only".to_owned(),
         place: replica.label(),
-        why: format!("no answer from {}", instance.unreachable_addresses.join(", ")),
+        reason: format!("no answer from {}", instance.unreachable_addresses.join(", ")),
         next: format!("check that network, and open port {} for TCP and UDP", replica.port()),
     })
 }
@@ -314,7 +314,7 @@ fn roles(pair: &Pair<'_>) -> Option<Finding> {
         subject: Subject::Roles(pair.shard),
         what: format!("the mirror of content {} acts as primary", pair.shard),
         place: primary.label(),
-        why: "see `outrigger catalog gp_configuration_history`".to_owned(),
+        reason: "see `outrigger catalog gp_configuration_history`".to_owned(),
         next: format!("{first}`outrigger recover -r`"),
     })
 }

@@ -238,9 +238,9 @@ fn banners(state: &ClusterState, pairs: &[Pair<'_>]) -> Vec<String> {
             "The cluster was stopped by an administrator; start it with `outrigger start`"
                 .to_owned(),
         ],
-        ClusterRunState::ShutDown { reason: why } => vec![
+        ClusterRunState::ShutDown { reason } => vec![
             "DATABASE IS PROBABLY UNAVAILABLE".to_owned(),
-            format!("The cluster shut down automatically: {why}"),
+            format!("The cluster shut down automatically: {reason}"),
         ],
         _ => {
             let lost: Vec<_> = pairs

@@ -161,8 +161,8 @@ fn truncation_does_not_change_a_borrowed_record() {
     let to = Lsn(places[after - 3].start.0 - HEADER_BYTES as u64);
     let mut reader = wal.reader(places[after].start).unwrap();
     let borrowed = reader.next_ref().unwrap().expect("there is one");
-    let cut = wal.truncate(to).unwrap();
-    fill(&cut, 3);
+    let truncated = wal.truncate(to).unwrap();
+    fill(&truncated, 3);
     assert!(borrowed.body == body(after));
 }
 
