@@ -4,9 +4,6 @@
 //! only from the current session and in the accepted epoch, and verifies each one. The replica core
 //! (`crates/replica`) appends them to the log, which refuses a block that does not continue it.
 
-#[cfg(feature = "model")]
-mod model_check;
-
 use bytes::Bytes;
 use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, RunningHash};
@@ -124,5 +121,16 @@ impl Receiver {
         }
         self.last_ack = (received, durable, applied);
         Some(Message::Ack { received, durable, hash, applied })
+    }
+}
+
+#[cfg(feature = "model")]
+impl Receiver {
+    /// Hashes the state that determines the stream's behaviour, for the model checker.
+    pub fn fingerprint<H: std::hash::Hasher>(&self, into: &mut H) {
+        use std::hash::Hash;
+
+        let Self { primary, session, epoch, stage, last_ack } = self;
+        (primary, session, epoch, *stage as u8, last_ack).hash(into);
     }
 }

@@ -8,9 +8,6 @@
 //! (S1). It must cover only log that was sent, and never move back. The replica core
 //! (`crates/replica`) decides what is committed.
 
-#[cfg(feature = "model")]
-mod model_check;
-
 use std::collections::VecDeque;
 
 use outrigger_wal::format::Block;
@@ -371,5 +368,22 @@ impl Sender {
         self.received = self.received.max(received);
         self.applied = self.applied.max(applied);
         Ok(())
+    }
+}
+
+#[cfg(feature = "model")]
+impl Sender {
+    /// Hashes the state that determines the stream's behaviour, for the model checker. Times and
+    /// counters are left out.
+    pub fn fingerprint<H: std::hash::Hasher>(&self, into: &mut H) {
+        use std::hash::Hash;
+
+        let Self { session, next, durable, applied, sent_commit, is_reading, .. } = self;
+        (self.stage as u8, session, next, durable, applied).hash(into);
+        (sent_commit, is_reading, self.commit_due_since.is_some()).hash(into);
+        for (end, hash, _) in &self.unacked {
+            (end, hash.0).hash(into);
+        }
+        self.unacked.len().hash(into);
     }
 }

@@ -1,5 +1,7 @@
 //! Requests to an agent, and its responses. [`super::Agent`] handles them.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service};
@@ -11,7 +13,6 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::certificate::CertificateEnd;
-use super::network_view::NetworkView;
 use crate::catalog::tables::{Dbid, DesiredState};
 
 /// A request to an agent.
@@ -321,4 +322,25 @@ impl Call for AgentRequest {
             Self::SetRunning { .. } | Self::Forget { .. } => Service::AgentAdmin,
         }
     }
+}
+
+/// The answer to [`AgentRequest::SurveyNetwork`]: the network as one host sees it. Commands compare
+/// these views before they use an address.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct NetworkView {
+    /// One entry for each address of each name. A name that cannot be resolved has none.
+    pub addresses: Vec<ResolvedAddress>,
+    /// The first and the last port that the kernel draws for outgoing connections.
+    pub ephemeral_ports: (u16, u16),
+}
+
+/// One address of a name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ResolvedAddress {
+    /// The name, as it was asked for.
+    pub name: String,
+    /// What it means on this host.
+    pub ip: IpAddr,
+    /// Whether this host can listen on it.
+    pub is_local: bool,
 }

@@ -17,7 +17,6 @@
 
 pub(crate) mod certificate;
 mod message;
-mod network_view;
 
 use std::collections::BTreeMap;
 
@@ -30,9 +29,8 @@ use crate::catalog::tables::{Dbid, DesiredState};
 
 pub use message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
-    InstanceSpec, InstanceStatus, ProcessState, StoredCatalogBackup,
+    InstanceSpec, InstanceStatus, NetworkView, ProcessState, ResolvedAddress, StoredCatalogBackup,
 };
-pub use network_view::{NetworkView, ResolvedAddress};
 
 /// The most by which an epoch may exceed the newest one that a host knows.
 const MAX_EPOCH_STEP: u64 = 1 << 20;

@@ -65,7 +65,6 @@ mod messages;
 mod mirror_removals;
 mod pending_records;
 mod primary_changes;
-mod random_bits;
 mod rebalance;
 mod recovery_schedule;
 mod replica_changes;
@@ -91,7 +90,6 @@ use detection::Detection;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Micros, ShardId};
 use pending_records::{PendingRecord, PendingRecords};
 use primary_changes::PrimaryChanges;
-use random_bits::RandomBits;
 use recovery_schedule::RecoverySchedule;
 use replica_reports::{ReplicaReports, ReportedProgress};
 use served_catalog::ServedCatalog;
@@ -101,6 +99,7 @@ use step_down_requests::StepDownRequests;
 use switchover_queue::SwitchoverQueue;
 use verification::Verification;
 use votes::Votes;
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::catalog::{Catalog, Change};
 use crate::detect::{self, DetectOptions};
@@ -407,5 +406,25 @@ impl Coordinator {
             }
         }
         out.push(Action::Event(Event::ServingStarted { epoch }));
+    }
+}
+
+/// Derives numbers from a random seed. They are unique across restarts.
+#[derive(Debug)]
+struct RandomBits {
+    seed: u128,
+    counter: u64,
+}
+
+impl RandomBits {
+    const fn new(seed: u128) -> Self {
+        Self { seed, counter: 0 }
+    }
+
+    fn next(&mut self) -> u128 {
+        self.counter = self.counter.wrapping_add(1);
+        let mut input = self.seed.to_le_bytes().to_vec();
+        input.extend_from_slice(&self.counter.to_le_bytes());
+        xxh3_128(&input)
     }
 }

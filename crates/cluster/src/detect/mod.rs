@@ -13,7 +13,6 @@
 //!   suspended or starved do not count.
 //! - A heartbeat counts once, for a request that was sent, and from the current process only.
 
-mod disk_verdict;
 mod event;
 mod health;
 mod monitor;
@@ -22,11 +21,12 @@ mod options;
 use std::collections::BTreeMap;
 
 use monitor::{HeartbeatOutcome, InstanceMonitor};
+use outrigger_net::derive_encoding;
 use outrigger_wal::{ClusterId, InstanceId, Micros, ShardId};
+use serde::{Deserialize, Serialize};
 
 use crate::heartbeat::Heartbeat;
 
-pub use disk_verdict::DiskVerdict;
 pub use event::{Action, Counters, Input, Observation};
 pub use health::{FailureReason, Health};
 pub use options::DetectOptions;
@@ -264,3 +264,10 @@ impl Detector {
         }
     }
 }
+
+/// The coordinator's notice to a primary that the disk of this mirror fails or hangs. It is the
+/// body of a request that gets no response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DiskVerdict(pub InstanceId);
+
+derive_encoding!(DiskVerdict);

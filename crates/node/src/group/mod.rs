@@ -19,7 +19,6 @@ mod archive;
 mod arguments;
 mod blocking;
 mod config;
-mod control_thread;
 mod directory;
 mod formation;
 mod forwarding;
@@ -51,11 +50,11 @@ use outrigger_replica::runtime::{ReadLevel, ReplicaError, RequestPort};
 use outrigger_wal::ClusterId;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
-use self::control_thread::ControlThread;
 use self::forwarding::Forwarder;
 use self::local_node::LocalNode;
 use self::protocol::{MemberChange, NodeRequest, NodeResponse};
@@ -508,5 +507,32 @@ impl<S: ReplicatedState> Shared<S> {
                 _ => sleep(RETRY_INTERVAL).await,
             }
         }
+    }
+}
+
+/// Thread for the tasks of a node, so that they run even if the embedder's runtime is busy. It
+/// exits soon after this is dropped.
+#[derive(Debug)]
+struct ControlThread {
+    handle: Handle,
+    _running: oneshot::Sender<()>,
+}
+
+impl ControlThread {
+    fn start() -> Result<Self, Error> {
+        let runtime = crate::process::runtime()?;
+        let handle = runtime.handle().clone();
+        let (running, ended) = oneshot::channel::<()>();
+        let work = move || {
+            // This ends when the sender is dropped.
+            drop(runtime.block_on(ended));
+            runtime.shutdown_background();
+        };
+        crate::process::spawn_thread("node", work)?;
+        Ok(Self { handle, _running: running })
+    }
+
+    const fn handle(&self) -> &Handle {
+        &self.handle
     }
 }

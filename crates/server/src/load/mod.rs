@@ -1,7 +1,6 @@
 //! Loads rows from a CSV file, and logs what was acknowledged.
 
 pub(crate) mod ack_log;
-pub(crate) mod progress;
 pub(crate) mod rate_limiter;
 mod read_ahead;
 pub(crate) mod rows;
@@ -13,9 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use ack_log::AckLog;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use outrigger_cluster::daemon::signals::Signals;
 use outrigger_kv::client::Client;
-use progress::Progress;
 use rate_limiter::RateLimiter;
 use rows::{Input, Row};
 
@@ -93,5 +92,38 @@ pub(crate) async fn load_file(
             Err(Error::Partial(format!("{} malformed lines were left out", input.malformed)))
         }
         None => Ok(Verdict::Good),
+    }
+}
+
+/// Progress bar on standard error, if that is a terminal. It is removed when this is dropped.
+#[derive(Debug)]
+struct Progress(ProgressBar);
+
+impl Progress {
+    fn new(rows: u64) -> Self {
+        let is_terminal = output::is_interactive();
+        let target =
+            if is_terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+        let bar = ProgressBar::with_draw_target(Some(rows), target);
+        // The number after `per_sec` sets its decimal places.
+        let style = "{bar:30} {pos}/{len} rows  {per_sec:0}  {eta} left";
+        if let Ok(style) = ProgressStyle::with_template(style) {
+            bar.set_style(style);
+        }
+        Self(bar)
+    }
+
+    fn add(&self, rows: u64) {
+        self.0.inc(rows);
+    }
+
+    fn finish(&self) {
+        self.0.finish_and_clear();
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.finish();
     }
 }

@@ -7,14 +7,16 @@
 //! its request, or nowhere.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use outrigger_net::codec::truncated;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_net::peer_identity::agent_id;
 use outrigger_net::rpc::{ConnectionHandle, Naming, Reply, Services};
-use outrigger_net::transport::{ConnectionId, Listener, PeerEvent, TransportConfig};
+use outrigger_net::transport::{
+    ConnectionId, Listener, PeerEvent, Resolver, TransportConfig, join_address,
+};
 use outrigger_node::identity::Certificates;
 use outrigger_node::{Error, ErrorKind};
 use outrigger_replica::config::voters::VoterRequest;
@@ -24,7 +26,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::AgentEvent;
 use super::restores::Restores;
-use crate::agent::{AgentRequest, AgentResponse, AgentState, Input};
+use crate::agent::{AgentRequest, AgentResponse, AgentState, Input, NetworkView, ResolvedAddress};
 use crate::archive::restore::RestoreCall;
 use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
 use crate::config::AgentConfig;
@@ -176,7 +178,7 @@ fn services(
         .serve(move |request, reply| match request {
             AgentRequest::SurveyNetwork { names } => {
                 tokio::task::spawn_blocking(move || {
-                    reply.send(&AgentResponse::Network(super::network_survey::survey(&names)));
+                    reply.send(&AgentResponse::Network(survey(&names)));
                 });
             }
             AgentRequest::LogEvent { text } => {
@@ -262,4 +264,24 @@ impl Shared {
             }
         }
     }
+}
+
+/// Looks these names up. It blocks as long as the name service does.
+fn survey(names: &[String]) -> NetworkView {
+    let mut addresses = Vec::new();
+    for name in names {
+        let found = Resolver::system().resolve_blocking(&join_address(name, 0)).unwrap_or_default();
+        addresses.extend(found.into_iter().map(|at| ResolvedAddress {
+            name: name.clone(),
+            ip: at.ip(),
+            is_local: UdpSocket::bind(at).is_ok(),
+        }));
+    }
+    NetworkView { addresses, ephemeral_ports: ephemeral_ports().unwrap_or_default() }
+}
+
+fn ephemeral_ports() -> Option<(u16, u16)> {
+    let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
+    let mut ports = text.split_whitespace().map(str::parse);
+    ports.next()?.ok().zip(ports.next()?.ok())
 }

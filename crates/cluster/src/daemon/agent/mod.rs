@@ -13,7 +13,6 @@ mod instance_config;
 mod listener;
 mod log_files;
 mod machine;
-mod network_survey;
 mod obstacles;
 mod restores;
 mod voter;

@@ -18,12 +18,12 @@ use outrigger_node::host::{HANG_LIMIT, ReplicaHost};
 use outrigger_node::voter_client::{PrimarySilence, VoterClient};
 use outrigger_replica::core::LinkId;
 use outrigger_replica::runtime::{Replica, Status, StreamState, StreamStatus};
-use outrigger_wal::{ClusterId, LogId, Micros};
+use outrigger_wal::{ClusterId, Epoch, LogId, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::sync::oneshot;
 
 use super::agent_connections::AgentConnections;
 use super::event_log::EventLog;
-use super::partition_maps::MapRequests;
 use crate::EVENT_TARGET;
 use crate::admin::{Answer, CertificateEnd, Notice, Request};
 use crate::archive::ClusterArchive;
@@ -555,6 +555,39 @@ fn log_event(event: &CoordinatorEvent) {
             tracing::info!(%shard, version = version.0, %epoch, %primary, "recorded");
         }
         event => tracing::info!(?event, "coordinator"),
+    }
+}
+
+/// Requests for a new partition map that wait for the catalog's decision.
+#[derive(Default)]
+pub(super) struct MapRequests {
+    epoch: Option<Epoch>,
+    last_id: u64,
+    waiting: BTreeMap<u64, oneshot::Sender<Result<(), String>>>,
+}
+
+impl MapRequests {
+    /// Accepts a request, and returns the coordinator's input for it.
+    pub(super) fn insert(&mut self, request: MapRequest) -> Input {
+        let MapRequest { expected, map, answer } = request;
+        self.last_id = self.last_id.wrapping_add(1);
+        self.waiting.insert(self.last_id, answer);
+        Input::SetPartitionMap { id: self.last_id, expected, map: Arc::new(map) }
+    }
+
+    pub(super) fn decided(&mut self, id: u64, result: Result<(), String>) {
+        if let Some(answer) = self.waiting.remove(&id) {
+            // Nobody waits any more if the service gave up.
+            drop(answer.send(result));
+        }
+    }
+
+    /// Drops the requests of another epoch: the coordinator will not answer them.
+    pub(super) fn set_epoch(&mut self, epoch: Option<Epoch>) {
+        if self.epoch != epoch {
+            self.epoch = epoch;
+            self.waiting.clear();
+        }
     }
 }
 

@@ -7,14 +7,12 @@
 //! standby and follows.
 
 //! - `agent_connections`: the connections to the hosts
-//! - `partition_maps`: the service's requests to replace the partition map
 //! - `routes`: the routing table for its router
 
 mod agent_connections;
 mod base_backup;
 mod event_log;
 mod event_loop;
-mod partition_maps;
 mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,8 +39,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use self::agent_connections::AgentConnections;
 use self::event_log::EventLog;
-use self::event_loop::{EventLoop, LoopEvent, NetworkEvents};
-use self::partition_maps::MapRequests;
+use self::event_loop::{EventLoop, LoopEvent, MapRequests, NetworkEvents};
 use crate::archive::ClusterArchive;
 use crate::catalog::Catalog;
 use crate::config::InstanceConfig;
