@@ -22,7 +22,7 @@ mod init_interruption;
 mod init_plan;
 mod network_loss;
 mod reasons;
-mod reboots_and_images;
+mod reboots_and_rollbacks;
 mod recover_command;
 mod replica_comparison;
 mod replica_rebuild;
