@@ -4,7 +4,7 @@
 //! them depends on it.
 //!
 //! There is one [`world`] of replicas, and three control planes decide their configuration: a
-//! scripted coordinator ([`shard_sim`]), the votes of the nodes themselves ([`group_sim`]), or the
+//! scripted coordinator ([`shard_sim`]), the votes of the nodes themselves (`group_sim`), or the
 //! production coordinator with its agents ([`cluster_sim`]). The archive has a simulator of its own
 //! ([`archive_sim`]), and [`model`] puts the failover protocol under a model checker.
 #![forbid(unsafe_code)]
@@ -13,17 +13,17 @@
 pub mod archive_sim;
 #[cfg(feature = "cluster")]
 mod checker;
-pub mod clock;
+mod clock;
 #[cfg(feature = "cluster")]
 pub mod cluster_sim;
 pub mod disk;
 #[cfg(feature = "cluster")]
 mod effects;
 #[cfg(feature = "cluster")]
-pub mod group_sim;
+mod group_sim;
 #[cfg(feature = "cluster")]
 pub mod model;
-pub mod rng;
+mod rng;
 #[cfg(feature = "cluster")]
 pub mod shard_sim;
 #[cfg(feature = "state-machine")]

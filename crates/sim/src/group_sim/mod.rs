@@ -29,23 +29,23 @@ const SPARE_NODES: usize = 3;
 
 /// The parameters of a run of a group.
 #[derive(Clone, Debug)]
-pub struct GroupPlan {
+pub(crate) struct GroupPlan {
     /// The replicas, clients and faults.
-    pub world: Plan,
+    pub(crate) world: Plan,
     /// The number of nodes at the beginning. [`Plan::replicas`] of them hold the data.
-    pub nodes: usize,
+    pub(crate) nodes: usize,
     /// The silence of a primary after which a mirror takes over.
-    pub takeover_millis: u32,
+    pub(crate) takeover_millis: u32,
     /// The probability that the members change, in a thousand, for each 50 ms.
-    pub change_per_mille: u32,
+    pub(crate) change_per_mille: u32,
     /// Whether a node is restored from a disk snapshot at the end of the run.
-    pub has_rollback: bool,
+    pub(crate) has_rollback: bool,
 }
 
 impl GroupPlan {
     /// Returns the run of a seed. It has no faults after which a node needs a base backup.
     #[must_use]
-    pub fn swarm(seed: u64) -> Self {
+    pub(crate) fn swarm(seed: u64) -> Self {
         let (mut world, rng) = (Plan::swarm(seed), &mut Rng::new(seed).fork("group"));
         let partition = world.faults.partition / 2;
         world.faults = Faults { partition, split: partition, bit_flip: 0, ..world.faults };
@@ -64,7 +64,7 @@ impl GroupPlan {
 /// Runs a plan to its end: a phase with faults, one in which a minority stays dead, and one with
 /// all nodes in which the group must converge.
 #[must_use]
-pub fn run_group(plan: GroupPlan) -> Outcome {
+pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
     let has_rollback = plan.has_rollback;
     let mut world = GroupSim::new(plan);
     world.start_all();
