@@ -1,4 +1,4 @@
-//! Keeps `docs/failover.md` and the tests consistent: every test it names exists, and it names
+//! Keeps the pages on failover and the tests consistent: every test they name exists, and they name
 //! every decision test.
 
 use std::collections::BTreeSet;
@@ -56,13 +56,14 @@ fn names(text: &str) -> BTreeSet<String> {
 fn every_test_named_on_the_page_exists() {
     let page = read("docs/failover.md");
     let mut named = names(&section(&page, "Event, what happens, how long"));
-    named.append(&mut names(&section(&page, "WarehousePG's cases")));
+    let cases = section(&read("docs/failover-warehousepg.md"), "WarehousePG's cases");
+    named.append(&mut names(&cases));
     let there = tests_below(&root().join("crates"));
     assert!(named.len() > 40, "{} names", named.len());
     let missing: Vec<_> = named.difference(&there).collect();
     assert!(missing.is_empty(), "{missing:?}");
     let crates = root().join("crates");
-    let paths = paths(&section(&page, "WarehousePG's cases"));
+    let paths = paths(&cases);
     let lost: Vec<_> = paths
         .iter()
         .filter(|path| !root().join(path).is_file() && !crates.join(path).is_file())
@@ -72,8 +73,8 @@ fn every_test_named_on_the_page_exists() {
 
 #[test]
 fn every_decision_test_is_named_on_the_page() {
-    let page = read("docs/failover.md");
-    let named = names(&page);
+    let mut named = names(&read("docs/failover.md"));
+    named.append(&mut names(&read("docs/failover-warehousepg.md")));
     let text = read("crates/cluster/tests/failover_decisions.rs");
     let tests = text.split("#[test]").skip(1).filter_map(|rest| {
         rest.split("fn ").nth(1).and_then(|rest| rest.split('(').next()).map(str::to_owned)

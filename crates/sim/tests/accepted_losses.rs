@@ -1,5 +1,5 @@
 //! Scripted runs of excluded replicas and of losses that an operator accepts (S10).
-//! docs/failover.md lists them.
+//! docs/failover-tests.md lists them.
 
 use outrigger_replica::core::{Role, SwitchoverRequest};
 use outrigger_replica::rules::{Rule, Rules};

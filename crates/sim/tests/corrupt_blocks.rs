@@ -1,4 +1,5 @@
-//! Scripted runs in which a durable block of one replica is corrupt. docs/failover.md lists them.
+//! Scripted runs in which a durable block of one replica is corrupt. docs/failover-tests.md lists
+//! them.
 
 use outrigger_replica::rules::{Rule, Rules};
 use outrigger_sim::shard_sim::ShardSim;

@@ -2,8 +2,8 @@
 //!
 //! The model runs `ReplicaCore::step` with everything below it (log, sender, receiver, handshake).
 //! It also runs the recovery of log and control file, and the `Register` of the configuration
-//! store. It has two replicas, the connections between them, and the coordinator. docs/failover.md
-//! lists the abstractions and what each exploration covers.
+//! store. It has two replicas, the connections between them, and the coordinator.
+//! docs/failover-tests.md lists the abstractions and what each exploration covers.
 
 mod connections;
 mod node;

@@ -1,6 +1,6 @@
 //! The explorations: with all safety rules, and without each one.
 //!
-//! `steps` explains the bounds, docs/failover.md lists the results.
+//! `steps` explains the bounds, docs/failover-tests.md lists the results.
 
 use outrigger_replica::rules::Rule;
 
@@ -101,7 +101,7 @@ pub const fn with_links_down(down: u8) -> (u8, Plan) {
 }
 
 /// Returns the exploration that detects the absence of a rule, or `None` if none is known.
-/// docs/failover.md gives the reasons.
+/// docs/failover-tests.md gives the reasons.
 #[must_use]
 pub const fn without_rule(rule: Rule) -> Option<Plan> {
     let steps = 2_500_000;
