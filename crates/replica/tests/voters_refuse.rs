@@ -133,7 +133,7 @@ fn a_misdirected_request_changes_nothing() {
     let replaced = voter.step(&VoterRequest { voter: VoterId(2), ..promise() }, Rules::all()).1;
     let newest = Some(value(pair()));
     assert!(
-        matches!(replaced.reply, PaxosReply::Misdirected { newest: reported, .. } if reported == newest),
+        matches!(replaced.reply, PaxosReply::Misdirected { newest: got, .. } if got == newest),
         "a candidate with an old list learns the new one"
     );
     let strangers = [
@@ -144,7 +144,7 @@ fn a_misdirected_request_changes_nothing() {
         let (next, response) = voter.step(&ask, Rules::all());
         assert_eq!(next, None);
         assert!(
-            matches!(response.reply, PaxosReply::Misdirected { text: reported, .. } if reported.contains(text))
+            matches!(response.reply, PaxosReply::Misdirected { text: got, .. } if got.contains(text))
         );
     }
 }

@@ -481,7 +481,8 @@ impl Agent {
         if coordinator_epoch < known_epoch {
             let text = format!(
                 "refused a coordinator of epoch {coordinator_epoch}: this agent follows a newer \
-                 one of epoch {known_epoch}; make the old one a standby with `outrigger init-standby`"
+                 one of epoch {known_epoch}; make the old one a standby with `outrigger \
+                 init-standby`"
             );
             return Err(Denial { reason: DenialReason::StaleEpoch, text });
         }

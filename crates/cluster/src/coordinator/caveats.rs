@@ -78,7 +78,8 @@ impl Coordinator {
         if report.epoch < had.epoch && report.commit > had.lsn && !is_accepted {
             let text = format!(
                 "has commits up to {}, but its primary went on from {} or earlier, as after a \
-                 restore from a disk snapshot: this replica holds acknowledged rows that are not served",
+                 restore from a disk snapshot: this replica holds acknowledged rows that are not \
+                 served",
                 report.commit, had.lsn
             );
             self.add_caveat(shard, instance, CaveatKind::HasLostCommits, &text, out);
@@ -133,8 +134,8 @@ impl Coordinator {
                 let primary = self.catalog.dbid_of(config.primary);
                 let text = format!(
                     "was absent when dbid {primary} began to serve, so their logs were not \
-                     compared; if dbid {primary} was restored from a disk snapshot, it may lack commits \
-                     that are newer than the last record of the previous coordinator"
+                     compared; if dbid {primary} was restored from a disk snapshot, it may lack \
+                     commits that are newer than the last record of the previous coordinator"
                 );
                 self.add_caveat(shard, instance, kind, &text, out);
             }
@@ -153,8 +154,8 @@ impl Coordinator {
             (Decision::DoubleFault { replicas }, _) => {
                 for replica in replicas.iter().filter(|it| it.in_sync && it.below_floor) {
                     let text = format!(
-                        "went back in time, as after a restore from a disk snapshot: its log ends at {}, \
-                         before commits that it has acknowledged; it does not serve",
+                        "went back in time, as after a restore from a disk snapshot: its log ends \
+                         at {}, before commits that it has acknowledged; it does not serve",
                         replica.durable.unwrap_or_default()
                     );
                     self.add_caveat(shard, replica.instance, kind, &text, out);

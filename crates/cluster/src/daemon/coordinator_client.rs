@@ -122,7 +122,8 @@ impl CoordinatorClient {
                     || "it closed the connection".to_owned(),
                     |error| error.to_string(),
                 );
-                tracing::info!(why = %reason, "lost the connection to the coordinator; reconnecting");
+                tracing::info!(why = %reason, "lost the connection to the coordinator; \
+                                               reconnecting");
                 self.state.lock().connection = None;
             }
             PeerEvent::Unreachable { address, error } => {

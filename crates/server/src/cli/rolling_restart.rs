@@ -110,8 +110,8 @@ pub(super) async fn restart_coordinator(
             {
                 if Instant::now() >= until {
                     break Err(Error::Partial(format!(
-                        "dbid {dbid} has not exited within --timeout; its agent kills it and starts \
-                         it again; if that fails, check the disk of {}",
+                        "dbid {dbid} has not exited within --timeout; its agent kills it and \
+                         starts it again; if that fails, check the disk of {}",
                         host.name
                     )));
                 }

@@ -80,8 +80,8 @@ impl AgentVoter {
     pub(super) fn catch_up(&mut self, others: &[Acceptor]) -> Vec<PendingVote> {
         match self.voter.as_mut().map(|voter| voter.catch_up(others)) {
             Some(Ok(true)) => tracing::warn!(
-                "this agent was away or was restored from a disk snapshot; its vote has adopted what \
-                 the other voters hold"
+                "this agent was away or was restored from a disk snapshot; its vote has adopted \
+                 what the other voters hold"
             ),
             Some(Err(error)) => log_failure(&error),
             _ => tracing::info!(answered = others.len(), "asked the other voters; nothing is new"),

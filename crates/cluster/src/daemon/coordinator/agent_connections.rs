@@ -122,8 +122,8 @@ impl ConnectionTask {
                         broken = self.serve(&connection, &mut requests) => broken,
                         Err(broken) = self.inform(&connection, &mut lines) => broken,
                     };
-                    tracing::info!(host = %self.host, why = %reason, "lost the connection to an agent; \
-                        reconnecting");
+                    tracing::info!(host = %self.host, why = %reason, "lost the connection to an \
+                        agent; reconnecting");
                     self.send_event(Input::AgentConnection {
                         host: self.host.clone(),
                         connected: false,

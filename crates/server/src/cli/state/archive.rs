@@ -95,7 +95,8 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
         let silence = "an upload is slow or hangs, a first snapshot is not complete, or a content is down";
         let (since, reason) = cause(report.archive_failure(), report.restorable_until(), silence)?;
         let next = "remove the cause, and the archive catches up; or `outrigger backup configure --archive NEW_URL`";
-        Some(Problem { what: "archiving fails or lags", url: location.url.clone(), since, reason, next })
+        let url = location.url.clone();
+        Some(Problem { what: "archiving fails or lags", url, since, reason, next })
     });
     let follow = report.settings.follow.as_ref().and_then(|follow| {
         let silence = "the source is down or does not archive, or this site is too slow";

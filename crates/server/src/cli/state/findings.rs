@@ -90,7 +90,8 @@ fn caveat(state: &ClusterState, caveat: &Caveat, now: SystemTime) -> Vec<Fact> {
     let (what, next) = match caveat.kind {
         CaveatKind::NotCompared => (
             "two logs were not compared",
-            "`outrigger recover`; if its partner was restored from a disk snapshot, copy this data first",
+            "`outrigger recover`; if its partner was restored from a disk snapshot, copy this \
+             data first",
         ),
         CaveatKind::BelowFloor => {
             ("a replica lacks commits", "bring the host of the other replica back")
