@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outrigger_net::handshake::{LocalIdentity, check_hello, naming};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
@@ -19,11 +19,12 @@ use outrigger_node::voter_client::{PrimarySilence, VoterClient};
 use outrigger_replica::core::LinkId;
 use outrigger_replica::runtime::{Replica, Status, StreamState, StreamStatus};
 use outrigger_wal::{ClusterId, Epoch, LogId, Micros};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use super::agent_connections::AgentConnections;
 use super::event_log::EventLog;
+use super::event_queue::{Batch, EventQueue};
 use crate::EVENT_TARGET;
 use crate::admin::{Answer, CertificateEnd, Notice, Request};
 use crate::archive::ClusterArchive;
@@ -38,7 +39,7 @@ use crate::service::partition_map_writer::MapRequest;
 use crate::service::routing_table::RoutingTablePublisher;
 
 /// Time between two checks of the replica.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL_MICROS: u64 = 100_000;
 /// Time in which an event gets its cause, and reaches the history and the agents.
 const LAST_EVENTS_TIME: Duration = Duration::from_millis(500);
 
@@ -93,7 +94,8 @@ pub(super) struct EventLoop {
     pub(super) coordinator: Coordinator,
     pub(super) replica: Replica,
     pub(super) host: ReplicaHost,
-    pub(super) started: Instant,
+    /// The time of the current [`Batch`].
+    pub(super) now: Micros,
     pub(super) event_log: EventLog,
     pub(super) connections: BTreeMap<LinkId, ConnectionHandle>,
     /// Administrators who connected while this process was not the coordinator.
@@ -119,12 +121,12 @@ pub(super) struct EventLoop {
 impl EventLoop {
     /// Runs until the replica fails, or until this process has nothing to coordinate. Returns the
     /// reason.
-    pub(super) async fn run(&mut self, queue: &mut UnboundedReceiver<LoopEvent>) -> String {
-        let mut next_check = Instant::now();
+    pub(super) async fn run(&mut self, queue: &mut EventQueue<LoopEvent>) -> String {
+        let mut next_check = self.now;
         loop {
             // Not only while the queue is empty: under load it never is.
-            if Instant::now() >= next_check {
-                next_check = Instant::now() + CHECK_INTERVAL;
+            if self.now >= next_check {
+                next_check = self.now.plus(CHECK_INTERVAL_MICROS);
                 let status = self.replica.status();
                 if let Some(reason) = status.failed {
                     return reason;
@@ -143,26 +145,23 @@ impl EventLoop {
             } else if self.event_log.is_stale && queue.is_empty() {
                 self.report_events();
             }
-            let now = self.now();
-            let due = self.coordinator.deadline().map(|at| Duration::from_micros(at.since(now)));
-            let idle = next_check.saturating_duration_since(Instant::now());
-            let event = tokio::select! {
-                biased;
-                received = queue.recv() => received,
-                () = tokio::time::sleep(due.unwrap_or(idle).min(idle)) => {
-                    Some(LoopEvent::Coordinator(Input::Tick))
+            let deadline = self.coordinator.deadline().map_or(next_check, |at| at.min(next_check));
+            let Batch { events, now } = queue.next(deadline).await;
+            self.now = now;
+            if events.is_empty() {
+                self.step_coordinator(Input::Tick);
+            }
+            for event in events {
+                match event {
+                    LoopEvent::NotACatalogReplica(reason) => return reason,
+                    event => self.handle(event),
                 }
-            };
-            match event {
-                Some(LoopEvent::NotACatalogReplica(reason)) => return reason,
-                Some(event) => self.handle(event),
-                None => return "the event queue was closed".to_owned(),
             }
         }
     }
 
     /// Reports the events that would be lost with this process.
-    pub(super) async fn report_last_events(&mut self, queue: &mut UnboundedReceiver<LoopEvent>) {
+    pub(super) async fn report_last_events(&mut self, queue: &mut EventQueue<LoopEvent>) {
         self.report_events();
         if self.event_log.has_pending() {
             drop(tokio::time::timeout(LAST_EVENTS_TIME, self.run(queue)).await);
@@ -239,10 +238,6 @@ impl EventLoop {
             hosts.iter().for_each(|host| self.agents.log_event(host, &text));
             self.step_coordinator(Input::Note { dbid, text });
         }
-    }
-
-    fn now(&self) -> Micros {
-        Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
     fn handle(&mut self, received: LoopEvent) {
@@ -443,7 +438,7 @@ impl EventLoop {
             self.event_log.set_config(Some(config));
         }
         let mut out = Vec::new();
-        self.coordinator.step(self.now(), event, &mut out);
+        self.coordinator.step(self.now, event, &mut out);
         let serving = self.coordinator.serving().map(|epoch| epoch.number);
         self.archive.update(&self.catalog, self.identity.cluster, serving);
         // ORDER: the service finds its new partition map here once it is told of the success.

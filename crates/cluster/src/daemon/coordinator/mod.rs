@@ -13,11 +13,12 @@ mod agent_connections;
 mod base_backup;
 mod event_log;
 mod event_loop;
+mod event_queue;
 mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_net::rpc::Services;
 use outrigger_net::transport::TransportConfig;
@@ -96,7 +97,7 @@ pub fn run(
     if begin == StartMode::Init {
         create(config)?;
     }
-    let (events, mut queue) = unbounded_channel();
+    let (events, receiver) = unbounded_channel();
     let OpenCoordinator { host, catalog, identity: coordinator_identity, routes, voter_client } =
         open(config, ports.bound(), tls, &events, start_router)?;
     let catalog_replica = host.replica().clone();
@@ -107,7 +108,7 @@ pub fn run(
         utc_micros: u64::try_from(since.as_micros()).unwrap_or_default(),
         ..CoordinatorOptions::default()
     };
-    let started = Instant::now();
+    let mut queue = event_queue::EventQueue::new(receiver);
     let coordinator = Coordinator::new(
         coordinator_identity,
         Arc::clone(&catalog),
@@ -132,7 +133,7 @@ pub fn run(
         host,
         coordinator,
         replica: catalog_replica.clone(),
-        started,
+        now: Micros(0),
         connections: BTreeMap::new(),
         event_log,
         standby_clients: BTreeSet::new(),

@@ -1,0 +1,121 @@
+//! The queue of the event loop, which is also the coordinator's clock.
+//!
+//! The coordinator causes most of its own events, because it asks every instance for a heartbeat at
+//! each interval. If time advanced with every event, a loop that is too slow for that would go on
+//! asking while the answers pile up, take all instances for silent, and never catch up. So all
+//! events that are waiting form one batch with one time. A batch then causes at most one round of
+//! requests, and the detector counts a long batch as a stall of its own.
+
+use std::time::Duration;
+
+use outrigger_wal::Micros;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::{Instant, sleep_until};
+
+pub(super) struct EventQueue<T> {
+    receiver: UnboundedReceiver<T>,
+    started: Instant,
+}
+
+pub(super) struct Batch<T> {
+    pub(super) events: Vec<T>,
+    pub(super) now: Micros,
+}
+
+impl<T> EventQueue<T> {
+    pub(super) fn new(receiver: UnboundedReceiver<T>) -> Self {
+        Self { receiver, started: Instant::now() }
+    }
+
+    /// Takes all waiting events. The batch is empty if none arrives before `deadline`.
+    ///
+    /// # Cancel safety
+    /// No event is lost if the future is dropped.
+    pub(super) async fn next(&mut self, deadline: Micros) -> Batch<T> {
+        if !self.is_empty() {
+            // The connections to the agents are tasks of this thread, and need their turn too.
+            tokio::task::yield_now().await;
+        }
+        let mut events = Vec::new();
+        tokio::select! {
+            biased;
+            1.. = self.receiver.recv_many(&mut events, usize::MAX) => {}
+            () = sleep_until(self.started + Duration::from_micros(deadline.0)) => {}
+        }
+        let now = Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX));
+        Batch { events, now }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.receiver.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use outrigger_wal::{ClusterId, InstanceId, ShardId};
+
+    use super::*;
+    use crate::detect::{Action, DetectOptions, Detector, Health, Input};
+    use crate::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+
+    fn answer(instance: InstanceId, counter: u64) -> Input {
+        let heartbeat = Heartbeat {
+            cluster: ClusterId(1),
+            shard: ShardId(0),
+            instance,
+            counter,
+            incarnation: 1,
+            phase: InstancePhase::Mirror,
+            progress: Some(ReplicaProgress::default()),
+            oldest_write_micros: None,
+            stream_age_micros: None,
+            probe_age_micros: Some(0),
+            recovering_at: None,
+            flapping: None,
+            liveness_counter: counter,
+            free_mib: None,
+        };
+        Input::Heartbeat { from: instance, heartbeat }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_overloaded_coordinator_takes_only_the_silent_instance_for_dead() {
+        // One round of heartbeats takes 1.2 to 12 intervals.
+        for step_time in [8, 13, 20, 80].map(Duration::from_millis) {
+            let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
+            let mut queue = EventQueue::new(receiver);
+            let mut detector = Detector::new(ClusterId(1), DetectOptions::default(), Micros(0));
+            for instance in (0..16).map(InstanceId) {
+                sender.send(Input::Watch { instance, shard: ShardId(0) }).unwrap();
+            }
+            let (silent, mut dead) = (InstanceId(7), BTreeSet::new());
+            while queue.started.elapsed() < Duration::from_secs(60) {
+                let Batch { events, now } =
+                    queue.next(detector.deadline().unwrap_or_default()).await;
+                for event in events.into_iter().chain([Input::Tick]) {
+                    let mut actions = Vec::new();
+                    detector.step(now, event, &mut actions);
+                    tokio::time::advance(step_time).await;
+                    for action in actions {
+                        match action {
+                            Action::Ping { instance, counter, .. }
+                                if instance != silent || now < Micros(20_000_000) =>
+                            {
+                                sender.send(answer(instance, counter)).unwrap();
+                            }
+                            Action::HealthChanged {
+                                instance, health: Health::Dead { .. }, ..
+                            } => dead.extend([instance]),
+                            _ => {}
+                        }
+                    }
+                }
+            }
+            assert_eq!(dead, BTreeSet::from([silent]), "{step_time:?} for each step");
+            assert!(queue.receiver.len() <= 16, "{} events wait", queue.receiver.len());
+        }
+    }
+}
