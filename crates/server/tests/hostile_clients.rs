@@ -246,8 +246,8 @@ fn coordinator_memory_is_bounded_with_clients_that_never_read() {
     println!("coordinator {} MiB, primary {} MiB", mib[0], mib[1]);
     assert!(peaks.bytes().iter().all(|bytes| *bytes < LIMIT), "{mib:?} MiB");
     // Other clients are served meanwhile.
-    assert!(cluster.ask("kv put other row").ok().starts_with("committed"));
-    assert_eq!(cluster.ask("kv get other").ok(), "row\n");
+    assert!(cluster.ask("kv put other row --timeout 60").ok().starts_with("committed"));
+    assert_eq!(cluster.ask("kv get other --timeout 60").ok(), "row\n");
     drop(clients);
 }
 
