@@ -201,7 +201,6 @@ impl Detection {
         shard: ShardId,
         config: &ShardConfig,
         register: &Register,
-        now: Micros,
     ) -> Vec<ReplicaView> {
         let mut replicas = ReplicaView::of_shard(&self.detector, config);
         let idle_micros = self.idle_micros(shard, config);
@@ -214,7 +213,7 @@ impl Detection {
                 replica.attempts = self.new_attempts(flapping);
             }
             let floor = register.durable_floor(replica.instance);
-            replica.below_floor = self.is_below_floor(shard, replica.instance, floor, now);
+            replica.below_floor = self.is_below_floor(shard, replica.instance, floor);
             replica.durable = replica.durable.or(Some(floor.lsn));
         }
         replicas
@@ -281,15 +280,15 @@ impl Detection {
         shard: ShardId,
         instance: InstanceId,
         floor: DurableMark,
-        now: Micros,
     ) -> bool {
+        let now = self.detector.awake();
         let known = self.floors.entry((shard, instance)).or_insert((floor, now));
         if known.0 != floor {
             *known = (floor, now);
         }
         let since = known.1;
         let Some(seen) = self.observation(instance) else { return false };
-        let later = seen.last_heard.is_some_and(|asked| asked > since);
+        let later = self.detector.was_heard_after(instance, since);
         let progress = seen.last_heartbeat.and_then(|beat| beat.progress).filter(|_| later);
         progress.is_some_and(|at| at.epoch.number == floor.epoch && at.durable < floor.lsn)
     }

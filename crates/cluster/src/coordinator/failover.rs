@@ -86,7 +86,7 @@ impl Coordinator {
         let register = self.reports.register(shard, &self.catalog);
         let Some(register) = register else { return Decision::Nothing };
         let Some(config) = register.config() else { return Decision::Nothing };
-        let mut replicas = self.detection.replica_views(shard, config, &register, self.now);
+        let mut replicas = self.detection.replica_views(shard, config, &register);
         let isolated_micros =
             self.detection.isolated_micros(shard, self.is_isolated(shard, config));
         for primary in replicas.iter_mut().filter(|replica| replica.instance == config.primary) {

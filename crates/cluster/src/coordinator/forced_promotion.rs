@@ -153,7 +153,7 @@ impl Coordinator {
             None => self.is_reachable(shard, at),
         };
         lives
-            && !self.detection.is_below_floor(shard, at, floor, self.now)
+            && !self.detection.is_below_floor(shard, at, floor)
             && !config.is_some_and(|config| self.detection.is_idle(shard, at, &config))
     }
 

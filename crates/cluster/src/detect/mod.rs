@@ -147,6 +147,12 @@ impl Detector {
         idle.map_or(0, |(since, until)| until.since(since.max(from)))
     }
 
+    /// Returns whether an instance has answered a request that was sent after `time`, which is a
+    /// time of [`Detector::awake`].
+    pub(crate) fn was_heard_after(&self, instance: InstanceId, time: Micros) -> bool {
+        self.monitors.get(&instance).is_some_and(|monitor| monitor.last_heard > Some(time))
+    }
+
     #[must_use]
     pub const fn counters(&self) -> Counters {
         self.counters
@@ -168,11 +174,12 @@ impl Detector {
         Micros(self.now.0.saturating_sub(self.suspended_micros))
     }
 
-    /// A detector that wakes up more than an interval late was suspended itself, and could not hear
-    /// any answer.
+    /// A detector that wakes up late was suspended or busy, and could not hear any answer. With a
+    /// larger tolerance, two late rounds would add up to the silence that makes an instance
+    /// suspect, and no mirror would stay up long enough to be promoted.
     fn detect_own_stall(&mut self) {
         let late = self.next_due.map_or(0, |due| self.now.since(due));
-        if late > self.options.interval() {
+        if late > self.options.interval() / 5 {
             self.suspended_micros = self.suspended_micros.saturating_add(late);
             self.counters.own_stalls = self.counters.own_stalls.saturating_add(1);
         }

@@ -83,8 +83,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_overloaded_coordinator_takes_only_the_silent_instance_for_dead() {
-        // One round of heartbeats takes 1.2 to 12 intervals.
-        for step_time in [8, 13, 20, 80].map(Duration::from_millis) {
+        // One round of heartbeats takes 1.1 to 13 intervals.
+        for step_time in [7, 8, 10, 13, 20, 80].map(Duration::from_millis) {
             let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
             let mut queue = EventQueue::new(receiver);
             let mut detector = Detector::new(ClusterId(1), DetectOptions::default(), Micros(0));
@@ -109,6 +109,11 @@ mod tests {
                             Action::HealthChanged {
                                 instance, health: Health::Dead { .. }, ..
                             } => dead.extend([instance]),
+                            Action::HealthChanged { instance, health, .. }
+                                if now > Micros(10_000_000) =>
+                            {
+                                assert_eq!(instance, silent, "{health:?} at {step_time:?}");
+                            }
                             _ => {}
                         }
                     }
