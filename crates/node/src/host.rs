@@ -37,8 +37,6 @@ pub use crate::disk_probe::ProbeAge;
 
 /// A disk or a primary that makes no progress for this long makes a replica [`Unhealthy`].
 pub const HANG_LIMIT: Duration = Duration::from_secs(5);
-/// How long a mirror may make no progress if no coordinator watches its disk.
-pub const UNWATCHED_STALL_MILLIS: u64 = 2_000;
 /// At a lower rate, a response to a base backup would take longer than its time limit.
 const MIN_BACKUP_BYTES_PER_SECOND: u64 = 64 << 10;
 

@@ -28,7 +28,7 @@ use super::requests::NodeRequests;
 use super::{NodeRole, blocking_task, directory};
 use crate::data_dir;
 use crate::error::Error;
-use crate::host::{LockedReplica, ReplicaHost, ReplicaParts, UNWATCHED_STALL_MILLIS};
+use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use crate::settings::millis;
 use crate::voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterEvent};
 
@@ -87,7 +87,8 @@ impl Member {
             voter_client(&local, locked.identity(), Arc::clone(&value), Arc::clone(&rollback))?;
         let listen = [config.listen_address().to_owned()];
         let mut options = locked.options(&listen, local.tls(), config.tcp);
-        options.core.replica_stall_millis = UNWATCHED_STALL_MILLIS;
+        // No coordinator watches the disks of the mirrors, so their primary judges by progress.
+        options.core.replica_stall_millis = millis(config.settings.disk_probe_timeout);
         // A primary that has just taken over must not wait long for the one that it replaces.
         options.core.startup_grace_millis = options.core.replica_grace_millis;
         let parts = ReplicaParts {

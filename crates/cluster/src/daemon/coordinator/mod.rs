@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use outrigger_net::rpc::Services;
 use outrigger_net::transport::TransportConfig;
 use outrigger_net::transport::tls::Tls;
-use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts, UNWATCHED_STALL_MILLIS};
+use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use outrigger_node::identity::{self, Certificates, ProcessKind};
 use outrigger_node::settings::millis;
 use outrigger_node::voter_client::{PrimarySilence, VoterClient, VoterEvent};
@@ -277,7 +277,7 @@ fn open(
         start_router(routes.subscribe(), map_writer, tls.cloned());
     let port = ClientPort::new(routes.subscribe(), requests, Some(network));
     let mut options = locked.options(listen, tls, config.agent.tcp);
-    options.core.replica_stall_millis = UNWATCHED_STALL_MILLIS;
+    options.core.replica_stall_millis = millis(settings.disk_probe_timeout);
     // No grace period: failovers wait for the catalog's commits, and a standby that was dropped
     // comes back by itself.
     options.core.startup_grace_millis = 0;
