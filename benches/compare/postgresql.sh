@@ -149,7 +149,7 @@ if [ -n "$restore" ]; then
   as_postgres pg_ctl -D standby -m fast stop > /dev/null
   csv=header.csv rows=$((restore * 1024))
   echo value > $csv
-  prepare_load $'mirroring = "none"\nfts_probe_timeout_ms = 30000\ndisk_probe_timeout_ms = 60000\n'"archive = 'file://$home/archive'"
+  prepare_load $'mirroring = "none"\nfts_probe_timeout = "30s"\ndisk_probe_timeout = "60s"\n'"archive = 'file://$home/archive'"
   { echo line,value; head -c $((rows * 759)) /dev/urandom | base64 -w 1012 | nl -n rz -w 10 -s ,; } > rows.csv
   base_backup() { as_postgres pg_basebackup -D "$1" -h 127.0.0.1 -p 6543 -U postgres -c fast; }
   base_backup empty

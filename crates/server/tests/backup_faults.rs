@@ -228,7 +228,7 @@ struct S3Server(Child);
 
 impl S3Server {
     fn start(dir: &Path) -> Self {
-        let python = std::env::var("OUTRIGGER_MOTO_PYTHON").expect("set by .ci/run");
+        let python = std::env::var("OUTRIGGER_MOTO_PYTHON").expect("set by .ci/soak");
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/s3_server.py");
         let mut server =
             Self(Command::new(python).arg(script).arg(dir).stdout(Stdio::piped()).spawn().unwrap());
@@ -248,7 +248,7 @@ impl Drop for S3Server {
 }
 
 #[test]
-#[ignore = "needs moto and the environment that the part `s3` of .ci/run provides"]
+#[ignore = "needs moto and the environment that the part `s3` of .ci/soak provides"]
 fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
     let dir = tempfile::tempdir().unwrap();
     let set_mode = |mode| std::fs::write(dir.path().join("mode"), mode).unwrap();

@@ -305,7 +305,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 /// rule.
 #[cfg(feature = "seeded-bugs")]
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes; .ci/run runs it in a release build")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes; .ci/soak runs it in a release build")]
 fn every_rule_is_necessary() {
     use outrigger_replica::rules::Rule;
     let small = Bounds { proposals: 1, crashes: 0, ..BOUNDS };
