@@ -119,7 +119,7 @@ fn one_seed_is_one_run() {
 fn the_trace_of_a_seed_is_the_same_in_every_build() {
     // Update this number if the model of the disk or the text of a disk error changes. It must not
     // differ between builds.
-    assert_eq!(random_run(1).trace_hash(), 16_601_834_917_378_786_753);
+    assert_eq!(random_run(1).trace_hash(), 1_238_802_918_849_858_398);
 }
 
 #[test]
