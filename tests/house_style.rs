@@ -423,7 +423,9 @@ fn tests_and_parts() -> io::Result<BTreeSet<String>> {
         }
     }
     let script = fs::read_to_string(root().join(".ci/run"))?;
-    let parts = script.lines().filter_map(|line| line.strip_prefix("part ")?.split(' ').next());
+    let parts = script.lines().filter_map(|line| {
+        line.strip_prefix("part ").or_else(|| line.strip_prefix("beside "))?.split(' ').next()
+    });
     names.extend(parts.map(str::to_owned));
     let script = fs::read_to_string(root().join(".ci/soak"))?;
     names.extend(script.lines().filter_map(|line| line.strip_suffix("() {")).map(str::to_owned));
