@@ -10,12 +10,13 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -147,10 +148,10 @@ impl Listener {
         let failed = |source| Error::Io { doing: "listening", source };
         let mut sockets = Vec::new();
         for address in addresses {
-            sockets.push(listen(address.as_ref(), &settings.tcp).await.map_err(failed)?);
+            sockets.push(Port(listen(address.as_ref(), &settings.tcp).await.map_err(failed)?));
         }
         let none = || failed(io::Error::other("there is no address to listen on"));
-        let local = sockets.first().ok_or_else(none)?.local_addr().map_err(failed)?;
+        let local = sockets.first().ok_or_else(none)?.0.local_addr().map_err(failed)?;
         let counts = Arc::new(Counts::default());
         let admission = Arc::new(AdmissionControl::new(&settings));
         let accept = AcceptLoop { settings, on_event, counts: Arc::clone(&counts), admission };
@@ -193,16 +194,24 @@ impl Drop for Listener {
     }
 }
 
+/// A listening socket whose address is free as soon as it is dropped.
+struct Port(TcpListener);
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        // Closing is not enough, because a child process that the embedder is spawning holds a
+        // duplicate of the socket until its `exec`, and a node binds its address again at once.
+        SockRef::from(&self.0).shutdown(Shutdown::Both).ok();
+    }
+}
+
 /// Returns the next connection on any of these sockets, and the socket's index. Polls the sockets
 /// in turn, starting at `first`.
-async fn accept_any(
-    sockets: &[TcpListener],
-    first: usize,
-) -> io::Result<(usize, TcpStream, SocketAddr)> {
+async fn accept_any(sockets: &[Port], first: usize) -> io::Result<(usize, TcpStream, SocketAddr)> {
     poll_fn(|context| {
         for step in 0..sockets.len() {
             let at = first.wrapping_add(step) % sockets.len();
-            let Some(socket) = sockets.get(at) else { continue };
+            let Some(Port(socket)) = sockets.get(at) else { continue };
             if let Poll::Ready(accepted) = socket.poll_accept(context) {
                 return Poll::Ready(accepted.map(|(stream, remote)| (at, stream, remote)));
             }
@@ -220,7 +229,7 @@ struct AcceptLoop {
 }
 
 impl AcceptLoop {
-    async fn run(self, sockets: Vec<TcpListener>) {
+    async fn run(self, sockets: Vec<Port>) {
         let mut tasks = JoinSet::new();
         let mut first = 0;
         loop {
@@ -265,5 +274,22 @@ impl AcceptLoop {
                 connection.on_closed(Some(&error));
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::TcpOptions;
+
+    #[tokio::test]
+    async fn child_processes_being_spawned_do_not_hold_the_port() {
+        // No other test draws ports on this address.
+        let options = TcpOptions::default();
+        let port = Port(listen("127.0.11.1:0", &options).await.unwrap());
+        let address = port.0.local_addr().unwrap().to_string();
+        let _inherited = SockRef::from(&port.0).try_clone().unwrap();
+        drop(port);
+        listen(&address, &options).await.unwrap();
     }
 }

@@ -21,8 +21,8 @@ pub const LOCK_NAME: &str = "lock";
 /// The most that is read of a lock file, in bytes: enough for any process id.
 const MAX_PID_BYTES: u64 = 16;
 
-/// How long a lock that is taken is retried. A child process holds a duplicate of every descriptor
-/// between `fork` and `exec`. So a lock that was just released can seem taken for a moment.
+/// How long a lock that is taken is retried. The lock of a killed process lasts until the kernel
+/// has closed its files, and those of a child that it was spawning.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -30,8 +30,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub struct DirLock {
     dir: PathBuf,
-    _directory: File,
-    _file: File,
+    directory: File,
+    file: File,
 }
 
 /// Reason why a directory could not be locked.
@@ -96,13 +96,22 @@ impl DirLock {
         let id = format!("{}\n", std::process::id());
         let written = file.rewind().and_then(|()| file.write_all(id.as_bytes()));
         file.set_len(written.map_or(0, |()| id.len() as u64)).ok();
-        Ok(Self { dir: dir.to_owned(), _directory: directory, _file: file })
+        Ok(Self { dir: dir.to_owned(), directory, file })
     }
 
     /// Returns the locked directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+}
+
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        // Closing the files is not enough, because a child process holds a duplicate of every
+        // descriptor between `fork` and `exec`, and with it the lock.
+        self.file.unlock().ok();
+        self.directory.unlock().ok();
     }
 }
 
@@ -157,17 +166,10 @@ mod tests {
     #[test]
     fn child_processes_being_spawned_do_not_hold_the_lock() {
         let dir = tempfile::tempdir().unwrap();
-        let done = std::sync::atomic::AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                while !done.load(std::sync::atomic::Ordering::Relaxed) {
-                    std::process::Command::new("true").status().unwrap();
-                }
-            });
-            let refused = (0..2000).find_map(|_| DirLock::acquire(dir.path()).err());
-            done.store(true, std::sync::atomic::Ordering::Relaxed);
-            assert!(refused.is_none(), "{refused:?}");
-        });
+        let lock = DirLock::acquire(dir.path()).unwrap();
+        let _inherited = [&lock.directory, &lock.file].map(|file| file.try_clone().unwrap());
+        drop(lock);
+        DirLock::acquire(dir.path()).unwrap();
     }
 
     #[test]

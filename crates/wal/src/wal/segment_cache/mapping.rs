@@ -81,6 +81,13 @@ impl Mapping {
     }
 }
 
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        // Closing the file would leave the lock to a child process that is being spawned.
+        self.file.unlock().ok();
+    }
+}
+
 impl AsRef<[u8]> for Mapping {
     fn as_ref(&self) -> &[u8] {
         &self.map
@@ -90,8 +97,10 @@ impl AsRef<[u8]> for Mapping {
 /// Returns whether any process has the file mapped, including one that had the log open earlier.
 pub(super) fn is_mapped(path: &Path) -> bool {
     // A file that does not exist or cannot be locked cannot be mapped either.
-    open_file(path, OFlags::RDWR)
-        .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    let Ok(file) = open_file(path, OFlags::RDWR) else { return false };
+    let locked = file.try_lock();
+    file.unlock().ok();
+    matches!(locked, Err(TryLockError::WouldBlock))
 }
 
 fn open_file(path: &Path, access: OFlags) -> io::Result<File> {
@@ -115,6 +124,8 @@ mod tests {
         assert_eq!(two.as_ref(), [7; 8192]);
         drop(two);
         assert!(is_mapped(&path));
+        // A child process has such a duplicate between `fork` and `exec`.
+        let _inherited = one.file.try_clone().unwrap();
         drop(one);
         assert!(!is_mapped(&path));
     }
