@@ -82,7 +82,9 @@ impl<S: ReplicatedState> Shared<S> {
     fn open_replica(&self) -> Result<(), Error> {
         let free_address = || drop(self.port.lock().take());
         let running = Running::open(Arc::clone(&self.local), self.control.handle(), free_address)?;
-        *self.running.write() = Some(running);
+        *self.running.write() = Some(Arc::clone(&running));
+        // ORDER: a caller that sees the role which these tasks publish must find the replica.
+        running.member.start(self.control.handle());
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use outrigger_replica::runtime::{BaseBackupNeed, ConfigStore, Replica, Status};
 use outrigger_replica::store::StateStore;
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -73,7 +74,7 @@ pub(super) struct RebuildDemand {
 }
 
 impl Member {
-    /// Opens the replica, and starts its tasks on the current runtime.
+    /// Opens the replica, whose tasks begin with [`Member::start`].
     pub(super) fn open(
         local: Arc<LocalNode>,
         locked: LockedReplica,
@@ -112,9 +113,12 @@ impl Member {
             is_closed: AtomicBool::new(false),
         });
         member.local.set_member(Arc::downgrade(&member));
-        tokio::spawn(form_group(Arc::downgrade(&member)));
-        tokio::spawn(watch_replica(Arc::downgrade(&member)));
         Ok(member)
+    }
+
+    pub(super) fn start(self: &Arc<Self>, tasks: &Handle) {
+        tasks.spawn(form_group(Arc::downgrade(self)));
+        tasks.spawn(watch_replica(Arc::downgrade(self)));
     }
 
     pub(super) const fn replica(&self) -> &Replica {
