@@ -180,7 +180,7 @@ pub struct Status {
     pub config: Option<Arc<ShardConfig>>,
     /// Event counters since the replica was opened.
     pub counters: Counters,
-    /// The last replica that joined the in-sync set while this one was primary.
+    /// The last replica that joined the in-sync set while this one was primary, until it leaves.
     pub last_join: Option<Join>,
     /// The log removed by the last truncation since the replica was opened.
     pub last_truncation: Option<SavedRange>,

@@ -144,6 +144,9 @@ impl Shared {
             Event::LeftInSync { replica } => {
                 // Only what it is sent from now on counts towards its return.
                 self.links.take_sent_bytes(*replica);
+                let is_its_join = |join: &mut Join| join.replica == *replica;
+                state.status_update.last_join.take_if(is_its_join);
+                self.status.lock().last_join.take_if(is_its_join);
                 tracing::info!(%shard, %replica, "a replica left the in-sync set");
             }
             Event::LogTruncated(saved) => {

@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_kv::protocol::{Answer, Request};
+use outrigger_kv::protocol::{Answer, ReplicaJoin, Request};
 use outrigger_net::message::Role;
 use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::cli::state::replicas::{CATALOG, ReplicaEntry};
 
@@ -33,10 +33,20 @@ pub(super) async fn streamed_bytes(
         instance: primary.instance,
         role: Role::Client,
     };
-    let answer = timeout(STATUS_TIMEOUT, ask(client, &target)).await.ok()?.ok()?;
-    let Answer::Status(status) = answer else { return None };
-    let joined = status.last_join.filter(|joined| joined.instance == replica.id().0);
-    joined.map(|joined| joined.wire_bytes)
+    let joined = timeout(STATUS_TIMEOUT, last_join(client, &target)).await.ok()??;
+    (joined.instance == replica.id().0).then_some(joined.wire_bytes)
+}
+
+/// Waits until the primary knows of a join. The coordinator knows first, because the primary acts
+/// on a configuration only once it is durable there.
+async fn last_join(client: &RpcClient, primary: &RpcTarget) -> Option<ReplicaJoin> {
+    loop {
+        let Answer::Status(status) = ask(client, primary).await.ok()? else { return None };
+        if status.last_join.is_some() {
+            return status.last_join;
+        }
+        sleep(STATUS_TIMEOUT / 20).await;
+    }
 }
 
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Answer, RpcError> {
