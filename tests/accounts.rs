@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -35,14 +35,12 @@ struct Group {
 
 impl Group {
     fn start(tls: bool) -> Self {
-        // An address of this process alone, so that no other test takes the ports meanwhile.
+        // The address belongs to this process, and each test has its own ports, because a port
+        // that the kernel has drawn can be drawn again while its node does not run.
         let [_, _, high, low] = std::process::id().to_be_bytes();
-        let port = |_| TcpListener::bind(format!("127.78.{high}.{low}:0")).unwrap();
-        let ports: Vec<_> = (0..6).map(port).collect();
-        let mut peers: Vec<_> =
-            ports.iter().map(|port| port.local_addr().unwrap().to_string()).collect();
+        let ports = if tls { 7440..7446 } else { 7430..7436 };
+        let mut peers: Vec<_> = ports.map(|port| format!("127.78.{high}.{low}:{port}")).collect();
         let clients = peers.split_off(3);
-        drop(ports);
         let dir = tempfile::tempdir().unwrap();
         let mut group = Self { dir, peers, clients, tls, nodes: vec![None, None, None] };
         (0..3).for_each(|at| group.start_node(at));
@@ -95,8 +93,12 @@ fn example() -> PathBuf {
 
 /// Sends a command to one node. Returns `None` if no reply came: the command is in doubt.
 fn ask(address: &str, command: &str) -> Option<String> {
+    ask_within(address, command, REPLY_TIMEOUT)
+}
+
+fn ask_within(address: &str, command: &str, limit: Duration) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
-    stream.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(limit)).unwrap();
     writeln!(stream, "{command}").ok()?;
     let mut reply = String::new();
     BufReader::new(stream).read_line(&mut reply).ok().filter(|bytes| *bytes > 0)?;
@@ -168,7 +170,7 @@ fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
     let mut group = Group::start(false);
     assert_eq!(ask_until_answered(&group.clients[0], "\"Total\""), "Ok(0)");
     let deposit = "{\"Deposit\":{\"to\":\"bank\",\"amount\":1000000}}";
-    assert_eq!(ask(&group.clients[0], deposit).as_deref(), Some("Ok(1000000)"));
+    assert_eq!(ask_within(&group.clients[0], deposit, TIMEOUT).as_deref(), Some("Ok(1000000)"));
     let stop = Arc::new(AtomicBool::new(false));
     let (sender, acked) = channel();
     let writers: Vec<_> = (0..WRITERS)
@@ -209,7 +211,7 @@ fn nodes_with_certificates_replace_a_killed_primary() {
     let clients = group.clients.clone();
     assert_eq!(ask_until_answered(&clients[0], "\"Total\""), "Ok(0)");
     let deposit = "{\"Deposit\":{\"to\":\"bank\",\"amount\":5}}";
-    assert_eq!(ask(&clients[2], deposit).as_deref(), Some("Ok(5)"));
+    assert_eq!(ask_within(&clients[2], deposit, TIMEOUT).as_deref(), Some("Ok(5)"));
     // The mirror can take over once it is in sync, so this is tried several times.
     let is_replaced = (0..10).any(|_| {
         for _ in 0..SOME_TRANSFERS {

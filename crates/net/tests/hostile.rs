@@ -264,7 +264,9 @@ async fn no_more_connections_are_open_than_allowed() {
 #[tokio::test]
 async fn dropping_a_listener_closes_its_connections_and_port() {
     let settings = TransportConfig::default();
-    let (listener, mut acceptor) = listen(&settings).await;
+    let (on_event, mut acceptor) = events();
+    // No other test listens on this address, so none can take the port while it is free.
+    let listener = Listener::bind("127.0.13.5:0", settings.clone(), on_event).await.unwrap();
     let address = listener.local_addr();
     let (_dialer, mut dialler) = dial_one(address, &settings);
     let (_dialled, accepted) = shake_hands(&mut dialler, &mut acceptor).await;
@@ -331,7 +333,8 @@ async fn a_listener_on_two_networks_serves_both_within_one_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_dials_back_off_to_one_second() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    // No other test listens on this address, so none can take the port while it is free.
+    let free = std::net::TcpListener::bind("127.0.13.6:0").unwrap().local_addr().unwrap();
     let (_dialer, mut events) = dial_one(free, &TransportConfig::default());
     let mut at = Instant::now();
     for attempt in 0..12_u32 {

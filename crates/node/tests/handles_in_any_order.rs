@@ -120,6 +120,11 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
             }
             group.open(at);
         }
+        // The steps can follow each other so fast that the group never serves between them.
+        let until = std::time::Instant::now() + TIMEOUT;
+        while acked.load(Ordering::Relaxed) == 0 && std::time::Instant::now() < until {
+            std::thread::yield_now();
+        }
         stop.store(true, Ordering::Relaxed);
     });
     let last = group.node(0).unwrap();

@@ -18,7 +18,7 @@ use outrigger_replica::store::PairStore;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
-use crate::register::Register;
+use crate::register::{Register, own_address};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
@@ -60,7 +60,7 @@ fn open(
         Replica::init(home, identity).expect("made");
     }
     let store = Arc::new(PairStore::default());
-    let options = ReplicaOptions::new(home, format!("127.0.0.1:{port}"));
+    let options = ReplicaOptions::new(home, own_address(port));
     let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
     let config_store: Arc<dyn ConfigStore> = register.clone();
     (Replica::open(options, state, config_store, None).expect("opens"), store)

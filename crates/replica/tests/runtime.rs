@@ -17,10 +17,11 @@ use outrigger_replica::runtime::{
     CommitOutcome, ConfigStore, Replica, ReplicaError, ReplicaOptions, Status,
 };
 use outrigger_replica::store::PairStore;
+use outrigger_wal::disk::FileId;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
-use crate::register::Register;
+use crate::register::{Register, own_address};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -36,7 +37,7 @@ fn identity(instance: u128) -> Identity {
 
 fn open(dir: &Path, port: &str, register: &Arc<Register>) -> (Replica, Arc<PairStore>) {
     let store = Arc::new(PairStore::default());
-    let options = ReplicaOptions::new(dir, format!("127.0.0.1:{port}"));
+    let options = ReplicaOptions::new(dir, own_address(port));
     let state: Arc<dyn outrigger_replica::store::StateStore> = store.clone();
     let config_store: Arc<dyn ConfigStore> = register.clone();
     let replica = Replica::open(options, state, config_store, None).expect("opens");
@@ -309,19 +310,23 @@ fn catching_up_over_several_connections_is_counted_in_full() {
     assert!(b.wait_until(TIMEOUT, |status| status.durable.0 > end.0 / 4), "{:?}", b.status());
     b.close().expect("closes");
     drop(b);
+    // If the mirror has joined before it was stopped, a second join may replace this one.
+    let early_join = a.status().last_join;
     let (b, _) = open(&homes[1], &port, &register);
     let joined = |status: &Status| {
         let both = status.config.as_ref().is_some_and(|config| config.in_sync_set().count() == 2);
         both && status.last_join.is_some()
     };
     assert!(a.wait_until(TIMEOUT, joined), "{:?}", a.status());
-    let join = a.status().last_join.expect("seen");
+    let join = early_join.or(a.status().last_join).expect("seen");
     assert_eq!((join.replica, join.from), (InstanceId(2), Lsn::ZERO), "{join:?}");
     assert!(join.to >= end, "{join:?}");
     assert!(join.stored_bytes >= stored, "{join:?}");
     assert!(join.wire_bytes >= join.stored_bytes, "{join:?}");
-    a.close().expect("closes");
+    // Otherwise these figures could be taken for those of the mirror's next return.
     b.close().expect("closes");
+    assert!(a.wait_until(TIMEOUT, |status| status.last_join.is_none()), "{:?}", a.status());
+    a.close().expect("closes");
 }
 
 /// At the first address something accepts connections and never answers, such as a hung proxy, or a
@@ -359,6 +364,9 @@ fn the_log_of_a_replica_cannot_be_opened_by_itself() {
     let register = Arc::new(Register::default());
     let (a, _) = open(&homes[0], "0", &register);
     configure_pair(&register, &a, "127.0.0.1:1".parse().unwrap());
+    // The names in the directory change until the replica has prepared its next segment.
+    let next_segment = homes[0].join("wal").join(FileId::Segment(1).name());
+    assert!(a.wait_until(TIMEOUT, |_| next_segment.exists()), "{:?}", a.status());
     let files = || {
         let entries = std::fs::read_dir(homes[0].join("wal")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name());

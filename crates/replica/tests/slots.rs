@@ -15,7 +15,7 @@ use outrigger_replica::store::PairStore;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
-use crate::register::Register;
+use crate::register::{Register, own_address};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SEGMENT: u64 = 1 << 20;
@@ -32,7 +32,7 @@ fn open_retaining(
     slots: SlotBudget,
     retain_bytes: u64,
 ) -> Replica {
-    let mut options = ReplicaOptions::new(home, format!("127.0.0.1:{port}"));
+    let mut options = ReplicaOptions::new(home, own_address(port));
     options.checkpoint_bytes = SEGMENT;
     options.core.retain_bytes = retain_bytes;
     options.core.slots = slots;
@@ -61,11 +61,11 @@ fn primary_without_mirror(
     let primary = open(&dir.join("a"), 0, &register, slots);
     let (tell, told) = mpsc::channel();
     primary.on_event(move |event| tell.send(event.clone()).is_ok());
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let free = std::net::TcpListener::bind(own_address(0)).expect("a port");
     let port = free.local_addr().expect("bound").port();
     let replica = |instance, port: u16| ReplicaInfo {
         instance: InstanceId(instance),
-        addresses: vec![format!("127.0.0.1:{port}")],
+        addresses: vec![own_address(port)],
         in_sync: instance == 1,
         excluded: false,
         durable: DurableMark::NONE,
@@ -107,15 +107,16 @@ fn an_absent_mirror_never_fills_the_disk_of_its_primary_and_is_told_to_rebuild()
     let dir = tempfile::tempdir().expect("a directory");
     let budget = SlotBudget { max_bytes: 8 * SEGMENT, min_free_bytes: 0, ..SlotBudget::default() };
     let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
-    let mut most = 0;
+    let used = || log_bytes(&dir.path().join("a"));
     for sequence in 1..=1_000 {
         assert!(append(&primary, sequence).wait().is_committed());
-        most = most.max(log_bytes(&dir.path().join("a")));
+        // The limit has room for the budget, for old segments and for the next ones. A commit does
+        // not wait for the threads that apply, write checkpoints and delete segments.
+        let is_bounded = primary.wait_until(TIMEOUT, |_| used() <= 40 * SEGMENT);
+        assert!(is_bounded, "{} bytes of log at a budget of {}", used(), budget.max_bytes);
     }
     let end = primary.status().end;
     assert!(end.0 > 90 * SEGMENT, "{end}");
-    // The budget, the log that is written until old segments are deleted, and the next segments.
-    assert!(most <= 40 * SEGMENT, "{most} bytes of log at a budget of {}", budget.max_bytes);
     let dropped = told.try_iter().find_map(|event| match event {
         Event::SlotDropped { replica, needs, limit } => Some((replica, needs, limit)),
         _ => None,
@@ -183,6 +184,8 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
         }
         assert!(sequence < 10_000, "writes are not held: {:?}", primary.status());
     }
+    // The writes before the pause may all commit. This one is held, unless others fill the memory.
+    sequence += u64::from(try_append(&primary, sequence + 1).is_some());
     assert!(matches!(primary.close(), Err(ReplicaError::InDoubt { .. })));
     drop(primary);
     let primary = open(&dir.path().join("a"), 0, &register, budget);

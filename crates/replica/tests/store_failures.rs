@@ -327,7 +327,10 @@ fn a_replica_serves_and_tells_why_while_its_checkpoints_cannot_be_read_back() {
     assert!(a.wait_serving(TIMEOUT));
     let mut sequences = 1..10_000;
     let mut write_until_refused_is = |expected: bool| {
-        while a.status().checkpoint_refused.is_some() != expected {
+        // Commits do not wait for the checkpoint thread, so the writes must last for `TIMEOUT`.
+        while !a
+            .wait_until(TIMEOUT / 10_000, |status| status.checkpoint_refused.is_some() == expected)
+        {
             let pending = a.append(put(sequences.next().expect("the status changes")));
             assert!(pending.expect("serves").wait().is_committed());
         }

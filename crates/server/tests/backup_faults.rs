@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use outrigger_archive::{Archive, ArchiveError, Inventory, Location, Target, Time, verify};
 use outrigger_wal::disk::FileId;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use crate::backup_book::{ARCHIVED, fail_over, site, source, wait_archived};
 use crate::support::hosts::{Hosts, PATIENT};
@@ -91,18 +92,18 @@ fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
         .map(|replica| cluster.path(&format!("data/{replica}/gpseg0/wal/{needed}")));
     assert!(needed.iter().all(|segment| segment.exists()));
     // The archivers of content 0 hang at a pipe in the place of their manifest.
-    let shards = "cd /backups/prod/shards";
-    cluster
-        .shell(&format!(
-            "{shards} && mkdir pipe && mkfifo pipe/manifest && mv 0 saved && mv -T pipe 0"
-        ))
-        .ok();
+    cluster.shell("cd /backups/prod/shards && mkdir pipe && mkfifo pipe/manifest").ok();
+    // Between two separate renames, an upload would create the missing directory again.
+    let [own, pipe] = ["0", "pipe"].map(|name| shared.path().join("prod/shards").join(name));
+    let swap = || renameat_with(CWD, &own, CWD, &pipe, RenameFlags::EXCHANGE).unwrap();
+    swap();
     wait_until(|| {
         cluster.write(5000);
         !needed.iter().any(|segment| segment.exists())
     });
     wait_until(|| lag_bytes(&cluster) > Some(f64::from(1 << 20)));
-    cluster.shell(&format!("{shards} && mv 0 pipe && mv -T saved 0 && : <> pipe/manifest")).ok();
+    swap();
+    cluster.shell(": <> /backups/prod/shards/pipe/manifest").ok();
     wait_archived(&cluster);
     cluster.assert_rows_of("backup export");
     assert_eq!(inventory().restorable().len(), 2, "a gap");

@@ -36,7 +36,9 @@ fn total(cluster: &Hosts) -> u64 {
 fn an_embedders_program_fails_over_and_is_rebuilt() {
     let program = Path::new(BINARY).with_file_name("examples").join("shard");
     assert!(program.exists(), "{} is missing: cargo build --examples", program.display());
-    let mut cluster = Hosts::new(3, 3, &format!("program = [{program:?}]"));
+    // After a failover that a busy machine has caused, the cluster would not get in sync by itself.
+    let keys = format!("program = [{program:?}]\nfts_probe_timeout = '10s'");
+    let mut cluster = Hosts::new(3, 3, &keys);
     (1..=3).for_each(|host| cluster.start_agent(host));
     cluster.ask("init cluster.toml -a").ok();
     cluster.wait_in_sync();
@@ -61,7 +63,7 @@ fn an_embedders_program_fails_over_and_is_rebuilt() {
     cluster.ask(&format!("backup configure --archive {url}")).ok();
     assert_eq!(cluster.replicas(0).iter().find_map(|replica| add(replica, 2)), Some(7));
     cluster.ask("stop -a").ok();
-    let mut new = Hosts::new(3, 3, &format!("program = [{program:?}]"));
+    let mut new = Hosts::new(3, 3, &keys);
     (1..=3).for_each(|host| new.start_agent(host));
     new.ask(&format!("restore --from {url} --to latest cluster.toml -a")).ok();
     assert_eq!(total(&new), 7);

@@ -49,8 +49,9 @@ fn the_cluster_works_with_one_of_two_networks() {
     // The third host returns on the first network. The coordinator reaches its agent there, which
     // starts the instances.
     agents.remove(2).kill();
-    agents.push(start(3, 1));
+    // A mirror that returned within its grace period would never count as down.
     wait_until(|| are_down(2, &all));
+    agents.push(start(3, 1));
     wait_until(|| run(&["recover", "-a", "--coordinator", &all]).code == Some(0));
     assert!(are_down(0, &all));
 

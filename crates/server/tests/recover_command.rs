@@ -134,6 +134,7 @@ fn recovers_from_every_fault(kills: u64) {
         cluster.kill(dbid);
         cluster.wait_for_state("-e", "Downed Segments");
         cluster.write(200);
+        cluster.wait_dropped(dbid);
         if matches!(fault, Fault::FellBehind) {
             write_past_retained_log(&mut cluster, &dir);
         }

@@ -88,6 +88,7 @@ fn a_lone_primary_repairs_its_log_despite_a_torn_tail() {
     cluster.kill(4);
     cluster.wait_for_state("-e", "Downed Segments");
     cluster.ask(&cluster.wide_rows(18_000..18_020)).ok();
+    cluster.wait_dropped(4);
     // The primary must not start again before its log is corrupt.
     cluster.signal_agent(1, Signal::STOP);
     cluster.kill(2);

@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use rustix::process::Signal;
+
 use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::runbook::{page, situation, situations};
 use crate::support::wait_until;
@@ -33,7 +35,7 @@ fn lost_replicas_are_recovered() {
     let mut gone = situation("A mirror has failed");
     cluster.kill(6);
     cluster.wait_for_state("-e", "Downed Segments");
-    cluster.wait_for_state("-Q", "Down");
+    cluster.wait_dropped(6);
     cluster.write(50);
     for letter in ["-e", "-m", "-s", "-Q"] {
         gone.run(&mut cluster, &format!("state {letter}"));
@@ -73,7 +75,7 @@ fn lost_replicas_are_recovered() {
 
     let mut own = situation("Customize a recovery");
     cluster.kill(6);
-    cluster.wait_for_state("-Q", "Down");
+    cluster.wait_dropped(6);
     own.run(&mut cluster, "recover -o way.txt");
     let way = std::fs::read_to_string(cluster.path("way.txt")).unwrap();
     assert!(way.contains("\nI|sdw2|") && way.lines().count() == 2, "{way}");
@@ -84,7 +86,7 @@ fn lost_replicas_are_recovered() {
     for (way, how) in [("--differential", "differential"), ("-F", "full")] {
         cluster.write(20);
         cluster.kill(7);
-        cluster.wait_for_state("-Q", "Down");
+        cluster.wait_dropped(7);
         let came = own.run(&mut cluster, &format!("recover --content 1 {way}"));
         assert!(came.contains(how), "{came}");
         cluster.assert_all_rows();
@@ -158,7 +160,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     cluster.expect_refusal("stop --host sdw2 -a", "has the coordinator or its standby");
     cluster.expect_refusal("stop --host sdw9 -a", "there is no host");
     cluster.kill(8);
-    cluster.wait_for_state("-Q", "Down");
+    cluster.wait_dropped(8);
     cluster.expect_refusal("stop --host sdw3 -a", "content 2 would have no");
     cluster.ask("recover -a").ok();
     work.run(&mut cluster, "stop --host sdw3");
@@ -319,8 +321,11 @@ fn commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(cluster: &Hosts,
         cluster.ask(&format!("{line} --timeout {timeout}"))
     };
     cluster.kill(1);
+    // Its agent would start the mirror again just when the write is about to time out.
+    cluster.signal_agent(3, Signal::STOP);
     cluster.kill(7);
     let held = put("key000001", 1, "sdw2:6000,sdw3:8000", 1);
+    cluster.signal_agent(3, Signal::CONT);
     assert_eq!(held.code, Some(1), "{}{}", held.out, held.err);
     assert!(held.err.contains("in doubt"), "{}", held.err);
     // Finds a row of another shard and writes its own value again.
@@ -457,7 +462,7 @@ fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     // The mirror of shard 1 misses some writes; then its primary is lost with its disk.
     cluster.kill(7);
-    cluster.wait_for_state("-Q", "Down");
+    cluster.wait_dropped(7);
     cluster.expect_refusal("promote --content 1 --accept-data-loss -a", "need be lost");
     cluster.kill(3);
     cluster.wait_for_state("-e", "Double Faults");

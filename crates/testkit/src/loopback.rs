@@ -5,6 +5,8 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 
+use tokio::net::TcpSocket;
+
 use crate::Error;
 
 /// Host number and port of the lock socket.
@@ -58,7 +60,12 @@ fn try_reserve(network: u8, hosts: u8, ports: &[u16]) -> std::io::Result<TcpList
     for host in 0..hosts {
         for port in ports {
             let at = SocketAddrV4::new(address(network, host), *port);
-            drop((TcpListener::bind(at)?, UdpSocket::bind(at)?));
+            // A child that another thread is spawning keeps a copy of the socket until its `exec`.
+            // The socket does not listen, so that such a copy keeps no agent from its port.
+            let probe = TcpSocket::new_v4()?;
+            probe.set_reuseaddr(true)?;
+            probe.bind(at.into())?;
+            drop(UdpSocket::bind(at)?);
         }
     }
     Ok(claim)
@@ -83,8 +90,9 @@ mod tests {
     fn a_network_with_a_port_in_use_is_skipped() {
         let free = LoopbackNetwork::reserve(2, &[PORT]).unwrap();
         let network = free.network;
-        drop(free);
+        // While the network is reserved, no other test probes this port.
         let _taken = UdpSocket::bind((address(network, 1), PORT)).unwrap();
+        drop(free);
         assert_ne!(LoopbackNetwork::reserve(2, &[PORT]).unwrap().network, network);
     }
 }

@@ -33,19 +33,20 @@ fn appends_wait_on_a_full_disk_and_resume_when_space_is_freed() {
     let full = loop {
         match wal.try_append(record(appended, 50_000)) {
             Ok(_) => appended += 1,
-            Err(Error::Full { .. }) if wal.durable() < Lsn(3 << 20) => {
-                must_finish("the disk has space for more", {
-                    let (wal, next) = (wal.clone(), wal.durable().saturating_add(1));
-                    move || wal.wait_durable(next).blocking().unwrap()
-                });
+            // Four segments fit, so until they are full a refusal only means that the disk lags.
+            Err(Error::Full { .. }) if wal.end() < Lsn(4 << 20) => {
+                let wait = wal.wait_durable(wal.end());
+                must_finish("the disk has space for more", move || wait.blocking().unwrap());
             }
             Err(error) => break error,
         }
     };
-    assert!(matches!(full, Error::Full { .. }), "{full}");
+    // The last accepted record may have had to pad its segment by almost its own size.
+    assert!(
+        matches!(full, Error::Full { pending, limit } if pending <= limit + 2 * 60_000),
+        "{full}"
+    );
     assert!(full.is_retryable());
-    let end = wal.end();
-    assert!(end.since(wal.durable()) <= (1 << 20) + 60_000, "more bytes are pending than allowed");
 
     let (has_room, waits) = (Arc::new(AtomicBool::new(false)), wal.clone());
     let seen = Arc::clone(&has_room);

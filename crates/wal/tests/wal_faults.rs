@@ -10,7 +10,7 @@ use outrigger_sim::disk::OpKind;
 use outrigger_wal::disk::{DiskError, FileId};
 use outrigger_wal::format::Kind;
 use outrigger_wal::verify::blocks;
-use outrigger_wal::{Error, Lsn};
+use outrigger_wal::{Error, LogOptions, Lsn};
 
 use crate::wal_support;
 use crate::wal_support::{SEGMENT, Story};
@@ -150,13 +150,13 @@ fn full_disk_pauses_writes_between_segments() {
 fn appends_are_refused_while_too_much_is_pending() {
     let mut story = Story::new(3);
     story.settle();
-    let full = loop {
-        match story.put(60_000) {
-            Ok(_) => {}
-            Err(error) => break error,
-        }
-    };
-    assert!(matches!(full, Error::Full { pending, limit } if pending > limit), "{full}");
+    let limit = LogOptions::default().max_pending_bytes;
+    let pending = |story: &Story| story.log.appender().end().since(story.log.durable());
+    while pending(&story) <= limit {
+        story.put(60_000).expect("the limit is not exceeded yet");
+    }
+    let full = story.put(1).expect_err("the limit is exceeded");
+    assert_eq!(full, Error::Full { pending: pending(&story), limit });
     assert!(full.is_retryable());
     story.settle();
     story.put(60_000).expect("the pending records are durable");

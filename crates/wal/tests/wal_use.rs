@@ -17,7 +17,7 @@ use outrigger_wal::format::RecordFlag;
 use outrigger_wal::{Error, Lsn, LsnRange, Wal, WalOptions};
 use proptest::prelude::*;
 
-use crate::inputs_support::must_finish;
+use crate::inputs_support::{all, must_finish};
 
 fn options() -> WalOptions {
     let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
@@ -219,21 +219,27 @@ fn append_waits_for_space_and_try_append_is_refused() {
     let wal = Wal::open(dir.path(), &options).unwrap();
     must_finish("an append is refused, and the others wait", move || {
         // On a fast disk most records are durable before the next one is appended.
-        let (mut appended, mut refused) = (0, 0);
-        while appended < 200 || refused == 0 {
-            assert!(wal.append(body(appended, 9_000)).is_ok());
-            match wal.try_append(body(appended, 9_000)) {
-                Ok(_) => {}
-                Err(error) => {
-                    assert!(matches!(error, Error::Full { limit: 16384, .. }), "{error}");
+        let (mut accepted, mut refused) = (Vec::new(), 0);
+        for n in (0..).step_by(2) {
+            assert!(wal.append(body(n, 9_000)).is_ok());
+            accepted.push(n);
+            match wal.try_append(body(n + 1, 9_000)) {
+                Ok(_) => accepted.push(n + 1),
+                Err(Error::Full { pending, limit: 16384 }) => {
+                    // The log's own count, because `Wal::durable` is published a little after the
+                    // space is released. A record that was accepted at the limit takes three pages,
+                    // and three more if it has to pad its segment and begin the next.
+                    assert!(pending <= (16 + 12 + 12) << 10, "{pending} bytes are pending");
                     refused += 1;
                 }
+                Err(error) => panic!("{error}"),
             }
-            let pending = wal.end().since(wal.durable());
-            // The limit, and two records that were accepted just below it.
-            assert!(pending < 40 << 10, "{pending} bytes are pending");
-            appended += 1;
+            if n >= 400 && refused > 0 {
+                break;
+            }
         }
+        wal.wait_durable(wal.end()).blocking().unwrap();
+        assert!(all(&wal).into_iter().eq(accepted.into_iter().map(|n| body(n, 9_000))));
         wal.close().unwrap();
     });
 }

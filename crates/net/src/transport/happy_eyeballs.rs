@@ -150,7 +150,8 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn refusals_by_all_addresses_are_reported_at_once() {
-        let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        // No other test listens on this address, so none can take the port while it is free.
+        let gone = TcpListener::bind("127.0.13.7:0").await.unwrap().local_addr().unwrap();
         let all = [gone.to_string(), gone.to_string()];
         let last_error = connect_to_any(&all, DEADLINE).await.unwrap_err();
         assert_eq!(last_error.kind(), io::ErrorKind::ConnectionRefused);

@@ -24,11 +24,14 @@ async fn a_primary_whose_disk_accepts_no_writes_is_replaced_and_returns_with_its
     // makes the second node the primary.
     let dir = group.dir.path().join("0");
     first.shutdown().await.unwrap();
+    // Otherwise the first node could see itself in sync while its removal is being recorded.
+    second.status().wait_for(|status| status.in_sync == 1).await.unwrap();
     let probe = dir.join(PROBE_NAME);
     drop(std::fs::remove_file(&probe));
     std::fs::create_dir(&probe).unwrap();
     let mut config = founding_config(dir, &group.peers[0], &group.peers);
-    config.settings.disk_probe_timeout = Duration::from_millis(500);
+    // This must not run out before the second node has closed and has left the in-sync set.
+    config.settings.disk_probe_timeout = Duration::from_secs(2);
     config.settings.disk_probe_interval = Duration::from_millis(50);
     let first = Node::<Counters>::open(config).await.unwrap();
     wait_for_role(&first, NodeRole::Mirror).await;

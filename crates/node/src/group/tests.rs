@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::admin::GroupState;
+use super::identity_tests::copy_directory;
 use super::{Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 use crate::state_machine::StateMachine;
 
@@ -216,6 +217,8 @@ async fn a_state_on_disk_survives_the_loss_of_its_primary() {
     first.shutdown().await.unwrap();
     assert_eq!(second.write_once(7, 1, Command::Add(1, 5)).await, Ok(5));
     assert_eq!(second.write(Command::Add(1, 1)).await, Ok(6));
+    // The status follows the replica a moment later, so it may still count the first node.
+    second.status().wait_for(|status| status.in_sync == 1).await.unwrap();
     // The first node has lost its files, and gets the whole state.
     std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
     let first = open(0).await.unwrap();
@@ -402,8 +405,7 @@ async fn a_node_with_copied_files_does_not_serve_beside_the_original() {
     second.shutdown().await.unwrap();
     let [original, copy] = ["1", "0"].map(|name| group.dir.path().join(name));
     std::fs::remove_dir_all(&copy).unwrap();
-    let copied = std::process::Command::new("cp").arg("-a").args([&original, &copy]).status();
-    assert!(copied.unwrap().success());
+    copy_directory(&original, &copy);
     let second = group.open(1).await;
     assert_eq!(second.write(add("a")).await, Ok(2));
     let copy = group.open(0).await;

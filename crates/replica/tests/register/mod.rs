@@ -2,13 +2,24 @@
 //! recording changes.
 #![allow(dead_code, reason = "each test file uses its part")]
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::fmt::Display;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
 use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
+
+/// Returns this port on a loopback address that only the calling thread uses. So no other test can
+/// take the port of a replica while that is closed.
+pub(crate) fn own_address(port: impl Display) -> String {
+    static NEXT_HOST: AtomicU8 = AtomicU8::new(1);
+    thread_local! {
+        static HOST: u8 = NEXT_HOST.fetch_add(1, Ordering::Relaxed);
+    }
+    HOST.with(|host| format!("127.0.114.{host}:{port}"))
+}
 
 #[derive(Default)]
 pub(crate) struct Register {

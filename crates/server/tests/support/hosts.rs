@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use outrigger_testkit::{LoopbackNetwork, PORTS, Process};
 use rustix::process::{Pid, Signal, kill_process};
@@ -217,6 +218,21 @@ impl Hosts {
         wait_until(|| !is_alive(pid));
     }
 
+    /// Waits until a killed mirror, the only failed replica, has left the in-sync set.
+    ///
+    /// Its agent restarts it after a second, so it may return just within the grace period of
+    /// [`PATIENT`]. It is then killed again, after which the agent waits twice as long.
+    pub(crate) fn wait_dropped(&self, dbid: u16) {
+        let overdue = Instant::now() + Duration::from_secs(2);
+        wait_until(|| {
+            let is_dropped = self.ask("state -Q").out.contains("Down");
+            if !is_dropped && Instant::now() >= overdue {
+                self.kill_if_running(dbid);
+            }
+            is_dropped
+        });
+    }
+
     /// Kills the process that runs for an instance now, if there is one. It may be a rebuild.
     pub(crate) fn kill_if_running(&self, dbid: u16) {
         let pids = self.agents.keys().flat_map(|host| self.pids(*host));
@@ -302,8 +318,7 @@ impl Drop for Hosts {
 
 /// Returns whether a process exists and has not exited.
 pub(crate) fn is_alive(pid: Pid) -> bool {
-    let text = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
-    text.is_ok_and(|text| {
-        text.rsplit(')').next().is_some_and(|rest| !rest.trim_start().starts_with('Z'))
-    })
+    // The first thread can be a zombie while the others still hold the ports and locks.
+    let text = std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()));
+    text.is_ok_and(|text| !(text.contains("State:\tZ") && text.contains("Threads:\t1\n")))
 }

@@ -142,7 +142,9 @@ pub(crate) fn start_agent(home: &Path, host: u8, address: &str) -> Process {
 
 /// Writes the file of a cluster with one primary on each of these hosts, and returns its path.
 pub(crate) fn cluster_file(home: &Path, hosts: &[Vec<String>], standby: Option<&str>) -> String {
-    let keys = "name = \"test\"\nsegments_per_host = 1\nsegment_bytes = 8388608";
+    // The tests count epochs and failed replicas, so a busy machine must cause no failover.
+    let keys = "name = \"test\"\nsegments_per_host = 1\nsegment_bytes = 8388608\n\
+                fts_probe_timeout = \"10s\"";
     write_cluster_file(home, hosts, standby, keys).expect("writable").display().to_string()
 }
 

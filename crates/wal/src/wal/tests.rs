@@ -135,7 +135,8 @@ fn on_a_full_disk_acked_records_are_readable_and_writing_resumes_when_there_is_r
     hears.recv().expect("the log creates a segment");
     // The log retries, and is refused again.
     hears.recv().expect("the log tries again to create a segment");
-    let acked = wal.durable();
+    // Other threads write the blocks that fit, so the refusals do not show that they are done.
+    let acked = wal.wait_durable(Lsn(1 << 20)).blocking().expect("the first segment has room");
     assert!(acked < last && acked >= Lsn(1 << 20), "{acked} of {last}");
     assert!(matches!(wal.disk_full(), Ok(Some(DiskError::NoSpace { .. }))));
     let before = readable(&wal);

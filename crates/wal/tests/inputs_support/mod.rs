@@ -4,11 +4,12 @@
 
 use std::io::Write;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use outrigger_wal::{Lsn, Wal, WalOptions};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 /// Small segments, and no watermark between two steps of a test.
@@ -41,14 +42,24 @@ pub(crate) fn must_finish<T: Send + 'static>(
 ) -> T {
     let (tell, told) = mpsc::channel();
     std::thread::spawn(move || tell.send(run()));
-    told.recv_timeout(Duration::from_secs(60))
-        .unwrap_or_else(|_| panic!("{what}: it does not finish"))
+    told.recv_timeout(Duration::from_secs(60)).unwrap_or_else(|error| match error {
+        mpsc::RecvTimeoutError::Timeout => panic!("{what}: it does not finish"),
+        mpsc::RecvTimeoutError::Disconnected => panic!("{what}: it panicked"),
+    })
 }
 
 /// Reports that a test was skipped. The text bypasses the output capture of the test, so that it is
 /// always visible.
 pub(crate) fn skipped(reason: &str) {
     std::io::stderr().write_all(format!("SKIPPED: {reason}\n").as_bytes()).unwrap();
+}
+
+/// Runs one command at a time. Until `exec`, a child has the open files of all tests, and a file
+/// system with a file that is open for writing cannot become read-only.
+fn run_alone(command: &mut Command) -> std::io::Result<Output> {
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock();
+    command.output()
 }
 
 /// A file system in memory with a limited size.
@@ -60,10 +71,8 @@ impl Mount {
     pub(crate) fn of_kib(kib: u64) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let size = format!("size={kib}k");
-        let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-            .arg(dir.path())
-            .output()
+        let args = ["-t", "tmpfs", "-o", &size, "tmpfs"];
+        let mounted = run_alone(Command::new("mount").args(args).arg(dir.path()))
             .is_ok_and(|output| output.status.success());
         if !mounted {
             skipped("cannot mount a file system (this requires root)");
@@ -78,7 +87,7 @@ impl Mount {
     /// Changes mount options, such as the size or whether it is read-only.
     pub(crate) fn remount(&self, options: &str) {
         let options = format!("remount,{options}");
-        let output = Command::new("mount").args(["-o", &options]).arg(self.path()).output();
+        let output = run_alone(Command::new("mount").args(["-o", &options]).arg(self.path()));
         let output = output.unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
@@ -87,6 +96,6 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         // Unmount lazily, because a failed test may still have files open there.
-        drop(Command::new("umount").arg("-l").arg(self.path()).output());
+        drop(run_alone(Command::new("umount").arg("-l").arg(self.path())));
     }
 }

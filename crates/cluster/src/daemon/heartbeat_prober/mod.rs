@@ -240,18 +240,21 @@ mod tests {
         let addresses = [silent.clone(), vec![at]].concat();
         let (mut counter, mut beats) = (0, 0);
         let reported = loop {
-            counter += 1;
-            pinging.probe(addresses.clone(), &ping(counter));
-            match received.recv_timeout(Duration::from_millis(50)) {
-                Ok(Input::Heartbeat { heartbeat, .. }) => {
+            // Each request waits for the last answer, because a slow responder counts as silent.
+            if beats == counter {
+                counter += 1;
+                pinging.probe(addresses.clone(), &ping(counter));
+            }
+            match received.recv_timeout(Duration::from_secs(60)).unwrap() {
+                Input::Heartbeat { heartbeat, .. } => {
                     beats += u64::from(heartbeat.incarnation == 7)
                 }
-                Ok(Input::UnreachableAddresses { instance: A, addresses: reported })
+                Input::UnreachableAddresses { instance: A, addresses: reported }
                     if reported.len() == silent.len() =>
                 {
                     break reported;
                 }
-                Ok(Input::ConnectionRefused { .. }) => panic!("the instance is alive"),
+                Input::ConnectionRefused { .. } => panic!("the instance is alive"),
                 _ => {}
             }
         };

@@ -237,7 +237,10 @@ fn requests_that_time_out_unsent_have_no_effect() {
     let get = Request::Get { key };
     assert!(matches!(cluster.request(&connection, &get), Answer::NotPrimary { .. }));
     cluster.publish(cluster.routing_table());
-    assert_eq!(cluster.request(&connection, &get), Answer::Value(None));
+    // The short timeout can also end a read that the shard would have answered.
+    let mut answers = std::iter::repeat_with(|| cluster.request(&connection, &get)).take(300);
+    let served = answers.find(|answer| !matches!(answer, Answer::NotPrimary { .. }));
+    assert_eq!(served, Some(Answer::Value(None)));
 }
 
 #[test]
@@ -314,13 +317,17 @@ fn a_direct_write_to_a_shard_that_does_not_own_the_row_is_refused() {
 
 #[test]
 fn status_is_answered_by_the_primary_of_a_shard() {
-    let cluster = TestCluster::new(2, 1, short_timeout());
+    let mut cluster = TestCluster::new(2, 1, RouterOptions::default());
     let connection = cluster.connect_to_router(&cluster.router.address);
     let status = |shard| Request::Status { shard };
     assert!(
         matches!(cluster.request(&connection, &status(Some(1))), Answer::Status(found) if found.is_serving)
     );
-    assert!(matches!(cluster.request(&connection, &status(Some(9))), Answer::NotPrimary { .. }));
+    // Only the request for an unknown shard may time out, so it has a router of its own.
+    let impatient = cluster.open_router(short_timeout());
+    impatient.publisher.publish(cluster.routing_table());
+    let unknown = cluster.request(&cluster.connect_to_router(&impatient.address), &status(Some(9)));
+    assert!(matches!(unknown, Answer::NotPrimary { .. }));
     assert!(matches!(cluster.request(&connection, &status(None)), Answer::Failed { .. }));
     assert_eq!(
         cluster.request(&connection, &Request::BucketMap),

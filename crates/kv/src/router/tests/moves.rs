@@ -39,7 +39,7 @@ fn a_write_committed_before_its_bucket_moved_is_reported_committed() {
 
 #[test]
 fn a_settled_write_is_refused_by_every_shard_after_a_move() {
-    let mut cluster = TestCluster::new(2, 1, short_timeout());
+    let mut cluster = TestCluster::new(2, 1, RouterOptions::default());
     let (connection, key) =
         (cluster.connect_to_router(&cluster.router.address), cluster.key_on(0, 0));
     // The write named the first map and never arrived. Its bucket moves, and its client settles it.
@@ -65,7 +65,7 @@ fn a_settled_write_is_refused_by_every_shard_after_a_move() {
 
 #[test]
 fn late_writes_are_refused_after_a_bucket_moved_away_and_back() {
-    let mut cluster = TestCluster::new(2, 1, short_timeout());
+    let mut cluster = TestCluster::new(2, 1, RouterOptions::default());
     let (connection, key) =
         (cluster.connect_to_router(&cluster.router.address), cluster.key_on(0, 0));
     let first = cluster.buckets.version().0;
@@ -90,7 +90,7 @@ fn late_writes_are_refused_after_a_bucket_moved_away_and_back() {
 #[test]
 fn a_router_with_an_outdated_map_serves_nothing_for_the_moved_bucket() {
     // A deposed coordinator that does not know it yet has an old map.
-    let mut cluster = TestCluster::new(2, 1, short_timeout());
+    let mut cluster = TestCluster::new(2, 1, RouterOptions::default());
     let old = cluster.open_router(short_timeout());
     old.publisher.publish(cluster.routing_table());
     let key = cluster.key_on(0, 0);
