@@ -19,31 +19,31 @@ async fn a_primary_whose_disk_accepts_no_writes_is_replaced_and_returns_with_its
     let group = Group::new(3);
     let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
     assert_eq!(first.write(add("a")).await, Ok(1));
-    second.status().wait_for(|status| status.in_sync == 2).await.unwrap();
-    // No probe can be written while a directory has its name. The switchover of this shutdown
-    // makes the second node the primary.
-    let dir = group.dir.path().join("0");
+    first.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    // The first node is left without a successor, so that it starts again as the primary.
+    second.shutdown().await.unwrap();
+    first.status().wait_for(|status| status.in_sync == 1).await.unwrap();
     first.shutdown().await.unwrap();
-    // Otherwise the first node could see itself in sync while its removal is being recorded.
-    second.status().wait_for(|status| status.in_sync == 1).await.unwrap();
+    // No probe can be written while a directory has its name.
+    let dir = group.dir.path().join("0");
     let probe = dir.join(PROBE_NAME);
     drop(std::fs::remove_file(&probe));
     std::fs::create_dir(&probe).unwrap();
     let mut config = founding_config(dir, &group.peers[0], &group.peers);
-    // This must not run out before the second node has closed and has left the in-sync set.
-    config.settings.disk_probe_timeout = Duration::from_secs(2);
+    config.settings.disk_probe_timeout = Duration::from_millis(500);
     config.settings.disk_probe_interval = Duration::from_millis(50);
     let first = Node::<Counters>::open(config).await.unwrap();
-    wait_for_role(&first, NodeRole::Mirror).await;
-    first.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    wait_for_role(&first, NodeRole::Primary).await;
     let epoch = first.status().borrow().epoch;
+    let probe_delay = || first.shared.running().unwrap().member.host.probe_delay();
+    while probe_delay() < Duration::from_secs(1) {
+        assert_eq!(first.write_once(2, 1, add("a")).await, Ok(2), "without a successor it goes on");
+    }
+    assert_eq!(first.write_once(2, 1, add("a")).await, Ok(2));
 
-    second.shutdown().await.unwrap();
-    first.status().wait_for(|status| status.role == NodeRole::Primary).await.unwrap();
-    assert_eq!(first.write(add("a")).await, Ok(2), "without a successor it goes on");
     let second = group.open(1).await;
     second.status().wait_for(|status| status.role == NodeRole::Primary).await.unwrap();
-    assert!(second.status().borrow().epoch > epoch + 1);
+    assert!(second.status().borrow().epoch > epoch);
     assert_eq!(third.write_once(1, 1, add("a")).await, Ok(3));
     assert_eq!(first.write_once(1, 2, add("a")).await, Ok(4), "it forwards meanwhile");
 
