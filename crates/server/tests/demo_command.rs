@@ -33,8 +33,8 @@ fn processes(dir: &Path) -> Vec<u32> {
 /// Interrupts a demo with at least this many processes, and checks that neither they nor its
 /// directory remain.
 fn assert_interrupt_cleans_up(demo: Running, dir: &Path, at_least: usize) {
-    let found = processes(dir);
-    assert!(found.len() > at_least, "{found:?}");
+    // One count may miss a process, because its command line is empty during `exec`.
+    wait_until(|| processes(dir).len() > at_least);
     demo.interrupt();
     let ran = demo.end();
     assert_eq!(ran.code, Some(130), "{}{}", ran.out, ran.err);
@@ -81,7 +81,6 @@ fn assert_recovered(found: &Value) {
 fn ctrl_c_during_startup_cleans_up() {
     let home = tempfile::tempdir().unwrap();
     let (demo, dir) = demo(home.path(), &[]);
-    wait_until(|| processes(&dir).len() > 1);
     assert_interrupt_cleans_up(demo, &dir, 1);
 }
 
