@@ -29,10 +29,11 @@ const ARROWS: [(&str, &[&str]); 12] = [
 ];
 
 /// Test files that may sleep, and why.
-const SLEEPS: [(&str, &str); 3] = [
+const SLEEPS: [(&str, &str); 4] = [
     ("crates/net/tests/transport.rs", "its clock stands still: the runtime moves it on at once"),
     ("crates/server/tests/hostile_clients.rs", "a sampler's pace: nothing waits for it"),
     ("crates/server/tests/support/mod.rs", "waits for real processes, between two looks"),
+    ("tests/support/mod.rs", "the same"),
 ];
 
 /// Where files may get names, because nothing else syncs the directory after that, and why.

@@ -1,0 +1,137 @@
+//! A group of three real processes, all with the data, which a test kills, pauses and restarts.
+//!
+//! It is not part of `outrigger-testkit`, so that testing the library builds none of the programs.
+#![allow(dead_code, reason = "each test uses a part of it")]
+
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::{Duration, Instant};
+
+use outrigger_node::group::admin::GroupState;
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Time limit of everything that a test waits for.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const NODES: usize = 3;
+
+type NodeCommand = Box<dyn Fn(&Group, usize) -> Command + Send + Sync>;
+
+/// Nodes are named by their position. Their processes are killed when this is dropped.
+pub(crate) struct Group {
+    pub(crate) dir: tempfile::TempDir,
+    pub(crate) peers: [String; NODES],
+    /// The addresses at which the nodes serve clients.
+    pub(crate) clients: [String; NODES],
+    command: NodeCommand,
+    nodes: [Option<Child>; NODES],
+}
+
+impl Group {
+    /// Starts each node with its command, such as `|group, at| group.example("accounts", at)`.
+    pub(crate) fn start(command: impl Fn(&Self, usize) -> Command + Send + Sync + 'static) -> Self {
+        let mut group = Self {
+            dir: tempfile::tempdir().unwrap(),
+            peers: unused_addresses(),
+            clients: unused_addresses(),
+            command: Box::new(command),
+            nodes: Default::default(),
+        };
+        (0..NODES).for_each(|at| group.restart(at));
+        group
+    }
+
+    /// Returns the command of an example, which Cargo builds beside the tests.
+    pub(crate) fn example(&self, name: &str, at: usize) -> Command {
+        let test = std::env::current_exe().unwrap();
+        let path = test.parent().and_then(Path::parent).unwrap().join("examples").join(name);
+        assert!(path.exists(), "{} is missing: run `cargo build --example {name}`", path.display());
+        self.program(path, at)
+    }
+
+    /// Returns the command of a program that uses `NodeConfig::from_args`.
+    pub(crate) fn program(&self, path: impl AsRef<Path>, at: usize) -> Command {
+        let mut command = Command::new(path.as_ref());
+        command.arg("--dir").arg(self.data_dir(at));
+        command.args(["--address", &self.peers[at], "--peers", &self.peers.join(",")]);
+        command.args(["--clients", &self.clients[at], "--replicas", &NODES.to_string()]);
+        command.args(self.is_first_start(at).then_some("--init"));
+        command
+    }
+
+    pub(crate) fn data_dir(&self, at: usize) -> PathBuf {
+        self.dir.path().join(at.to_string())
+    }
+
+    pub(crate) const fn is_first_start(&self, at: usize) -> bool {
+        self.nodes[at].is_none()
+    }
+
+    pub(crate) fn pid(&self, at: usize) -> Pid {
+        Pid::from_child(self.nodes[at].as_ref().unwrap())
+    }
+
+    /// Sends SIGKILL, and waits until the process has exited.
+    pub(crate) fn kill(&mut self, at: usize) {
+        if let Some(node) = &mut self.nodes[at] {
+            // Both fail only if it is gone already.
+            drop((node.kill(), node.wait()));
+        }
+    }
+
+    /// Starts a node again, after killing it if it still runs.
+    pub(crate) fn restart(&mut self, at: usize) {
+        self.kill(at);
+        self.nodes[at] = Some((self.command)(self, at).stdin(Stdio::null()).spawn().unwrap());
+    }
+
+    pub(crate) fn pause(&self, at: usize) {
+        kill_process(self.pid(at), Signal::STOP).unwrap();
+    }
+
+    pub(crate) fn resume(&self, at: usize) {
+        kill_process(self.pid(at), Signal::CONT).unwrap();
+    }
+
+    /// Waits until all nodes run and are in sync, so that any one may be lost, and returns the
+    /// primary. It has no certificate, so it cannot ask nodes with TLS.
+    pub(crate) fn settled_primary(&self) -> usize {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        eventually("all nodes are in sync", || {
+            let state = runtime.block_on(GroupState::read(&self.peers, None)).ok()?;
+            let ready = state.reports().filter(|node| {
+                let in_sync = node.replicas.values().filter(|in_sync| **in_sync).count();
+                node.epoch == state.newest.epoch && node.waiting.is_none() && in_sync == NODES
+            });
+            let primary = state.primary().filter(|_| ready.count() == NODES)?;
+            self.peers.iter().position(|peer| peer == primary)
+        })
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        (0..NODES).for_each(|at| self.kill(at));
+    }
+}
+
+/// The host belongs to this process, and the ports are counted, because a port that the kernel has
+/// drawn can be drawn again while its node does not run.
+pub(crate) fn unused_addresses() -> [String; NODES] {
+    static PORT: AtomicU16 = AtomicU16::new(7430);
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    std::array::from_fn(|_| format!("127.78.{high}.{low}:{}", PORT.fetch_add(1, Ordering::Relaxed)))
+}
+
+/// Repeats an attempt until it returns something.
+#[track_caller]
+pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let until = Instant::now() + TIMEOUT;
+    loop {
+        if let Some(found) = attempt() {
+            return found;
+        }
+        assert!(Instant::now() < until, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
