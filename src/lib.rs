@@ -4,10 +4,12 @@
 #![forbid(unsafe_code)]
 
 pub use outrigger_net::transport::TcpOptions;
-pub use outrigger_node::group::{Node, NodeConfig, NodeRole, NodeStatus, WriteError};
+pub use outrigger_node::group::{
+    ChangeFeed, Node, NodeConfig, NodeRole, NodeStatus, PrimaryGuard, WriteError,
+};
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::state_machine::{
-    OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine,
+    ApplyContext, OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine,
 };
 pub use outrigger_node::{Error, ErrorKind};
 pub use outrigger_replica::runtime::{AtLimit, InvalidToken, ReadLevel, ReadToken, SyncLevel};
@@ -46,3 +48,7 @@ pub mod archive {
 #[cfg(doctest)]
 #[doc = include_str!("../docs/embedding.md")]
 struct Embedding;
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/serving.md")]
+struct Serving;

@@ -57,6 +57,10 @@ pub enum ErrorKind {
     Refused,
     /// The request needs the primary, or a node that holds the data.
     NotPrimary,
+    /// The node has not caught up with its group since it started, so it serves no reads yet.
+    CatchingUp,
+    /// The commands that a change feed needs next are no longer on this node.
+    NotRetained,
     /// The time is over. What has begun may still finish.
     Timeout,
     /// The archive cannot be written or restored.

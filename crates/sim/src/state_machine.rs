@@ -31,9 +31,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
 
 use ciborium::Value;
-use outrigger_node::state_machine::{StateMachine, copy_through_snapshot};
+use outrigger_node::state_machine::{ApplyContext, StateMachine, copy_through_snapshot};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
@@ -51,6 +52,8 @@ type Invariant<S> = (&'static Location<'static>, Box<dyn Fn(&S) -> bool + Send +
 /// All replicas apply the same commands in the same order, so they must give the same replies and
 /// reach the same state. A machine that reads a clock or iterates over a `HashMap` does not. A
 /// `HashMap` in the state is no difference by itself; the order of a `HashSet` is one.
+///
+/// In the [`ApplyContext`], the epoch is always 1, and about a second passes with each block.
 pub struct Simulation<S: StateMachine> {
     replicas: usize,
     first: S,
@@ -199,8 +202,9 @@ impl<S: StateMachine> UserState for Replica<S> {
         let Some(draw) = &machine.commands else { return Ok(()) };
         let label = format!("{}.{}", write.client, write.sequence);
         let command = draw(&mut Rng::new(self.run.seed).fork(&label));
+        let context = ApplyContext::new(lsn, 1, UNIX_EPOCH + Duration::from_millis(lsn.0 / 4));
         let state = &mut self.state;
-        let reply = catch_unwind(AssertUnwindSafe(|| state.apply(command)))
+        let reply = catch_unwind(AssertUnwindSafe(|| context.scope(|| state.apply(command))))
             .map_err(|_| "a command panicked".to_owned())?;
         let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
         compare(&mut seen.replies, lsn, digest(&reply)?, "gave another reply to a command")?;

@@ -1,8 +1,9 @@
 //! The methods of a node for threads without an async runtime.
 
-use outrigger_replica::runtime::ReadLevel;
+use outrigger_replica::runtime::{ReadLevel, ReadToken};
+use outrigger_wal::Lsn;
 
-use super::{Node, WriteError};
+use super::{Node, PrimaryGuard, WriteError};
 use crate::error::Error;
 use crate::state_machine::ReplicatedState;
 
@@ -19,6 +20,24 @@ impl<S: ReplicatedState> Node<S> {
     /// As [`Node::write`].
     pub fn write_blocking(&self, command: S::Command) -> Result<S::Reply, WriteError> {
         self.block_on(self.write(command))
+    }
+
+    /// As [`Node::write_with_token`].
+    pub fn write_with_token_blocking(
+        &self,
+        command: S::Command,
+    ) -> Result<(S::Reply, ReadToken), WriteError> {
+        self.block_on(self.write_with_token(command))
+    }
+
+    /// As [`Node::write_once_with_token`].
+    pub fn write_once_with_token_blocking(
+        &self,
+        session: u128,
+        sequence: u64,
+        command: S::Command,
+    ) -> Result<(S::Reply, ReadToken), WriteError> {
+        self.block_on(self.write_once_with_token(session, sequence, command))
     }
 
     /// As [`Node::write_once`].
@@ -62,6 +81,16 @@ impl<S: ReplicatedState> Node<S> {
     /// As [`Node::take_snapshot`].
     pub fn take_snapshot_blocking(&self) -> Result<(), Error> {
         self.block_on(self.take_snapshot())
+    }
+
+    /// As [`Node::changed`].
+    pub fn changed_blocking(&self, seen: Lsn) -> Result<Lsn, Error> {
+        self.block_on(self.changed(seen))
+    }
+
+    /// As [`Node::primary`].
+    pub fn primary_blocking(&self) -> Result<PrimaryGuard<S>, Error> {
+        self.block_on(self.primary())
     }
 
     /// As [`Node::failed`].

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer};
 use super::protocol::FoundingTerms;
 use crate::error::Error;
 use crate::settings::{ReplicaSettings, Settings};
+use crate::state_machine::write::MAX_MESSAGE_BYTES;
 
 /// Configuration of a node. All nodes of a new group need the same `peers` and `replicas`.
 ///
@@ -59,6 +60,13 @@ pub struct NodeConfig {
     /// How long a write, a read or a change of the members may take. Default 10 s.
     #[serde(default = "write_timeout", with = "humantime_serde")]
     pub write_timeout: Duration,
+    /// How many writes may wait on this node, including those that other nodes have forwarded to
+    /// it. Further ones fail at once with `WriteError::Overloaded`. Default 16,384.
+    #[serde(default = "max_pending_writes")]
+    pub max_pending_writes: usize,
+    /// The largest encoded command that this node accepts, in bytes. Default and maximum 1,000,000.
+    #[serde(default = "max_command_bytes")]
+    pub max_command_bytes: usize,
     /// The settings of its replica. In a file, their keys stand beside the others.
     #[serde(flatten, deserialize_with = "crate::settings::deserialize")]
     pub settings: ReplicaSettings,
@@ -122,6 +130,14 @@ const fn write_timeout() -> Duration {
     Duration::from_secs(10)
 }
 
+const fn max_pending_writes() -> usize {
+    16_384
+}
+
+const fn max_command_bytes() -> usize {
+    MAX_MESSAGE_BYTES
+}
+
 fn sync_level<'de, D: Deserializer<'de>>(input: D) -> Result<SyncLevel, D::Error> {
     match String::deserialize(input)?.as_str() {
         "durable" => Ok(SyncLevel::Durable),
@@ -159,6 +175,8 @@ impl NodeConfig {
             replicas: replicas(),
             takeover: takeover(),
             write_timeout: write_timeout(),
+            max_pending_writes: max_pending_writes(),
+            max_command_bytes: max_command_bytes(),
             settings: ReplicaSettings::default(),
             client_address: None,
             tls: None,
@@ -190,6 +208,8 @@ impl NodeConfig {
         with_replicas(replicas: usize) => replicas;
         with_takeover(takeover: Duration) => takeover;
         with_write_timeout(write_timeout: Duration) => write_timeout;
+        with_max_pending_writes(max_pending_writes: usize) => max_pending_writes;
+        with_max_command_bytes(max_command_bytes: usize) => max_command_bytes;
         with_settings(settings: ReplicaSettings) => settings;
         with_sync_level(sync_level: SyncLevel) => sync_level;
         with_tcp(tcp: TcpOptions) => tcp;
@@ -229,6 +249,14 @@ impl NodeConfig {
         }
         if self.sync_level < SyncLevel::Durable {
             return Err(invalid("a reply needs the sync level durable or applied".to_owned()));
+        }
+        if self.max_pending_writes == 0 {
+            return Err(invalid("`max_pending_writes` must be at least 1".to_owned()));
+        }
+        if self.max_command_bytes > MAX_MESSAGE_BYTES {
+            return Err(invalid(format!(
+                "`max_command_bytes` must not exceed {MAX_MESSAGE_BYTES}"
+            )));
         }
         let listen = [self.listen_address().to_owned()];
         crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;

@@ -294,11 +294,11 @@ impl<S: ReplicatedState> Shared<S> {
         runtime()?.block_on(self.unless_closed(rebuilding)).unwrap_or(Ok(()))
     }
 
-    fn is_closing(&self) -> bool {
+    pub(super) fn is_closing(&self) -> bool {
         *self.closing.borrow()
     }
 
-    async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut closing = self.closing.subscribe();
         tokio::select! {
             biased;

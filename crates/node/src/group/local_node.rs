@@ -13,7 +13,7 @@ use outrigger_replica::config::voters::{Acceptor, VoterReply, VoterRequest};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 use super::config::NodeConfig;
@@ -43,6 +43,8 @@ pub(super) struct LocalNode {
     acceptor: Mutex<Option<Acceptor>>,
     pub(super) status: watch::Sender<NodeStatus>,
     pub(super) founding: watch::Sender<FoundingProgress>,
+    /// Each write that waits on this node has a permit.
+    pub(super) write_permits: Semaphore,
     member: Mutex<Weak<Member>>,
     lock: Mutex<Option<DirLock>>,
 }
@@ -68,6 +70,7 @@ impl LocalNode {
         )?;
         let local = Self {
             certificates,
+            write_permits: Semaphore::new(config.max_pending_writes.min(Semaphore::MAX_PERMITS)),
             config,
             instance,
             process: data_dir::random()?,

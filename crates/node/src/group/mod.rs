@@ -13,13 +13,17 @@
 
 #[cfg(feature = "admin")]
 pub mod admin;
+#[cfg(test)]
+mod api_tests;
 #[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
 mod archive;
 #[cfg(feature = "clap")]
 mod arguments;
 mod blocking;
+mod clock;
 mod config;
 mod directory;
+mod feed;
 mod formation;
 mod forwarding;
 mod founding;
@@ -32,7 +36,9 @@ mod identity_tests;
 mod lifecycle;
 mod local_node;
 mod member;
+mod primary_guard;
 mod protocol;
+mod reads;
 #[cfg(test)]
 mod rebuild_tests;
 mod report;
@@ -46,8 +52,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::runtime::{ReadLevel, ReplicaError, RequestPort};
-use outrigger_wal::ClusterId;
+use outrigger_replica::runtime::{ReadLevel, ReadToken, RequestPort};
+use outrigger_wal::{ClusterId, Epoch};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -68,6 +74,8 @@ use crate::state_machine::{ReplicatedState, WriteName};
 #[cfg(feature = "archive")]
 pub use self::archive::Restore;
 pub use self::config::NodeConfig;
+pub use self::feed::ChangeFeed;
+pub use self::primary_guard::PrimaryGuard;
 pub use crate::state_machine::write::WriteError;
 
 /// Pause before a write is tried again.
@@ -111,6 +119,9 @@ pub struct NodeStatus {
     pub epoch: u64,
     /// The number of replicas in sync, the primary included.
     pub in_sync: usize,
+    /// How far the time of the latest command is ahead of this node's clock, if by more than 2 s.
+    /// Either the clock of a primary has jumped ahead, or this one is behind.
+    pub time_ahead: Option<Duration>,
     /// Why the log cannot grow. Writes wait until the disk has space again.
     pub disk_full: Option<String>,
     /// Why the node's latest snapshot could not be read back. The node keeps serving, but
@@ -232,6 +243,7 @@ impl<S: ReplicatedState> Node<S> {
         });
         shared.start()?;
         shared.control.handle().spawn(lifecycle::supervise(Arc::downgrade(&shared)));
+        shared.control.handle().spawn(reads::catch_up(Arc::downgrade(&shared)));
         let last_handle = Arc::new(LastHandle(shared.closing.clone()));
         Ok(Self { shared, last_handle })
     }
@@ -272,7 +284,19 @@ impl<S: ReplicatedState> Node<S> {
     /// # Cancel safety
     /// If the future is dropped, the command may or may not take effect.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        self.shared.write(None, &command).await
+        Ok(self.write_with_token(command).await?.0)
+    }
+
+    /// As [`Node::write`], and also returns a token. A read with [`ReadLevel::Token`] sees this
+    /// write on any node with data, without asking the primary.
+    ///
+    /// # Errors
+    /// As [`Node::write`].
+    pub async fn write_with_token(
+        &self,
+        command: S::Command,
+    ) -> Result<(S::Reply, ReadToken), WriteError> {
+        self.shared.write(None, None, command).await
     }
 
     /// As [`Node::write`], but the command takes effect at most once, however often this is
@@ -291,23 +315,44 @@ impl<S: ReplicatedState> Node<S> {
         sequence: u64,
         command: S::Command,
     ) -> Result<S::Reply, WriteError> {
-        self.shared.write(Some(WriteName { session, sequence }), &command).await
+        Ok(self.write_once_with_token(session, sequence, command).await?.0)
+    }
+
+    /// As [`Node::write_once`], with a token as from [`Node::write_with_token`]. A repeated write
+    /// gets a later token.
+    ///
+    /// # Errors
+    /// As [`Node::write_once`].
+    pub async fn write_once_with_token(
+        &self,
+        session: u128,
+        sequence: u64,
+        command: S::Command,
+    ) -> Result<(S::Reply, ReadToken), WriteError> {
+        self.shared.write(Some(WriteName { session, sequence }), None, command).await
     }
 
     /// Waits until this node's state is as recent as `level` requires, and calls `look` with it.
     ///
+    /// Every level works on any node with data, and waits through a failover. If `look` is slow,
+    /// commands go on with a clone of a state in memory.
+    ///
     /// # Errors
-    /// [`ErrorKind::NotPrimary`] from a node without the data, and for a linearizable read from any
-    /// node but the primary. [`ErrorKind::Timeout`] if the state is not recent enough within
-    /// [`NodeConfig::write_timeout`], and [`ErrorKind::Refused`] if the write of a token was lost.
+    /// - [`ErrorKind::Timeout`] if the state is not recent enough within
+    ///   [`NodeConfig::write_timeout`], or [`ErrorKind::CatchingUp`] if by then the node has not
+    ///   caught up once since its start
+    /// - [`ErrorKind::Refused`] if the write of a token was lost, or is too old to check
+    /// - [`ErrorKind::NotPrimary`] on a witness
+    /// - [`ErrorKind::Closed`] once the node has failed or is shut down
+    ///
+    /// # Cancel safety
+    /// Dropping the future only ends the wait.
     pub async fn read<T>(
         &self,
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
-        let running = self.shared.running().filter(|running| running.member.holds_data());
-        let running = running.ok_or(ReplicaError::NotPrimary)?;
-        running.member.replica().readable(level, self.shared.local.config.write_timeout).await?;
+        let running = self.shared.readable(level).await?;
         Ok(S::read(&running.store, look)?)
     }
 
@@ -422,17 +467,33 @@ impl<S: ReplicatedState> Shared<S> {
         self.running().filter(|running| running.member.is_serving())
     }
 
+    fn serving_epoch(&self) -> Option<Epoch> {
+        self.running()?.serving_epoch()
+    }
+
+    /// Writes here if this node is the primary, or else at the primary.
     async fn write(
         &self,
         name: Option<WriteName>,
-        command: &S::Command,
-    ) -> Result<S::Reply, WriteError> {
-        let command = encode_command(command)?;
+        only_in: Option<Epoch>,
+        command: S::Command,
+    ) -> Result<(S::Reply, ReadToken), WriteError> {
+        let _permit = self.local.write_permits.try_acquire().or(Err(WriteError::Overloaded))?;
+        let command = encode_command(&command, self.local.config.max_command_bytes)?;
         let deadline = Instant::now() + self.local.config.write_timeout;
         let mut may_be_written = false;
         loop {
-            let reason = match self.attempt(name, &command, deadline).await {
-                Attempt::Replied(reply) => return Ok(reply),
+            let attempt = match self.running().and_then(|it| Some((it.serving_epoch()?, it))) {
+                Some((epoch, running)) if only_in.is_none_or(|only| only == epoch) => {
+                    running.write(epoch, name, &command, deadline).await
+                }
+                _ if only_in.is_some() => return Err(WriteError::EpochEnded),
+                _ => self.forward_write(name, &command, deadline).await,
+            };
+            let reason = match attempt {
+                Attempt::Replied(reply, token) => return Ok((reply, token)),
+                Attempt::Overloaded if !may_be_written => return Err(WriteError::Overloaded),
+                Attempt::Overloaded => "the primary is overloaded".to_owned(),
                 Attempt::ReplyLost(reason) => return Err(WriteError::InDoubt { reason }),
                 Attempt::SessionEnded => return Err(WriteError::SessionEnded),
                 Attempt::InvalidCommand(reason) if !may_be_written => {
@@ -456,23 +517,20 @@ impl<S: ReplicatedState> Shared<S> {
         }
     }
 
-    /// Writes here if this node is the primary, or else at the primary.
-    async fn attempt(
+    async fn forward_write(
         &self,
         name: Option<WriteName>,
         command: &[u8],
         deadline: Instant,
     ) -> Attempt<S::Reply> {
-        if let Some(running) = self.serving() {
-            return running.write(name, command, deadline).await;
-        }
         let request = NodeRequest::Write { name, command: bytes::Bytes::copy_from_slice(command) };
         match self.forwarder.forward(&self.local, &request, deadline).await {
-            NodeResponse::Written(reply) => match decode_message(&reply) {
-                Ok(reply) => Attempt::Replied(reply),
+            NodeResponse::Written(reply, token) => match decode_message(&reply) {
+                Ok(reply) => Attempt::Replied(reply, token.into()),
                 Err(error) => Attempt::InDoubt(format!("the reply cannot be decoded: {error}")),
             },
             NodeResponse::ReplyLost(reason) => Attempt::ReplyLost(reason),
+            NodeResponse::Overloaded => Attempt::Overloaded,
             NodeResponse::SessionEnded => Attempt::SessionEnded,
             NodeResponse::Refused(reason) => Attempt::InvalidCommand(reason),
             NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),

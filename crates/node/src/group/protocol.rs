@@ -9,7 +9,8 @@ use outrigger_net::message::Role;
 use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_net::transport::tls::Tls;
 use outrigger_replica::config::voters::{RegisterValue, VoterId};
-use outrigger_wal::{ClusterId, InstanceId, ShardId};
+use outrigger_replica::runtime::ReadToken;
+use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -30,6 +31,8 @@ pub(super) enum NodeRequest {
         name: Option<WriteName>,
         command: Bytes,
     },
+    /// Confirm that the node is the primary, and tell how far the log is committed.
+    ReadIndex,
     /// Change the members of the group, if the node is the primary.
     Change(MemberChange),
     /// Report the state of the node to an administrator.
@@ -59,6 +62,7 @@ impl Call for NodeRequest {
             Self::Describe | Self::Report => Service::NodeDiscovery,
             Self::Init => Service::NodeFounding,
             Self::Write { .. }
+            | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed
             | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
@@ -81,7 +85,9 @@ pub(super) enum MemberChange {
 pub(super) enum NodeResponse {
     Description(Description),
     /// The encoded reply of the state machine.
-    Written(Bytes),
+    Written(Bytes, WireToken),
+    ReadIndex(WireToken),
+    Overloaded,
     /// Nothing was written.
     NotWritten(String),
     /// The write may take effect.
@@ -95,6 +101,22 @@ pub(super) enum NodeResponse {
     /// They cannot change in this way, or the command of a write cannot be decoded.
     Refused(String),
     Report(NodeReport),
+}
+
+/// A [`ReadToken`] without the names of its fields, because every forwarded write gets one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct WireToken(u64, u128, u64);
+
+impl From<ReadToken> for WireToken {
+    fn from(ReadToken { epoch, end }: ReadToken) -> Self {
+        Self(epoch.number, epoch.nonce, end.0)
+    }
+}
+
+impl From<WireToken> for ReadToken {
+    fn from(WireToken(number, nonce, end): WireToken) -> Self {
+        Self { epoch: Epoch { number, nonce }, end: Lsn(end) }
+    }
 }
 
 /// What a node says of itself.

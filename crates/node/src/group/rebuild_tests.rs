@@ -106,6 +106,10 @@ impl ReplicatedState for Gated {
         OnDisk::<Accounts>::read(store, look)
     }
 
+    fn were_skipped(_: &Self::Store, _: &[outrigger_wal::Lsn]) -> Option<Vec<bool>> {
+        None
+    }
+
     fn replies(store: &Self::Store) -> &Replies<u64> {
         OnDisk::<Accounts>::replies(store)
     }

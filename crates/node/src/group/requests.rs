@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 
 use super::local_node::LocalNode;
 use super::protocol::{NodeRequest, NodeResponse, describe};
+use super::reads::read_index;
 use super::report::NodeReport;
 use super::switchover::take_over;
 use crate::ErrorKind;
@@ -120,6 +121,11 @@ impl NodeRequests {
                     return reply.send(&not_primary());
                 };
                 self.respond_later(reply, service.write_encoded(name, command));
+            }
+            NodeRequest::ReadIndex => {
+                let Some(member) = local.member() else { return reply.send(&not_primary()) };
+                let (replica, limit) = (member.replica().clone(), local.config.write_timeout);
+                self.respond_later(reply, async move { read_index(&replica, limit).await });
             }
             NodeRequest::Change(change) => {
                 let Some(member) = local.member() else { return reply.send(&not_primary()) };

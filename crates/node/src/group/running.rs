@@ -4,10 +4,13 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use outrigger_wal::Epoch;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use super::clock::watch_clock;
 use super::local_node::LocalNode;
 use super::member::Member;
 use super::protocol::NodeResponse;
@@ -21,6 +24,8 @@ use crate::state_machine::{ReplicatedState, WriteName};
 pub(super) struct Running<S: ReplicatedState> {
     pub(super) member: Arc<Member>,
     pub(super) store: Arc<S::Store>,
+    /// Whether the store has had everything that was committed at some time since it was opened.
+    pub(super) caught_up: AtomicBool,
 }
 
 impl<S: ReplicatedState> Running<S> {
@@ -39,21 +44,31 @@ impl<S: ReplicatedState> Running<S> {
         locked.check_store(&*store);
         before_listening();
         let member = Member::open(local, locked, Arc::clone(&store) as _, Arc::clone(&requests))?;
-        let running = Arc::new(Self { member, store });
+        let running = Arc::new(Self { member, store, caught_up: AtomicBool::new(false) });
+        tasks.spawn(watch_clock(Arc::downgrade(&running)));
         let service = Arc::downgrade(&running);
         requests.set_service(service);
         Ok(running)
     }
 
-    /// Writes an encoded command, if this node is the primary.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.caught_up.load(Ordering::Acquire)
+    }
+
+    pub(super) fn serving_epoch(&self) -> Option<Epoch> {
+        self.member.replica().status().serving_epoch
+    }
+
+    /// Writes an encoded command, if this node is the primary of `epoch`.
     pub(super) async fn write(
         &self,
+        epoch: Epoch,
         name: Option<WriteName>,
         command: &[u8],
         deadline: Instant,
     ) -> Attempt<S::Reply> {
         let level = self.member.local.config.sync_level;
-        write::<S>(self.member.replica(), &self.store, name, command, level, deadline).await
+        write::<S>(self.member.replica(), &self.store, epoch, name, command, level, deadline).await
     }
 }
 
@@ -65,10 +80,16 @@ impl<S: ReplicatedState> NodeService for Running<S> {
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
         Box::pin(async move {
             let deadline = Instant::now() + self.member.local.config.write_timeout;
-            match self.write(name, &command, deadline).await {
-                Attempt::Replied(reply) => match encode_message(&reply) {
+            let Some(epoch) = self.serving_epoch() else {
+                return NodeResponse::NotWritten("the primary does not serve".to_owned());
+            };
+            let Ok(_permit) = self.member.local.write_permits.try_acquire() else {
+                return NodeResponse::Overloaded;
+            };
+            match self.write(epoch, name, &command, deadline).await {
+                Attempt::Replied(reply, token) => match encode_message(&reply) {
                     Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
-                        NodeResponse::Written(reply.into())
+                        NodeResponse::Written(reply.into(), token.into())
                     }
                     Ok(reply) => NodeResponse::ReplyLost(format!(
                         "its reply has {} bytes, so only the primary can return it",
@@ -77,6 +98,7 @@ impl<S: ReplicatedState> NodeService for Running<S> {
                     Err(error) => NodeResponse::ReplyLost(error.to_string()),
                 },
                 Attempt::ReplyLost(reason) => NodeResponse::ReplyLost(reason),
+                Attempt::Overloaded => NodeResponse::Overloaded,
                 Attempt::SessionEnded => NodeResponse::SessionEnded,
                 Attempt::InvalidCommand(reason) => NodeResponse::Refused(reason),
                 Attempt::NotWritten(reason) => NodeResponse::NotWritten(reason),

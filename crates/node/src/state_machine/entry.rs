@@ -1,5 +1,7 @@
 //! Records of a state machine's log: a version byte, the head, and the command.
 
+use std::time::SystemTime;
+
 use outrigger_replica::panic;
 use outrigger_replica::store::StoreError;
 use outrigger_wal::format::Record;
@@ -9,28 +11,44 @@ use serde::{Deserialize, Serialize};
 use super::encoding::{decode_message, encode_message};
 use crate::sessions::WriteName;
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// What a record says of its command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(crate) struct Head {
     /// The store that waits for the reply.
     pub(super) origin: u64,
     /// Number of the reply at that store.
     pub(super) number: u64,
     pub(super) name: Option<WriteName>,
+    pub(super) stamp: Stamp,
+}
+
+/// When a primary wrote a command.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct Stamp {
+    pub(super) epoch: u64,
+    /// Its clock, in microseconds since 1970.
+    pub(super) micros: u64,
+}
+
+impl Stamp {
+    pub(crate) fn new(epoch: u64, time: SystemTime) -> Self {
+        let time = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Self { epoch, micros: time.as_micros().try_into().unwrap_or(u64::MAX) }
+    }
 }
 
 /// Encodes a record with an encoded command.
 pub(super) fn encode(head: &Head, command: &[u8]) -> Result<Vec<u8>, postcard::Error> {
-    let mut record = Vec::with_capacity(48 + command.len());
+    let mut record = Vec::with_capacity(64 + command.len());
     record.push(VERSION);
     let mut record = postcard::to_extend(head, record)?;
     record.extend_from_slice(command);
     Ok(record)
 }
 
-pub(super) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), StoreError> {
+pub(crate) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), StoreError> {
     let unreadable = |error: postcard::Error| {
         failure(record, &format!("the command cannot be decoded: {error}"))
     };

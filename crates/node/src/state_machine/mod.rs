@@ -1,8 +1,12 @@
 //! State machines in memory or on disk, with replies, exactly-once writes, and snapshots.
 
+mod context;
 pub(crate) mod encoding;
-mod entry;
+pub(crate) mod entry;
 mod fingerprint;
+mod history;
+#[cfg(test)]
+mod history_tests;
 mod on_disk;
 #[cfg(test)]
 pub(crate) mod on_disk_tests;
@@ -20,10 +24,12 @@ pub(crate) mod write;
 use std::path::Path;
 
 use outrigger_replica::store::{StateStore, StoreError};
+use outrigger_wal::Lsn;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use crate::sessions::WriteName;
+pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
 pub use on_disk::{OnDisk, OnDiskStateMachine, OnDiskStore, Pairs};
 pub use replies::Replies;
@@ -35,7 +41,7 @@ pub use write::write_locally;
 ///
 /// All replicas apply the same commands in the same order, so [`apply`](Self::apply) must depend on
 /// the state and the command alone. It must not read a clock, draw random numbers, or depend on the
-/// order of a `HashMap`.
+/// order of a `HashMap`. [`ApplyContext`] has a time that is the same on all replicas.
 ///
 /// Snapshots are encoded from a clone, in the background. Commands wait while the state is cloned,
 /// so a large state should be cheap to clone. A snapshot is CBOR, with fields and variants stored
@@ -101,6 +107,11 @@ pub trait ReplicatedState: 'static {
     /// Returns the replies of the store, and the callers that wait for them.
     #[doc(hidden)]
     fn replies(store: &Self::Store) -> &Replies<Self::Reply>;
+
+    /// Returns for each applied record whether it only repeated a named write; `None` if that is
+    /// forgotten.
+    #[doc(hidden)]
+    fn were_skipped(store: &Self::Store, ends: &[Lsn]) -> Option<Vec<bool>>;
 }
 
 impl<S: StateMachine> ReplicatedState for S {
@@ -120,6 +131,10 @@ impl<S: StateMachine> ReplicatedState for S {
     fn replies(store: &MachineStore<S>) -> &Replies<S::Reply> {
         &store.replies
     }
+
+    fn were_skipped(store: &Self::Store, ends: &[Lsn]) -> Option<Vec<bool>> {
+        store.were_skipped(ends)
+    }
 }
 
 impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
@@ -138,5 +153,9 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
 
     fn replies(store: &OnDiskStore<M>) -> &Replies<M::Reply> {
         &store.replies
+    }
+
+    fn were_skipped(store: &Self::Store, ends: &[Lsn]) -> Option<Vec<bool>> {
+        store.were_skipped(ends)
     }
 }

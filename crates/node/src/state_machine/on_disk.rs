@@ -23,8 +23,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::entry::{self, Head};
-use super::replies::{NamedReplies, Replies, SESSION_LIMITS, WriteReply};
+use super::entry::Head;
+use super::history::History;
+use super::replies::Replies;
 
 /// Key of the mark. Only this replica has it.
 const MARK: &[u8] = &[0];
@@ -73,7 +74,7 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     /// Begins a transaction. There is one at a time.
     fn begin(&self) -> Result<Self::Transaction<'_>, StoreError>;
 
-    /// Applies a command within a transaction.
+    /// Applies a command within a transaction. [`ApplyContext`](super::ApplyContext) has its time.
     fn apply(
         transaction: &mut Self::Transaction<'_>,
         command: Self::Command,
@@ -110,7 +111,7 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
 }
 
 struct Live {
-    sessions: NamedReplies,
+    history: History,
     applied: Lsn,
     /// The applied LSN that the last commit contains.
     committed: Lsn,
@@ -135,11 +136,11 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         };
         // ORDER: the log may be recycled up to here as soon as this returns.
         machine.sync()?;
-        let sessions = load_sessions(&machine)?;
+        let history = load_history(&machine)?;
         let at = Lsn(applied);
         Ok(Self {
             machine,
-            live: Mutex::new(Live { sessions, applied: at, committed: at, failed: None }),
+            live: Mutex::new(Live { history, applied: at, committed: at, failed: None }),
             applied: AtomicU64::new(applied),
             checkpointed: AtomicU64::new(applied),
             replies: Replies::new()?,
@@ -151,6 +152,11 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         &self.machine
     }
 
+    pub(super) fn were_skipped(&self, ends: &[Lsn]) -> Option<Vec<bool>> {
+        let live = self.live.lock();
+        ends.iter().map(|end| live.history.was_skipped(*end)).collect()
+    }
+
     fn apply_run(&self, live: &mut Live, run: &[Record]) -> Result<(), StoreError> {
         let mut records = batches(run, live.applied)?.flatten().peekable();
         if records.peek().is_none() {
@@ -159,23 +165,10 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let mut transaction = self.machine.begin()?;
         let (mut replies, mut end) = (Vec::new(), live.applied);
         for record in records {
-            let (head, command) = entry::decode(record)?;
-            let reply = match WriteReply::of_repeated(&live.sessions, head.name) {
-                Some(reply) => reply,
-                None => {
-                    let apply = || M::apply(&mut transaction, command);
-                    let reply = entry::catch_panic(record, apply)??;
-                    if let Some(name) = head.name {
-                        let encoded = entry::encode_reply(record, &reply)?;
-                        live.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
-                    }
-                    WriteReply::Reply(reply)
-                }
-            };
-            replies.push((head, reply));
+            replies.push(live.history.apply(record, |it| M::apply(&mut transaction, it))?);
             end = record.end;
         }
-        for (key, value) in live.sessions.drain_changed(0) {
+        for (key, value) in live.history.drain_changed() {
             M::put(&mut transaction, &key, value.as_deref())?;
         }
         M::put(&mut transaction, MARK, Some(&applied_mark(end)))?;
@@ -191,7 +184,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     fn load(
         &self,
         pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<NamedReplies, StoreError> {
+    ) -> Result<History, StoreError> {
         let (mut last, mut written) = (Bytes::from_static(MARK), PairsHash::default());
         let mut pairs = pairs.peekable();
         while pairs.peek().is_some() {
@@ -219,7 +212,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
                  given; correct the state machine",
             ));
         }
-        load_sessions(&self.machine)
+        load_history(&self.machine)
     }
 }
 
@@ -253,14 +246,14 @@ fn commit_mark<M: OnDiskStateMachine>(machine: &M, mark: Option<&[u8]>) -> Resul
     machine.commit(transaction)
 }
 
-fn load_sessions<M: OnDiskStateMachine>(machine: &M) -> Result<NamedReplies, StoreError> {
+fn load_history<M: OnDiskStateMachine>(machine: &M) -> Result<History, StoreError> {
     let range = KeyRange { from: after(MARK), to: Some(Bytes::from_static(&[1])) };
-    let mut sessions = NamedReplies::default();
+    let mut history = History::default();
     for pair in machine.pairs(&range)? {
         let (key, value) = pair?;
-        sessions.import(&key, &value)?;
+        history.import(&key, &value)?;
     }
-    Ok(sessions)
+    Ok(history)
 }
 
 fn refuse_rows(mut pairs: Pairs) -> Result<(), StoreError> {
@@ -294,9 +287,9 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         live.failed.clone().map_or(Ok(()), Err)?;
         let Err(error) = self.apply_run(&mut live, run) else { return Ok(()) };
         if let StoreError::DiskFull { .. } = error {
-            // The transaction is undone, but the table has its changes.
-            match load_sessions(&self.machine) {
-                Ok(sessions) => live.sessions = sessions,
+            // The transaction is undone, but the history has its changes.
+            match load_history(&self.machine) {
+                Ok(history) => live.history = history,
                 Err(error) => live.failed = Some(error),
             }
         } else if !error.is_invalid_run() {
@@ -359,8 +352,8 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         let mut fail = |error: StoreError| live.failed.insert(error).clone();
         // ORDER: the mark is committed before the first row, and a crash keeps commits in order.
         commit_mark(&self.machine, Some(RESTORING)).map_err(&mut fail)?;
-        let sessions = match self.load(pairs) {
-            Ok(sessions) => sessions,
+        let history = match self.load(pairs) {
+            Ok(history) => history,
             Err(error) => {
                 undo_restore(&self.machine).map_err(fail)?;
                 return Err(error);
@@ -369,7 +362,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         commit_mark(&self.machine, Some(&applied_mark(at)))
             .and_then(|()| self.machine.sync())
             .map_err(fail)?;
-        *live = Live { sessions, applied: at, committed: at, failed: None };
+        *live = Live { history, applied: at, committed: at, failed: None };
         self.applied.store(at.0, Ordering::Release);
         self.checkpointed.store(at.0, Ordering::Release);
         Ok(())

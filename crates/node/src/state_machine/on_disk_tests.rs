@@ -12,6 +12,7 @@ use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinitio
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
+use super::entry::Stamp;
 use super::{OnDiskStateMachine, OnDiskStore, Pairs, WriteName, WriteReply};
 
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("pairs");
@@ -24,6 +25,7 @@ pub(crate) enum Command {
     Add(u64, u64),
     Fail,
     FillDisk,
+    Time,
 }
 
 impl Accounts {
@@ -71,6 +73,7 @@ impl OnDiskStateMachine for Accounts {
                 let found = table.get(&*account_key(account)).map_err(StoreError::other)?;
                 (account, amount + found.map_or(0, |balance| number(balance.value())))
             }
+            Command::Time => return Ok(super::history_tests::current_micros()),
             Command::Fail => return Err(StoreError::other("a defect")),
             Command::FillDisk => {
                 let (path, cause) = (Path::new("/").to_owned(), "a test".to_owned());
@@ -133,7 +136,8 @@ fn write(
     name: Option<WriteName>,
     command: &Command,
 ) -> Result<Option<WriteReply<u64>>, StoreError> {
-    let (ticket, record) = store.replies.prepare::<Command>(name, &encoded(command)).unwrap();
+    let (ticket, record) =
+        store.replies.prepare::<Command>(name, Stamp::default(), &encoded(command)).unwrap();
     let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
     store.apply(&[Record { lsn, end, flag, body: Bytes::from(record) }])?;
     Ok(ticket.take())
@@ -180,7 +184,7 @@ impl StoreFactory for Factory {
 
     fn body(&self, key: u64, value: u64) -> Bytes {
         let command = encoded(&Command::Set(key, value));
-        Bytes::from(self.1.replies.prepare::<Command>(None, &command).unwrap().1)
+        Bytes::from(self.1.replies.prepare::<Command>(None, Stamp::default(), &command).unwrap().1)
     }
 }
 
@@ -247,7 +251,8 @@ fn a_full_disk_undoes_the_whole_run_and_its_named_writes() {
     let store = OnDiskStore::<Accounts>::open(dir.path()).unwrap();
     let name = Some(WriteName { session: 7, sequence: 1 });
     let record = |at: u64, name, command: &Command| {
-        let (ticket, record) = store.replies.prepare::<Command>(name, &encoded(command)).unwrap();
+        let (ticket, record) =
+            store.replies.prepare::<Command>(name, Stamp::default(), &encoded(command)).unwrap();
         drop(ticket);
         let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
         Record { lsn, end, flag, body: Bytes::from(record) }

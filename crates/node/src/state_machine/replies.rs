@@ -1,26 +1,23 @@
 //! Replies of a state machine, and the callers that wait for them.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
 
 use outrigger_replica::store::StoreError;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::encoding::decode_message;
-use super::entry::{self, Head};
-use crate::sessions::{Known, SessionLimits, Sessions, WriteName};
-
-pub(super) const SESSION_LIMITS: SessionLimits =
-    SessionLimits { writes_per_client: 256, clients: 4096 };
-
-/// The encoded replies of named writes.
-pub(super) type NamedReplies = Sessions<Vec<u8>>;
+use super::entry::{self, Head, Stamp};
+use crate::sessions::{Known, Sessions, WriteName};
 
 /// Replies that callers wait for. A reply is `None` until its command is applied.
 pub struct Replies<R> {
     /// Distinguishes the records of this store from those of others, and of earlier runs.
     origin: u64,
     waiting: Mutex<Waiting<R>>,
+    latest_micros: AtomicU64,
 }
 
 struct Waiting<R> {
@@ -40,7 +37,10 @@ pub(crate) enum WriteReply<R> {
 
 impl<R: DeserializeOwned> WriteReply<R> {
     /// Returns the reply of a write that must not take effect again.
-    pub(super) fn of_repeated(sessions: &NamedReplies, name: Option<WriteName>) -> Option<Self> {
+    pub(super) fn of_repeated(
+        sessions: &Sessions<Vec<u8>>,
+        name: Option<WriteName>,
+    ) -> Option<Self> {
         match sessions.find(name?) {
             Known::New => None,
             Known::Forgotten => Some(Self::Forgotten),
@@ -65,7 +65,7 @@ impl<R> Replies<R> {
             cause: format!("cannot draw a random number: {error}"),
         })?;
         let waiting = Mutex::new(Waiting { last_number: 0, replies: HashMap::new() });
-        Ok(Self { origin, waiting })
+        Ok(Self { origin, waiting, latest_micros: AtomicU64::new(0) })
     }
 
     /// Encodes the record of a command, and keeps a place for its reply.
@@ -75,6 +75,7 @@ impl<R> Replies<R> {
     pub(crate) fn prepare<C: DeserializeOwned>(
         &self,
         name: Option<WriteName>,
+        stamp: Stamp,
         command: &[u8],
     ) -> Result<(ReplyTicket<'_, R>, Vec<u8>), postcard::Error> {
         decode_message::<C>(command)?;
@@ -84,12 +85,18 @@ impl<R> Replies<R> {
         waiting.replies.insert(number, None);
         drop(waiting);
         let ticket = ReplyTicket { replies: self, number };
-        let record = entry::encode(&Head { origin: self.origin, number, name }, command)?;
+        let record = entry::encode(&Head { origin: self.origin, number, name, stamp }, command)?;
         Ok((ticket, record))
+    }
+
+    /// Returns the time of the command that got the latest reply, without waiting for `apply`.
+    pub(crate) fn latest_time(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_micros(self.latest_micros.load(Ordering::Relaxed))
     }
 
     /// Gives a reply to the caller that waits for it, if it is a caller of this store.
     pub(super) fn hand_out(&self, head: &Head, reply: WriteReply<R>) {
+        self.latest_micros.store(head.stamp.micros, Ordering::Relaxed);
         if head.origin == self.origin
             && let Some(place) = self.waiting.lock().replies.get_mut(&head.number)
         {

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::entry::Stamp;
 use super::{MachineStore, StateMachine};
 
 trait Held: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {}
@@ -42,7 +43,7 @@ impl<T: Held> StateMachine for Holder<T> {
 
 fn set<T: Held>(store: &MachineStore<Holder<T>>, value: T) {
     NEXT.set(Some(Box::new(value)));
-    let body = Bytes::from(store.replies.prepare::<()>(None, &[]).unwrap().1);
+    let body = Bytes::from(store.replies.prepare::<()>(None, Stamp::default(), &[]).unwrap().1);
     let lsn = store.applied();
     store.apply(&[Record { lsn, end: Lsn(lsn.0 + 10), flag: RecordFlag::Record, body }]).unwrap();
 }

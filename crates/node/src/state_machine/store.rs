@@ -1,7 +1,9 @@
 //! Store that drives a state machine from the log, and hands out its replies.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use outrigger_replica::store::run::batches;
@@ -14,27 +16,52 @@ use serde::{Deserialize, Serialize};
 
 use super::StateMachine;
 use super::encoding::{decode_state, encode_state};
-use super::entry;
-use super::replies::{NamedReplies, Replies, SESSION_LIMITS, WriteReply};
+use super::history::History;
+use super::replies::Replies;
 use super::snapshot_file::SnapshotFile;
 
 /// Size of the pairs in which the state is exported.
 const CHUNK_BYTES: usize = 256 << 10;
+/// How long commands wait for readers at least, before they go on with a clone of the state.
+const READER_PATIENCE: Duration = Duration::from_millis(10);
 
 /// The state, as it is encoded into snapshots.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct State<S> {
     machine: S,
-    sessions: NamedReplies,
+    history: History,
 }
 
 struct Live<S> {
-    state: State<S>,
+    /// Readers keep only this lock, so that a slow one can be left behind with the old state.
+    machine: Arc<RwLock<S>>,
+    /// How long the latest clone for that purpose took.
+    clone_time: Duration,
+    history: History,
     applied: Lsn,
     failed: Option<StoreError>,
 }
 
-impl<S> Live<S> {
+impl<S: Clone> Live<S> {
+    fn new(State { machine, history }: State<S>, applied: Lsn) -> Self {
+        let machine = Arc::new(RwLock::new(machine));
+        Self { machine, clone_time: Duration::ZERO, history, applied, failed: None }
+    }
+
+    fn state(&self) -> State<S> {
+        State { machine: self.machine.read().clone(), history: self.history.clone() }
+    }
+
+    /// Makes sure that nobody reads `machine`. Waiting is cheaper than a clone until it has taken
+    /// as long as one.
+    fn leave_readers(&mut self) {
+        if self.machine.try_write_for(self.clone_time.max(READER_PATIENCE)).is_none() {
+            let began = Instant::now();
+            let clone = self.machine.read().clone();
+            (self.machine, self.clone_time) = (Arc::new(RwLock::new(clone)), began.elapsed());
+        }
+    }
+
     /// Returns the state, unless a command has failed halfway.
     fn intact(&self) -> Result<&Self, StoreError> {
         self.failed.clone().map_or(Ok(self), Err)
@@ -70,7 +97,7 @@ impl<S: StateMachine> MachineStore<S> {
             Some((at, body)) => (at, decode(&format!("the snapshot in {}", dir.display()), &body)?),
         };
         Ok(Self {
-            live: RwLock::new(Live { state, applied, failed: None }),
+            live: RwLock::new(Live::new(state, applied)),
             file,
             checkpointed: AtomicU64::new(applied.0),
             snapshotting: Mutex::default(),
@@ -84,7 +111,11 @@ impl<S: StateMachine> MachineStore<S> {
     /// # Errors
     /// The state machine has failed, and may have applied a part of a command.
     pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> Result<T, StoreError> {
-        Ok(look(&self.live.read().intact()?.state.machine))
+        let live = self.live.read();
+        let machine = Arc::clone(&live.intact()?.machine);
+        let machine = machine.read();
+        drop(live);
+        Ok(look(&machine))
     }
 
     /// Returns the encoded state. A rebuild asks for it range by range, so it is kept until the
@@ -97,7 +128,7 @@ impl<S: StateMachine> MachineStore<S> {
             if let Some((at, encoded)) = exported.as_ref().filter(|(at, _)| *at == live.applied) {
                 return Ok((*at, encoded.clone()));
             }
-            (live.state.clone(), live.applied)
+            (live.state(), live.applied)
         };
         let (encoded, original) = encode_state(&state)?;
         drop(state);
@@ -108,22 +139,9 @@ impl<S: StateMachine> MachineStore<S> {
         Ok((applied, encoded))
     }
 
-    fn apply_record(&self, state: &mut State<S>, record: &Record) -> Result<(), StoreError> {
-        let (head, command) = entry::decode(record)?;
-        let reply = match WriteReply::of_repeated(&state.sessions, head.name) {
-            Some(reply) => reply,
-            None => {
-                let machine = &mut state.machine;
-                let reply = entry::catch_panic(record, || machine.apply(command))?;
-                if let Some(name) = head.name {
-                    let encoded = entry::encode_reply(record, &reply)?;
-                    state.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
-                }
-                WriteReply::Reply(reply)
-            }
-        };
-        self.replies.hand_out(&head, reply);
-        Ok(())
+    pub(super) fn were_skipped(&self, ends: &[Lsn]) -> Option<Vec<bool>> {
+        let live = self.live.read();
+        ends.iter().map(|end| live.history.was_skipped(*end)).collect()
     }
 }
 
@@ -147,11 +165,13 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         let mut live = self.live.write();
         live.intact()?;
         let live = &mut *live;
+        live.leave_readers();
+        let mut machine = live.machine.write();
         for batch in batches(run, live.applied)? {
             for record in batch {
-                if let Err(error) = self.apply_record(&mut live.state, record) {
-                    live.failed = Some(error.clone());
-                    return Err(error);
+                match live.history.apply(record, |command| Ok(machine.apply(command))) {
+                    Ok((head, reply)) => self.replies.hand_out(&head, reply),
+                    Err(error) => return Err(live.failed.insert(error).clone()),
                 }
             }
             live.applied = batch.last().map_or(live.applied, |last| last.end);
@@ -176,7 +196,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
             if live.applied == self.checkpointed() {
                 return Ok(live.applied);
             }
-            (live.state.clone(), live.applied)
+            (live.state(), live.applied)
         };
         let (encoded, original) = encode_state(&state)?;
         drop(state);
@@ -236,7 +256,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
             return Err(StoreError::PairOrder);
         }
         let state = self.file.save(at, encoded, |body| decode("the snapshot to restore", body))?;
-        *self.live.write() = Live { state, applied: at, failed: None };
+        *self.live.write() = Live::new(state, at);
         self.checkpointed.store(at.0, Ordering::Release);
         Ok(())
     }

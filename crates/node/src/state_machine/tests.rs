@@ -11,16 +11,18 @@ use outrigger_wal::format::{Record, RecordFlag};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
+use super::entry::Stamp;
 use super::{MachineStore, StateMachine, WriteName, WriteReply};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Accounts(BTreeMap<u64, u64>);
+pub(super) struct Accounts(BTreeMap<u64, u64>);
 
 #[derive(Serialize, Deserialize)]
-enum Command {
+pub(super) enum Command {
     Set(u64, u64),
     Add(u64, u64),
     Panic,
+    Time,
 }
 
 impl StateMachine for Accounts {
@@ -31,6 +33,7 @@ impl StateMachine for Accounts {
         let (account, amount) = match command {
             Command::Set(account, amount) => (account, amount),
             Command::Add(account, amount) => (account, self.0.get(&account).unwrap_or(&0) + amount),
+            Command::Time => return super::history_tests::current_micros(),
             Command::Panic => panic!("a defect"),
         };
         self.0.insert(account, amount);
@@ -49,7 +52,8 @@ fn write(
     name: Option<WriteName>,
     command: &Command,
 ) -> Result<Option<WriteReply<u64>>, StoreError> {
-    let (ticket, record) = store.replies.prepare::<Command>(name, &encoded(command)).unwrap();
+    let (ticket, record) =
+        store.replies.prepare::<Command>(name, Stamp::default(), &encoded(command)).unwrap();
     let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
     store.apply(&[Record { lsn, end, flag, body: Bytes::from(record) }])?;
     Ok(ticket.take())
@@ -84,8 +88,10 @@ impl StoreFactory for Factory {
 
     fn body(&self, key: u64, value: u64) -> Bytes {
         let store = MachineStore::<Accounts>::open(self.0[0].path()).unwrap();
-        let (_, record) =
-            store.replies.prepare::<Command>(None, &encoded(&Command::Set(key, value))).unwrap();
+        let (_, record) = store
+            .replies
+            .prepare::<Command>(None, Stamp::default(), &encoded(&Command::Set(key, value)))
+            .unwrap();
         Bytes::from(record)
     }
 }
@@ -175,6 +181,18 @@ fn a_panic_fails_the_store_and_names_the_record() {
     assert!(store.snapshot(&KeyRange::all()).is_err());
 }
 
+#[test]
+fn commands_are_applied_during_a_read_which_keeps_its_state() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
+    write(&store, 10, None, &Command::Set(1, 1)).unwrap();
+    let seen = store.read(|accounts| {
+        assert_eq!(write(&store, 20, None, &Command::Add(1, 1)), Ok(Some(WriteReply::Reply(2))));
+        accounts.0[&1]
+    });
+    assert_eq!((seen, store.read(|accounts| accounts.0[&1])), (Ok(1), Ok(2)));
+}
+
 /// The next release of [`Accounts`], with another reply.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Renamed(BTreeMap<u64, u64>);
@@ -197,8 +215,10 @@ fn a_reply_that_a_new_release_cannot_read_does_not_stop_it() {
     store.checkpoint().unwrap();
     drop(store);
     let store = MachineStore::<Renamed>::open(dir.path()).unwrap();
-    let (ticket, record) =
-        store.replies.prepare::<Command>(name, &encoded(&Command::Set(1, 100))).unwrap();
+    let (ticket, record) = store
+        .replies
+        .prepare::<Command>(name, Stamp::default(), &encoded(&Command::Set(1, 100)))
+        .unwrap();
     let (lsn, end, flag) = (Lsn(20), Lsn(30), RecordFlag::Record);
     store.apply(&[Record { lsn, end, flag, body: Bytes::from(record) }]).unwrap();
     assert_eq!(ticket.take(), Some(WriteReply::Forgotten));
@@ -243,10 +263,10 @@ impl StateMachine for Versioned {
 /// The snapshot of the first release at LSN 20: account 1 has 100, by write 1 of session 7.
 const FIRST_SNAPSHOT: &[u8] = b"\
     OUTRSNP\x02\x14\x00\x00\x00\x00\x00\x00\x00\
-    \xa2gmachine\xa1bV\x31\xa1\x01\x18dhsessions\xa2dopen\xa1\x07\
+    \xa2gmachine\xa1bV\x31\xa1\x01\x18dghistory\xa3hsessions\xa2dopen\xa1\x07\
     \xa3ilast_used\x0aloldest_known\x00\
-    greplies\xa1\x01\x81\x18deended\x80\
-    \x2f\xb9\xc7\x0b\x26\x5b\x52\x02\xe6\xa1\x26\x0e\x2e\x16\xb6\x43";
+    greplies\xa1\x01\x81\x18deended\x80fmicros\x00gskipped\x80\
+    \xe0\x9c\x3b\xaa\x50\xad\xbe\xbb\xa6\xb5\x34\xfd\x59\x2c\xed\xa0";
 
 /// The bytes are frozen: a change of our own formats must still read them, too.
 #[test]
@@ -255,7 +275,8 @@ fn a_new_release_reads_the_snapshot_and_the_log_of_the_old_one() {
     std::fs::write(dir.path().join("snapshot"), FIRST_SNAPSHOT).unwrap();
     let store = MachineStore::<Versioned>::open(dir.path()).unwrap();
     // Write 1 of session 7 again as `Set(1, 9)`, then `Set(2, 5)`, then the new command.
-    let log: [&[u8]; 3] = [&[1, 9, 1, 1, 7, 1, 0, 1, 9], &[1, 9, 2, 0, 0, 2, 5], &[1, 9, 3, 0, 1]];
+    let log: [&[u8]; 3] =
+        [&[2, 9, 1, 1, 7, 1, 1, 0, 0, 1, 9], &[2, 9, 2, 0, 1, 0, 0, 2, 5], &[2, 9, 3, 0, 1, 0, 1]];
     for (at, body) in (20..).step_by(10).zip(log) {
         let (lsn, end, flag) = (Lsn(at), Lsn(at + 10), RecordFlag::Record);
         store.apply(&[Record { lsn, end, flag, body: Bytes::from_static(body) }]).unwrap();

@@ -1,10 +1,14 @@
 //! Writes to a state machine at its primary, and why they fail.
 
-use outrigger_replica::runtime::{Replica, SyncLevel};
+use std::time::SystemTime;
+
+use outrigger_replica::runtime::{ReadToken, Replica, ReplicaError, SyncLevel};
+use outrigger_wal::Epoch;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::encoding::encode_message;
+use super::entry::Stamp;
 use super::{ReplicatedState, WriteName, WriteReply};
 
 /// Why a write was not answered.
@@ -44,26 +48,39 @@ pub enum WriteError {
         reason: String,
     },
     /// The command is too large, so it can never be written.
-    #[error("the command has {bytes} bytes, more than {MAX_MESSAGE_BYTES}")]
+    #[error("the command has {bytes} bytes, more than the limit of {limit}")]
     TooLarge {
         /// The size of the encoded command.
         bytes: usize,
+        /// The largest size that is allowed: `max_command_bytes`.
+        limit: usize,
     },
+    /// Too many writes are waiting, on this node or on the primary. Nothing was written, and the
+    /// write can be repeated after a pause.
+    #[error("nothing was written: too many writes are waiting already")]
+    Overloaded,
+    /// The epoch of a `PrimaryGuard` is over. Nothing was written.
+    #[error("nothing was written: the epoch of this guard has ended")]
+    EpochEnded,
 }
 
 /// Maximum size of a command, and of a reply that another node passes on, in bytes.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1_000_000;
 
-pub(crate) fn encode_command(command: &impl Serialize) -> Result<Vec<u8>, WriteError> {
+pub(crate) fn encode_command(
+    command: &impl Serialize,
+    limit: usize,
+) -> Result<Vec<u8>, WriteError> {
     let encoded = encode_message(command)
         .map_err(|error| WriteError::InvalidCommand { reason: error.to_string() })?;
     let bytes = encoded.len();
-    if bytes > MAX_MESSAGE_BYTES { Err(WriteError::TooLarge { bytes }) } else { Ok(encoded) }
+    if bytes > limit { Err(WriteError::TooLarge { bytes, limit }) } else { Ok(encoded) }
 }
 
 /// Result of one attempt to write.
 pub(crate) enum Attempt<R> {
-    Replied(R),
+    Replied(R, ReadToken),
+    Overloaded,
     /// The command took effect, but its reply is lost. Repeating it does not help.
     ReplyLost(String),
     SessionEnded,
@@ -72,21 +89,24 @@ pub(crate) enum Attempt<R> {
     InDoubt(String),
 }
 
-/// Writes an encoded command, if this replica is the primary.
+/// Writes an encoded command, if this replica is the primary of `epoch`.
 pub(crate) async fn write<S: ReplicatedState>(
     replica: &Replica,
     store: &S::Store,
+    epoch: Epoch,
     name: Option<WriteName>,
     command: &[u8],
     level: SyncLevel,
     deadline: Instant,
 ) -> Attempt<S::Reply> {
-    let (ticket, record) = match S::replies(store).prepare::<S::Command>(name, command) {
+    let stamp = Stamp::new(epoch.number, SystemTime::now());
+    let (ticket, record) = match S::replies(store).prepare::<S::Command>(name, stamp, command) {
         Ok(prepared) => prepared,
         Err(error) => return Attempt::InvalidCommand(error.to_string()),
     };
-    let pending = match replica.append(&record) {
+    let pending = match replica.append_batch_in(Some(epoch), &[&record]) {
         Ok(pending) => pending,
+        Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => return Attempt::Overloaded,
         Err(error) => return Attempt::NotWritten(error.to_string()),
     };
     let applied = async {
@@ -103,7 +123,9 @@ pub(crate) async fn write<S: ReplicatedState>(
         Err(_) => return Attempt::InDoubt("it was not committed in time".to_owned()),
     }
     match ticket.take() {
-        Some(WriteReply::Reply(reply)) => Attempt::Replied(reply),
+        Some(WriteReply::Reply(reply)) => {
+            Attempt::Replied(reply, ReadToken { epoch, end: pending.end() })
+        }
         Some(WriteReply::Forgotten) => {
             Attempt::ReplyLost("its name is too old to be checked".to_owned())
         }
@@ -123,9 +145,11 @@ pub async fn write_locally<S: ReplicatedState>(
     command: &S::Command,
     deadline: Instant,
 ) -> Result<S::Reply, WriteError> {
-    let command = encode_command(command)?;
-    match write::<S>(replica, store, name, &command, SyncLevel::Durable, deadline).await {
-        Attempt::Replied(reply) => Ok(reply),
+    let command = encode_command(command, MAX_MESSAGE_BYTES)?;
+    let epoch = replica.status().serving_epoch.unwrap_or(Epoch::NONE);
+    match write::<S>(replica, store, epoch, name, &command, SyncLevel::Durable, deadline).await {
+        Attempt::Replied(reply, _) => Ok(reply),
+        Attempt::Overloaded => Err(WriteError::Overloaded),
         Attempt::SessionEnded => Err(WriteError::SessionEnded),
         Attempt::InvalidCommand(reason) => Err(WriteError::InvalidCommand { reason }),
         Attempt::NotWritten(reason) => Err(WriteError::NotWritten { reason }),

@@ -1,0 +1,246 @@
+//! What a server sees of its group: time, reads, changes, the primary's guard, and limits.
+
+use std::pin::{Pin, pin};
+use std::task::Poll;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures_core::Stream;
+use outrigger_replica::runtime::{PauseAt, ReadLevel, Replica};
+use outrigger_wal::Lsn;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::tests::{Group, founding_config};
+use super::{Node, NodeConfig, NodeStatus, WriteError};
+use crate::ErrorKind;
+use crate::state_machine::entry::Stamp;
+use crate::state_machine::{ApplyContext, ReplicatedState, StateMachine};
+
+const LONG: Duration = Duration::from_secs(120);
+const EMPTY: Bytes = Bytes::new();
+
+/// The contexts of all commands.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Journal(Vec<(u64, u64, SystemTime)>);
+
+impl StateMachine for Journal {
+    type Command = Bytes;
+    type Reply = (u64, u64, SystemTime);
+
+    fn apply(&mut self, _: Bytes) -> Self::Reply {
+        let ApplyContext { lsn, epoch, time } = ApplyContext::current();
+        self.0.push((lsn.0, epoch, time));
+        (lsn.0, epoch, time)
+    }
+}
+
+fn config(group: &Group, at: usize) -> NodeConfig {
+    founding_config(group.dir.path().join(at.to_string()), &group.peers[at], &group.peers)
+        .with_replicas(group.peers.len())
+        .with_takeover(LONG)
+        .with_write_timeout(LONG)
+}
+
+async fn open(config: NodeConfig) -> Node<Journal> {
+    Node::open(config).await.unwrap()
+}
+
+/// Returns three nodes that are in sync, the primary first.
+async fn start(group: &Group, change: fn(NodeConfig) -> NodeConfig) -> [Node<Journal>; 3] {
+    let open = |at| open(change(config(group, at)));
+    let nodes = [open(0).await, open(1).await, open(2).await];
+    for node in &nodes {
+        until(node, |status| status.in_sync == 3).await;
+    }
+    timeout(LONG, nodes[0].primary()).await.unwrap().unwrap();
+    nodes
+}
+
+async fn until(node: &Node<Journal>, holds: impl Fn(&NodeStatus) -> bool) {
+    timeout(LONG, node.status().wait_for(holds)).await.unwrap().unwrap();
+}
+
+fn replica(node: &Node<Journal>) -> Replica {
+    node.shared.running().unwrap().member.replica().clone()
+}
+
+fn pause_apply(node: &Node<Journal>) {
+    replica(node).pause_apply(PauseAt::Here, 120_000);
+}
+
+async fn count(node: &Node<Journal>, level: ReadLevel) -> Result<usize, ErrorKind> {
+    node.read(level, |journal| journal.0.len()).await.map_err(|error| error.kind())
+}
+
+async fn is_pending(mut future: Pin<&mut impl Future>) -> bool {
+    std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_pending())).await
+}
+
+#[tokio::test]
+async fn a_clock_that_jumps_ahead_is_reported_and_time_does_not_go_back_in_a_failover() {
+    let group = Group::new(3);
+    let [first, second, third] = start(&group, |it| it).await;
+    let before = SystemTime::now() - Duration::from_micros(1);
+    let ((lsn, epoch, time), token) = second.write_with_token(EMPTY).await.unwrap();
+    assert_eq!((lsn, epoch), (token.end.0, token.epoch.number));
+    assert!((before..=SystemTime::now()).contains(&time));
+    assert_eq!(third.status().borrow().time_ahead, None);
+
+    let ahead = time + Duration::from_secs(3_600);
+    let store = first.shared.running().unwrap().store.clone();
+    let prepared = Journal::replies(&store).prepare::<Bytes>(None, Stamp::new(epoch, ahead), &[0]);
+    assert!(replica(&first).append(prepared.unwrap().1).unwrap().committed().await.is_committed());
+    until(&third, |status| status.time_ahead.is_some()).await;
+    first.shutdown().await.unwrap();
+    let (_, next_epoch, time) = second.write_once(1, 1, EMPTY).await.unwrap();
+    assert!(next_epoch > epoch && time == ahead);
+    let journal = async |node: &Node<Journal>| {
+        node.read(ReadLevel::Linearizable, |journal| journal.0.clone()).await.unwrap()
+    };
+    assert_eq!(journal(&second).await, journal(&third).await);
+}
+
+#[tokio::test]
+async fn a_mirror_that_lags_answers_only_local_reads_until_it_has_the_write() {
+    let group = Group::new(3);
+    let [_first, second, third] = start(&group, |it| it).await;
+    assert_eq!(count(&third, ReadLevel::Local).await, Ok(0));
+    pause_apply(&third);
+    let (_, token) = second.write_with_token(EMPTY).await.unwrap();
+    let resume = async {
+        // The other reads have time to return too early.
+        for _ in 0..10 {
+            assert_eq!(count(&second, ReadLevel::Linearizable).await, Ok(1));
+        }
+        assert_eq!(count(&third, ReadLevel::Local).await, Ok(0));
+        replica(&third).resume_apply();
+    };
+    let (latest, own) = (ReadLevel::Linearizable, ReadLevel::Token(token));
+    let seen = tokio::join!(count(&third, latest), count(&third, own), resume);
+    assert_eq!(seen, (Ok(1), Ok(1), ()));
+}
+
+#[tokio::test]
+async fn a_node_that_is_alone_serves_local_reads_only_if_it_has_caught_up_since_its_start() {
+    let group = Group::new(3);
+    let [first, second, third] = start(&group, |it| it).await;
+    while !third.shared.running().unwrap().has_caught_up() {
+        count(&second, ReadLevel::Linearizable).await.unwrap();
+    }
+    for node in [second, first] {
+        node.shared.local.close_vote();
+        replica(&node).fail("a test".to_owned());
+    }
+    assert_eq!(count(&third, ReadLevel::Local).await, Ok(0));
+    third.shutdown().await.unwrap();
+    let third = open(config(&group, 2).with_write_timeout(Duration::from_millis(300))).await;
+    assert_eq!(count(&third, ReadLevel::Local).await, Err(ErrorKind::CatchingUp));
+}
+
+#[tokio::test]
+async fn a_feed_has_each_command_once_through_a_failover_and_a_restart() {
+    let group = Group::new(3);
+    let [first, second, third] = start(&group, |it| it).await;
+    let write = async |sequence: u8, bytes| {
+        let command = Bytes::from(vec![sequence; bytes]);
+        (Lsn(second.write_once(1, sequence.into(), command.clone()).await.unwrap().0), command)
+    };
+    let mut feed = third.subscribe(Lsn::ZERO);
+    assert!(is_pending(pin!(feed.recv())).await);
+    let mut written = vec![write(1, 1).await, write(2, 999_000).await];
+    write(1, 1).await;
+    first.shutdown().await.unwrap();
+    written.extend(<[_; 3]>::from(tokio::join!(write(3, 1), write(4, 1), write(5, 1))));
+    written.sort();
+    for command in &written {
+        assert!(feed.recv().await.unwrap() == *command);
+    }
+    let first = open(config(&group, 0)).await;
+    for pair in written.windows(2) {
+        assert!(first.subscribe(pair[0].0).recv().await.unwrap() == pair[1]);
+    }
+    let (next, _) = tokio::join!(feed.recv(), third.shutdown());
+    assert_eq!(next.unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test]
+async fn a_feed_crosses_segments_and_ends_with_an_error_where_the_log_is_recycled() {
+    let group = Group::new(1);
+    let mut config = config(&group, 0);
+    config.settings.retain_bytes = 0;
+    let node = open(config).await;
+    let [mut prompt, mut slow] = [Lsn::ZERO; 2].map(|from| node.subscribe(from));
+    node.primary().await.unwrap();
+    let (replica, reason) = (replica(&node), outrigger_replica::runtime::RetainReason::Archive);
+    replica.retain_log(reason, Some(Lsn::ZERO));
+    while replica.status().applied.0 < replica.identity().segment_bytes + (1 << 20) {
+        let (lsn, ..) = node.write(vec![7; 900_000].into()).await.unwrap();
+        assert_eq!(prompt.recv().await.unwrap().0, Lsn(lsn));
+    }
+    replica.retain_log(reason, None);
+    while replica.log_start() == Lsn::ZERO {
+        node.write(vec![7; 900_000].into()).await.unwrap();
+        node.take_snapshot().await.unwrap();
+    }
+    for expected in [Some(Err(ErrorKind::NotRetained)), None] {
+        let next = std::future::poll_fn(|context| Pin::new(&mut slow).poll_next(context)).await;
+        assert_eq!(next.map(|it| it.map(drop).map_err(|error| error.kind())), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_witness_refuses_to_wait_for_changes() {
+    let group = Group::new(3);
+    let open = |at| open(config(&group, at).with_replicas(2));
+    let (_first, _second, witness) = tokio::join!(open(0), open(1), open(2));
+    assert_eq!(witness.changed(Lsn::ZERO).await.unwrap_err().kind(), ErrorKind::NotPrimary);
+}
+
+#[tokio::test]
+async fn a_guard_writes_in_no_other_epoch_even_if_its_node_is_the_primary_again() {
+    let group = Group::new(3);
+    let nodes = start(&group, |it| it).await;
+    let guard = nodes[0].primary().await.unwrap();
+    assert_eq!(guard.write(EMPTY).await.unwrap().1, guard.epoch());
+    assert!(is_pending(pin!(guard.ended())).await && is_pending(pin!(nodes[1].primary())).await);
+    for node in [&nodes[1], &nodes[0]] {
+        let member = node.shared.local.member().unwrap();
+        let switchover = async {
+            while !member.is_serving() {
+                count(node, ReadLevel::Linearizable).await.unwrap();
+                super::switchover::take_over(&member).await;
+            }
+        };
+        let (next, (), ()) = tokio::join!(node.primary(), guard.ended(), switchover);
+        assert_eq!(guard.write(EMPTY).await, Err(WriteError::EpochEnded));
+        assert!(next.unwrap().write(EMPTY).await.unwrap().1 > guard.epoch());
+    }
+    assert_eq!(count(&nodes[2], ReadLevel::Linearizable).await, Ok(3));
+}
+
+#[tokio::test]
+async fn an_overloaded_primary_refuses_writes_through_any_node_until_it_has_room() {
+    let group = Group::new(3);
+    let [first, second, _third] = start(&group, |it| it.with_max_pending_writes(1)).await;
+    pause_apply(&first);
+    let mut pending = pin!(first.write(EMPTY));
+    assert!(is_pending(pending.as_mut()).await);
+    replica(&first).resume_apply();
+    for node in [&first, &second] {
+        assert_eq!(node.write(EMPTY).await, Err(WriteError::Overloaded));
+    }
+    pending.await.unwrap();
+    second.write(EMPTY).await.unwrap();
+    assert_eq!(count(&first, ReadLevel::Local).await, Ok(2));
+}
+
+#[tokio::test]
+async fn the_size_of_a_command_is_limited_by_the_setting() {
+    let group = Group::new(3);
+    for node in &start(&group, |it| it.with_max_command_bytes(100)).await {
+        node.write(vec![0; 99].into()).await.unwrap();
+        let refused = node.write(vec![0; 100].into()).await;
+        assert_eq!(refused, Err(WriteError::TooLarge { bytes: 101, limit: 100 }));
+    }
+}

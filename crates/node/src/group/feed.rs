@@ -1,0 +1,198 @@
+//! The change feed: committed commands, read from the log of this node.
+//!
+//! A feed reads the log's files and is known to nobody else, so writes pay nothing for it, and a
+//! slow subscriber holds back neither commits nor the recycling of the log.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_core::Stream;
+use outrigger_replica::transfer::{BlockRange, ReplicaSource, TransferResponse, read_blocks};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::{Block, BlockError, RecordFlag};
+
+use super::running::Running;
+use super::{Node, blocking_task};
+use crate::state_machine::{ReplicatedState, entry};
+use crate::{Error, ErrorKind};
+
+/// The commands of a group with their LSNs, in the order of `apply`, from [`Node::subscribe`].
+///
+/// As a [`Stream`] it yields the results of [`recv`](Self::recv), and ends after the first error.
+/// Like a clone of its node, a feed keeps the node open.
+pub struct ChangeFeed<S: ReplicatedState> {
+    node: Node<S>,
+    batch: Batch<S::Command>,
+    next_batch: Option<PendingBatch<S::Command>>,
+    has_ended: bool,
+}
+
+type PendingBatch<C> = Pin<Box<dyn Future<Output = Result<Batch<C>, Error>> + Send>>;
+
+struct Batch<C> {
+    commands: VecDeque<(Lsn, C)>,
+    next: Position,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Position {
+    /// Commands up to this LSN are not wanted any more.
+    seen: Lsn,
+    /// The start of a block at or before `seen`.
+    block: Lsn,
+}
+
+impl<S: ReplicatedState> Node<S> {
+    /// Returns the commands after the LSN `from`, the past ones and those to come. `Lsn::ZERO` is
+    /// the beginning. To resume, on any node with data, pass the LSN of the last command received.
+    ///
+    /// A command arrives once this node has applied it, so no failover takes it back. A repeated
+    /// [`write_once`](Self::write_once) arrives once.
+    #[must_use]
+    pub fn subscribe(&self, from: Lsn) -> ChangeFeed<S> {
+        let next = Position { seen: from, block: Lsn::ZERO };
+        let batch = Batch { commands: VecDeque::new(), next };
+        ChangeFeed { node: self.clone(), batch, next_batch: None, has_ended: false }
+    }
+}
+
+impl<S: ReplicatedState> ChangeFeed<S> {
+    /// Waits for the next command, without a time limit.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotRetained`] if this node no longer has it, [`ErrorKind::CorruptLog`] if it
+    /// cannot be read, or an error of [`Node::changed`]. Another call tries the same position.
+    ///
+    /// # Cancel safety
+    /// No command is lost if the future is dropped.
+    pub async fn recv(&mut self) -> Result<(Lsn, S::Command), Error> {
+        std::future::poll_fn(|context| self.poll_recv(context)).await
+    }
+
+    /// As [`Self::recv`], for threads without a runtime. It panics in an async task.
+    pub fn recv_blocking(&mut self) -> Result<(Lsn, S::Command), Error> {
+        self.node.clone().block_on(self.recv())
+    }
+
+    fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Result<(Lsn, S::Command), Error>> {
+        loop {
+            if let Some(command) = self.batch.commands.pop_front() {
+                return Poll::Ready(Ok(command));
+            }
+            let begin = || Box::pin(next_batch(self.node.clone(), self.batch.next)) as _;
+            let batch = ready!(self.next_batch.get_or_insert_with(begin).as_mut().poll(context));
+            self.next_batch = None;
+            self.batch = batch?;
+        }
+    }
+}
+
+impl<S: ReplicatedState> Stream for ChangeFeed<S> {
+    type Item = Result<(Lsn, S::Command), Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        let item = ready!(self.poll_recv(context));
+        self.has_ended = item.is_err();
+        Poll::Ready(Some(item))
+    }
+}
+
+impl<S: ReplicatedState> Unpin for ChangeFeed<S> {}
+
+impl<S: ReplicatedState> fmt::Debug for ChangeFeed<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ChangeFeed").field("next", &self.batch.next).finish_non_exhaustive()
+    }
+}
+
+async fn next_batch<S: ReplicatedState>(
+    node: Node<S>,
+    from: Position,
+) -> Result<Batch<S::Command>, Error> {
+    loop {
+        node.changed(from.seen).await?;
+        if let Some(running) = node.shared.running() {
+            return blocking_task(move || read_batch(&running, from)).await;
+        }
+    }
+}
+
+fn read_batch<S: ReplicatedState>(
+    running: &Running<S>,
+    Position { seen, block }: Position,
+) -> Result<Batch<S::Command>, Error> {
+    let replica = running.member.replica();
+    let start = replica.log_start();
+    if seen < start {
+        return Err(not_retained(seen));
+    }
+    // Bytes within a command may look like a block, so the search begins at a known one.
+    let segment = Lsn(seen.0 - seen.0 % replica.identity().segment_bytes);
+    let (mut at, mut records) = (block.max(segment).max(start), Vec::new());
+    for block in applied_blocks(running, at)? {
+        for record in block.records().map_err(|error| unreadable(at, error))? {
+            let record = record.map_err(|error| unreadable(at, error))?;
+            if record.flag != RecordFlag::Void && record.end > seen {
+                records.push(record);
+            }
+        }
+        at = block.end();
+    }
+    let ends: Vec<_> = records.iter().map(|record| record.end).collect();
+    let skipped = S::were_skipped(&running.store, &ends).ok_or_else(|| not_retained(seen))?;
+    let mut commands = VecDeque::new();
+    for (record, _) in records.iter().zip(skipped).filter(|(_, is_skipped)| !is_skipped) {
+        commands.push_back((record.end, entry::decode(record)?.1));
+    }
+    Ok(Batch { commands, next: Position { seen: seen.max(at), block: at } })
+}
+
+/// Reads some of the applied blocks from this one on.
+fn applied_blocks<S: ReplicatedState>(
+    running: &Running<S>,
+    from: Lsn,
+) -> Result<Vec<Block>, Error> {
+    let replica = running.member.replica();
+    let mut source = ReplicaSource::new(replica.clone(), Arc::clone(&running.store) as _);
+    let (to, log) = (replica.status().applied, replica.identity().log);
+    // A large block comes in several parts.
+    let (mut blocks, mut begun) = (Vec::new(), Bytes::new());
+    while blocks.is_empty() && from < to {
+        let range = BlockRange { from, skip: begun.len().try_into().unwrap_or(u32::MAX), to };
+        let parts = match read_blocks(&mut source, range) {
+            TransferResponse::Blocks { bytes, .. } if !bytes.is_empty() => bytes,
+            TransferResponse::Blocks { unreadable: block, .. } => {
+                return Err(unreadable(from, block.map_or("it ends there".into(), |it| it.cause)));
+            }
+            _ => return Err(not_retained(from)),
+        };
+        for part in parts {
+            let at = blocks.last().map_or(from, Block::end);
+            let stored = Bytes::from([std::mem::take(&mut begun), part].concat());
+            match Block::open(stored.clone(), at, log) {
+                Ok(block) => blocks.push(block),
+                Err(BlockError::TooShort { .. }) => begun = stored,
+                Err(_) if at < replica.log_start() => return Err(not_retained(at)),
+                Err(error) => return Err(unreadable(at, error)),
+            }
+        }
+    }
+    Ok(blocks)
+}
+
+fn not_retained(after: Lsn) -> Error {
+    let message = format!("this node no longer has the commands after LSN {after}");
+    Error::new(ErrorKind::NotRetained, message)
+        .with_advice("read the state, and subscribe from its position")
+}
+
+fn unreadable(at: Lsn, cause: impl fmt::Display) -> Error {
+    Error::new(ErrorKind::CorruptLog, format_args!("cannot read the log at LSN {at}: {cause}"))
+}

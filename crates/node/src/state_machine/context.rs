@@ -1,0 +1,51 @@
+//! What `apply` may know of its command: its position, its epoch and its time.
+//!
+//! The context is not a parameter, because most state machines have no use for it, and those on
+//! disk often need it in a callback of their database, such as an SQL function `now()`.
+
+use std::time::SystemTime;
+
+use outrigger_wal::Lsn;
+
+tokio::task_local! {
+    static CURRENT: ApplyContext;
+}
+
+/// The position, epoch and time of the command that is being applied. They are the same on every
+/// replica and in every replay of the log, so the state may depend on them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ApplyContext {
+    /// Where the command ends in the log. It is larger for each command, and the change feed and
+    /// the token of the write have the same value.
+    pub lsn: Lsn,
+    /// The number of the epoch in which the command was written.
+    pub epoch: u64,
+    /// The primary's clock when it wrote the command, in whole microseconds, or the time of the
+    /// previous command if that is later. So it never goes back, but it may stand still or jump.
+    pub time: SystemTime,
+}
+
+impl ApplyContext {
+    /// Returns the context of the command that this thread is applying.
+    ///
+    /// # Panics
+    /// If it is called outside `apply`. A test that calls `apply` itself needs [`Self::scope`].
+    #[must_use]
+    #[track_caller]
+    #[expect(clippy::expect_used, reason = "any other answer would let replicas diverge")]
+    pub fn current() -> Self {
+        CURRENT.try_with(|it| *it).expect("`ApplyContext::current` was called outside `apply`")
+    }
+
+    /// Creates a context for a test.
+    #[must_use]
+    pub const fn new(lsn: Lsn, epoch: u64, time: SystemTime) -> Self {
+        Self { lsn, epoch, time }
+    }
+
+    /// Calls `apply` with this as the [current](Self::current) context.
+    pub fn scope<T>(self, apply: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(self, apply)
+    }
+}

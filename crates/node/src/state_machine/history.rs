@@ -1,0 +1,111 @@
+//! What a replica remembers of earlier commands, beside the embedder's state.
+//!
+//! It follows from the log alone and is part of every snapshot, so all replicas have the same. A
+//! store on disk keeps it as pairs whose keys begin with a zero byte: those of [`Sessions`], and
+//!
+//! | rest of the key | value |
+//! |---|---|
+//! | 4 | the time of the latest command |
+//! | 5, end of a record that was skipped | nothing |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use outrigger_replica::store::StoreError;
+use outrigger_wal::Lsn;
+use outrigger_wal::format::Record;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::ApplyContext;
+use super::entry::{self, Head};
+use super::replies::WriteReply;
+use crate::sessions::{SessionLimits, Sessions};
+
+const SESSION_LIMITS: SessionLimits = SessionLimits { writes_per_client: 256, clients: 4096 };
+/// Number of skipped records that are remembered.
+pub(super) const MAX_SKIPPED: usize = 1 << 16;
+
+const TIME_KEY: &[u8] = &[0, 4];
+const SKIPPED_PREFIX: &[u8] = &[0, 5];
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct History {
+    /// The encoded replies of named writes.
+    sessions: Sessions<Vec<u8>>,
+    /// The time of the latest command, in microseconds since 1970.
+    micros: u64,
+    /// The ends of the latest records that repeated a named write. The change feed has to leave
+    /// them out, and cannot tell them from the others by reading the log.
+    skipped: BTreeSet<u64>,
+    /// A store on disk has the pairs of `skipped` up to this one.
+    #[serde(skip)]
+    stored_until: u64,
+    /// Those of them that it must remove.
+    #[serde(skip)]
+    forgotten: Vec<u64>,
+}
+
+impl History {
+    /// Gives the command of a record to `apply`, unless it must not take effect again. The head
+    /// that is returned has the time which the command saw.
+    pub(super) fn apply<C: DeserializeOwned, R: Serialize + DeserializeOwned>(
+        &mut self,
+        record: &Record,
+        apply: impl FnOnce(C) -> Result<R, StoreError>,
+    ) -> Result<(Head, WriteReply<R>), StoreError> {
+        let (mut head, command) = entry::decode(record)?;
+        self.micros = self.micros.max(head.stamp.micros);
+        head.stamp.micros = self.micros;
+        if let Some(reply) = WriteReply::of_repeated(&self.sessions, head.name) {
+            self.skipped.insert(record.end.0);
+            if self.skipped.len() > MAX_SKIPPED {
+                let oldest = self.skipped.pop_first();
+                self.forgotten.extend(oldest.filter(|end| *end <= self.stored_until));
+            }
+            return Ok((head, reply));
+        }
+        let time = SystemTime::UNIX_EPOCH + Duration::from_micros(self.micros);
+        let context = ApplyContext::new(record.end, head.stamp.epoch, time);
+        let reply = entry::catch_panic(record, || context.scope(|| apply(command)))??;
+        if let Some(name) = head.name {
+            let encoded = entry::encode_reply(record, &reply)?;
+            self.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
+        }
+        Ok((head, WriteReply::Reply(reply)))
+    }
+
+    /// Returns whether the applied record that ends here was skipped; `None` if that is forgotten.
+    pub(super) fn was_skipped(&self, end: Lsn) -> Option<bool> {
+        let is_known = self.skipped.len() < MAX_SKIPPED || self.skipped.first() <= Some(&end.0);
+        is_known.then(|| self.skipped.contains(&end.0))
+    }
+
+    /// As [`Sessions::drain_changed`].
+    pub(super) fn drain_changed(&mut self) -> BTreeMap<Bytes, Option<Bytes>> {
+        let key = |end: u64| Bytes::from([SKIPPED_PREFIX, &end.to_be_bytes()].concat());
+        let mut changes = self.sessions.drain_changed(0);
+        changes.insert(TIME_KEY.into(), Some(Bytes::copy_from_slice(&self.micros.to_be_bytes())));
+        changes.extend(self.forgotten.drain(..).map(|end| (key(end), None)));
+        for &end in self.skipped.range(self.stored_until.saturating_add(1)..) {
+            changes.insert(key(end), Some(Bytes::new()));
+            self.stored_until = end;
+        }
+        changes
+    }
+
+    /// As [`Sessions::import`].
+    pub(super) fn import(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_be_bytes);
+        if let Some(micros) = number(value).filter(|_| key == TIME_KEY) {
+            self.micros = micros;
+        } else if let Some(end) = key.strip_prefix(SKIPPED_PREFIX).and_then(number) {
+            self.skipped.insert(end);
+            self.stored_until = end;
+        } else {
+            self.sessions.import(key, value)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,72 @@
+//! The time of commands and the skipped records outlive the process, in memory and on disk.
+
+use std::collections::BTreeMap;
+
+use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::{Record, RecordFlag};
+
+use super::entry::{self, Head, Stamp};
+use super::history::{History, MAX_SKIPPED};
+use super::{ApplyContext, OnDisk, ReplicatedState, WriteName, WriteReply, on_disk_tests, tests};
+
+const NAME: Option<WriteName> = Some(WriteName { session: 1, sequence: 1 });
+
+pub(super) fn current_micros() -> u64 {
+    let time = ApplyContext::current().time.duration_since(std::time::UNIX_EPOCH);
+    time.unwrap().as_micros().try_into().unwrap()
+}
+
+fn record(end: u64, body: Vec<u8>) -> Record {
+    Record { lsn: Lsn(end - 1), end: Lsn(end), flag: RecordFlag::Record, body: body.into() }
+}
+
+fn check_history<S: ReplicatedState<Reply = u64>>(tell_time: &S::Command) {
+    let command = postcard::to_stdvec(tell_time).unwrap();
+    let write = |store: &S::Store, end, name, micros| {
+        let stamp = Stamp { epoch: 1, micros };
+        let (ticket, body) =
+            S::replies(store).prepare::<S::Command>(name, stamp, &command).unwrap();
+        store.apply(&[record(end, body)]).unwrap();
+        ticket.take().unwrap()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let open = |name| S::open_store(&dir.path().join(name)).unwrap();
+    let (store, copy) = (open("original"), open("copy"));
+    for (end, name, micros) in [(1, NAME, 500), (2, NAME, 400), (3, None, 300)] {
+        assert_eq!(write(&store, end, name, micros), WriteReply::Reply(500));
+    }
+    copy.restore(Lsn(3), &mut store.snapshot(&KeyRange::all()).unwrap()).unwrap();
+    store.checkpoint().unwrap();
+    drop(store);
+    for store in [open("original"), copy] {
+        assert_eq!(write(&store, 4, None, 200), WriteReply::Reply(500));
+        assert_eq!(write(&store, 5, None, 600), WriteReply::Reply(600));
+        assert_eq!(S::were_skipped(&store, &[1, 2, 3].map(Lsn)), Some(vec![false, true, false]));
+    }
+}
+
+#[test]
+fn time_does_not_go_back_after_a_restart_or_a_rebuild() {
+    check_history::<tests::Accounts>(&tests::Command::Time);
+    check_history::<OnDisk<on_disk_tests::Accounts>>(&on_disk_tests::Command::Time);
+}
+
+#[test]
+fn a_skipped_record_that_is_forgotten_never_counts_as_applied() {
+    let head = Head { origin: 0, number: 0, name: NAME, stamp: Stamp::default() };
+    let (mut history, mut pairs) = (History::default(), BTreeMap::new());
+    for ends in [1..=5, 6..=MAX_SKIPPED as u64 + 2] {
+        for end in ends {
+            history.apply(&record(end, entry::encode(&head, &[]).unwrap()), |()| Ok(())).unwrap();
+        }
+        pairs.extend(history.drain_changed());
+    }
+    let mut loaded = History::default();
+    for (key, value) in pairs.into_iter().filter_map(|(key, value)| Some((key, value?))) {
+        loaded.import(&key, &value).unwrap();
+    }
+    for history in [history, loaded] {
+        assert_eq!([2, 3].map(|end| history.was_skipped(Lsn(end))), [None, Some(true)]);
+    }
+}
