@@ -1,0 +1,98 @@
+//! A queue of jobs with leases and long polls. README.md in this directory shows its commands.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, SystemTime};
+
+use outrigger::{ApplyContext, Node, NodeConfig, ReadLevel, StateMachine, wal::Lsn};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, timeout, timeout_at};
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Queue {
+    ready: VecDeque<String>,
+    /// A lease is named by the LSN at which it was granted.
+    leases: BTreeMap<u64, (SystemTime, String)>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Command {
+    Push(String),
+    Take { lease_ms: u32, wait_ms: u32 },
+    Done(u64),
+    Expire,
+}
+
+impl StateMachine for Queue {
+    type Command = Command;
+    type Reply = Option<(u64, String)>;
+
+    fn apply(&mut self, command: Command) -> Self::Reply {
+        let ApplyContext { lsn, time, .. } = ApplyContext::current();
+        match command {
+            Command::Push(job) => self.ready.push_back(job),
+            Command::Take { lease_ms, .. } => {
+                let job = self.ready.pop_front()?;
+                let end = time + Duration::from_millis(lease_ms.into());
+                self.leases.insert(lsn.0, (end, job.clone()));
+                return Some((lsn.0, job));
+            }
+            Command::Done(lease) => return Some((lease, self.leases.remove(&lease)?.1)),
+            Command::Expire => {
+                let expired = self.leases.values().filter(|(end, _)| *end <= time);
+                self.ready.extend(expired.map(|(_, job)| job.clone()));
+                self.leases.retain(|_, (end, _)| *end > time);
+            }
+        }
+        None
+    }
+}
+
+/// Time passes only with commands, so the primary writes one when a lease is due.
+async fn expire_leases(node: Node<Queue>) {
+    let is_due = |queue: &Queue| queue.leases.values().any(|(end, _)| *end <= SystemTime::now());
+    while let Ok(primary) = node.primary().await {
+        while timeout(Duration::from_millis(100), primary.ended()).await.is_err() {
+            if node.read(ReadLevel::Local, is_due).await == Ok(true) {
+                primary.write(Command::Expire).await.ok();
+            }
+        }
+    }
+}
+
+async fn serve(node: Node<Queue>, client: TcpStream) -> Result<(), Error> {
+    let mut lines = BufReader::new(client).lines();
+    while let Some(line) = lines.next_line().await? {
+        let command: Command = serde_json::from_str(&line)?;
+        let wait_ms = if let Command::Take { wait_ms, .. } = command { wait_ms } else { 0 };
+        let deadline = Instant::now() + Duration::from_millis(wait_ms.into());
+        let (mut reply, mut seen) = (node.write(command.clone()).await?, Lsn::ZERO);
+        while reply.is_none() && Instant::now() < deadline {
+            seen = timeout_at(deadline, node.changed(seen)).await.unwrap_or(Ok(seen))?;
+            if node.read(ReadLevel::Local, |queue| !queue.ready.is_empty()).await? {
+                reply = node.write(command.clone()).await?;
+            }
+        }
+        lines.get_mut().write_all((serde_json::to_string(&reply)? + "\n").as_bytes()).await?;
+    }
+    Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Error> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let config = NodeConfig::from_args();
+    let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;
+    let node = Node::<Queue>::open(config).await?;
+    tokio::spawn(expire_leases(node.clone()));
+    loop {
+        tokio::select! {
+            client = port.accept() => drop(tokio::spawn(serve(node.clone(), client?.0))),
+            reason = node.failed() => return Err(reason.into()),
+            _ = tokio::signal::ctrl_c() => return Ok(node.shutdown().await?),
+        }
+    }
+}

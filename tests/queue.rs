@@ -1,0 +1,118 @@
+//! The queue example as real processes, which are killed under load: no job is lost or done twice,
+//! and leases hold and end across failovers.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
+
+mod support;
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use serde_json::{Value, json};
+use support::{Group, NODES, TIMEOUT, eventually};
+
+type Lease = (u64, String);
+
+/// Returns `None` if no reply came, so that the command is in doubt.
+fn ask(address: &str, command: &Value) -> Option<Option<Lease>> {
+    let mut stream = TcpStream::connect(address).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(format!("{command}\n").as_bytes()).ok()?;
+    serde_json::from_str(&BufReader::new(stream).lines().next()?.ok()?).ok()
+}
+
+fn take(address: &str, lease_ms: u32, wait_ms: u32) -> Option<Option<Lease>> {
+    ask(address, &json!({ "Take": { "lease_ms": lease_ms, "wait_ms": wait_ms } }))
+}
+
+/// Adds a job to a new group, and takes one.
+fn first_lease(group: &Group, lease_ms: u32) -> Lease {
+    let (address, mut numbers) = (&group.clients[group.settled_primary()], 0..);
+    eventually("a job is leased", || {
+        ask(address, &json!({ "Push": format!("first {}", numbers.next()?) }))?;
+        take(address, lease_ms, 0)?
+    })
+}
+
+#[derive(Default)]
+struct Jobs {
+    pushed: BTreeSet<String>,
+    done: BTreeSet<String>,
+    /// Those that are done, or whose `Done` is in doubt.
+    reported: BTreeSet<String>,
+    is_draining: bool,
+}
+
+/// Pushes and does jobs through all nodes in turn, and abandons some of them.
+fn work(worker: usize, clients: &[String], jobs: &Mutex<Jobs>) {
+    let jobs = || jobs.lock().unwrap();
+    for (round, address) in clients.iter().cycle().enumerate().skip(worker) {
+        let (job, is_draining) = (format!("{worker}.{round}"), jobs().is_draining);
+        if is_draining {
+            let jobs = jobs();
+            if jobs.pushed.is_subset(&jobs.reported) {
+                return;
+            }
+        } else if ask(address, &json!({ "Push": job })).is_some() {
+            jobs().pushed.insert(job);
+        }
+        let taken = take(address, 2_000, 100).flatten();
+        let Some((lease, job)) = taken.filter(|_| is_draining || round % 10 != 0) else { continue };
+        match ask(address, &json!({ "Done": lease })) {
+            Some(Some(_)) => assert!(jobs().done.insert(job.clone()), "{job} was done twice"),
+            Some(None) => continue,
+            None => {}
+        }
+        jobs().reported.insert(job);
+    }
+}
+
+#[test]
+fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
+    let mut group = Group::start(|group, at| group.example("queue", at));
+    let (_, held) = first_lease(&group, u32::MAX);
+    let jobs = Arc::new(Mutex::new(Jobs::default()));
+    let workers = [0, 1, 2].map(|worker| {
+        let (clients, jobs) = (group.clients.clone(), Arc::clone(&jobs));
+        thread::spawn(move || work(worker, &clients, &jobs))
+    });
+    let await_progress = || {
+        let done = || jobs.lock().unwrap().done.len();
+        let goal = done() + 20;
+        eventually("more jobs are done", || (done() >= goal).then_some(()));
+    };
+    for _ in 0..3 {
+        await_progress();
+        let primary = group.settled_primary();
+        group.kill(primary);
+        await_progress();
+        group.restart(primary);
+    }
+    jobs.lock().unwrap().is_draining = true;
+    for worker in workers {
+        eventually("every job is done", || worker.is_finished().then_some(()));
+        worker.join().unwrap();
+    }
+    assert!(!jobs.lock().unwrap().reported.contains(&held), "a lease has ended early");
+}
+
+#[test]
+fn a_long_poll_gets_the_job_whose_lease_ends_after_a_failover() {
+    let mut group = Group::start(|group, at| group.example("queue", at));
+    let (lease, job) = first_lease(&group, 2_000);
+    let primary = group.settled_primary();
+    group.kill(primary);
+    let address = &group.clients[(primary + 1) % NODES];
+    eventually("the job returns", || {
+        let (_, taken) = take(address, 2_000, u32::MAX)?.expect("the poll has ended without a job");
+        (taken == job).then_some(())
+    });
+    assert_eq!(eventually("the node answers", || ask(address, &json!({ "Done": lease }))), None);
+}
+
+#[test]
+fn the_example_has_at_most_100_lines() {
+    assert!(include_str!("../examples/queue/main.rs").lines().count() <= 100);
+}
