@@ -7,16 +7,14 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::control::{ControlFile, Identity};
+use outrigger_replica::control::Identity;
+use outrigger_replica::runtime::seeded_log;
 use outrigger_replica::slot::SlotFormat;
+use outrigger_wal::disk::FileId;
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
-use outrigger_wal::disk::plain::{PlainDisk, PlainOptions, make_dir, move_to, remove_all};
-use outrigger_wal::disk::{DiskError, DiskExt, DiskOp, FileId};
-use outrigger_wal::format::{
-    Block, EpochEntry, MAX_SEGMENT_BYTES, Record, RecordFlag, Seal, SegmentHead,
-};
-use outrigger_wal::recover::DurableMark;
-use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
+use outrigger_wal::disk::plain::{make_dir, move_to, remove_all};
+use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, PAGE_BYTES, RunningHash};
 
 use super::{OpenStore, claim, has_begun, into_directory, not_empty, prepare, write_durably};
 use crate::archive::Archive;
@@ -29,11 +27,6 @@ pub const STAGING_DIR: &str = "restore";
 /// The file in it that has the end of the restored log, once the store is durable.
 pub(super) const COMPLETE: &str = "complete";
 const COMPLETE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORE\r\n\x1a\n", version: 1 };
-
-/// Returns the start of the new log. It is a boundary for segments of any size.
-const fn log_start(end: Position) -> Lsn {
-    Lsn((end.lsn / MAX_SEGMENT_BYTES + 2).saturating_mul(MAX_SEGMENT_BYTES))
-}
 
 /// Returns whether a data directory holds a restored store that waits for [`create_replica`].
 #[must_use]
@@ -81,7 +74,7 @@ pub fn stage(
         end = lsn.saturating_add(body.len() as u64 + PAGE_BYTES);
         store.apply(&[Record { lsn, end, flag: RecordFlag::Record, body: body.clone() }])?;
     }
-    store.advance(log_start(plan.end));
+    store.advance(seeded_log::start_after(Lsn(plan.end.lsn)));
     store.checkpoint()?;
     drop(store);
     let end = postcard::to_stdvec(&plan.end).map_err(ArchiveError::local)?;
@@ -111,68 +104,9 @@ pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
         if !data_dir.join("store").exists() {
             move_to(&dir.join("store"), &data_dir.join("store")).map_err(ArchiveError::local)?;
         }
-        let (mut disk, control) =
-            create_log(data_dir, identity, end).map_err(ArchiveError::local)?;
-        // ORDER: the control file is written last. The replica exists once it is there.
-        control.create(&mut disk.blocking()).map_err(ArchiveError::local)?;
-        disk.close();
+        let hash = RunningHash((end.nonce ^ u128::from(end.lsn) << 1) | 1);
+        seeded_log::create(data_dir, identity, seeded_log::start_after(Lsn(end.lsn)), hash)
+            .map_err(ArchiveError::local)?;
     }
     if has_begun(&dir) { remove_all(&dir).map_err(ArchiveError::local) } else { Ok(()) }
-}
-
-fn create_log(
-    data_dir: &Path,
-    identity: Identity,
-    end: Position,
-) -> std::result::Result<(PlainDisk, ControlFile), DiskError> {
-    let Identity { log, shard, segment_bytes, .. } = identity;
-    let (start, hash) = (log_start(end), RunningHash((end.nonce ^ u128::from(end.lsn) << 1) | 1));
-    // Epoch 0 stands for the archived history, so the first primary has epoch 1, as everywhere.
-    let epoch = Epoch { number: 0, nonce: hash.0 };
-    let epochs =
-        vec![EpochEntry { epoch, start: Lsn(PAGE_BYTES), instance: InstanceId::default() }];
-    let head = SegmentHead {
-        log,
-        shard,
-        segment_bytes,
-        start,
-        predecessor_end: start,
-        predecessor_hash: hash,
-        epochs: epochs.clone(),
-    };
-    let seal = Seal {
-        log,
-        lsn: start,
-        epoch: 0,
-        hash_before: hash,
-        durable: start,
-        commit: start,
-        sealed_micros: 0,
-    };
-    let block = Block::segment_head(&head, &seal);
-    let mut options = PlainOptions::new(data_dir.join("wal"));
-    remove_all(&options.log_dir)?;
-    (options.instance_dir, options.threads, options.create) = (Some(data_dir.to_owned()), 1, true);
-    let (mut disk, file) = (PlainDisk::open(options)?, FileId::Prepared(0));
-    disk.blocking().run(DiskOp::Create(file))?;
-    disk.blocking().run(DiskOp::Zero { file, at: 0, len: segment_bytes })?;
-    disk.blocking().run(DiskOp::Write {
-        file,
-        at: 0,
-        parts: vec![block.stored().clone()],
-        dsync: false,
-    })?;
-    disk.blocking().publish(file, FileId::Segment(start.0 / segment_bytes))?;
-    let mark = DurableMark { epoch: 0, lsn: block.end() };
-    Ok((
-        disk,
-        ControlFile {
-            identity,
-            durable: mark,
-            commit: mark,
-            retain_from: start,
-            epochs,
-            ..ControlFile::default()
-        },
-    ))
 }

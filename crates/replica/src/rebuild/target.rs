@@ -210,7 +210,7 @@ impl Target {
             }),
         }
         // An empty store has nothing to compare.
-        .filter(|store| store.applied() > Lsn::ZERO);
+        .filter(|store| store.applied() > Lsn::ZERO && store.restores_from_pairs());
         self.state.mode = match (&self.old_store, self.plan.mode) {
             (None, None) | (_, Some(Mode::Full)) => Mode::Full,
             _ => Mode::Differential,

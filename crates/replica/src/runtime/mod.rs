@@ -27,6 +27,7 @@ mod error;
 mod open;
 mod reads;
 mod request_port;
+pub mod seeded_log;
 
 use std::net::SocketAddr;
 use std::ops::Range;

@@ -55,7 +55,7 @@ fn log_disk(
     Ok(PlainDisk::open(options)?)
 }
 
-fn control_error(data_dir: &Path) -> impl Fn(ControlError) -> ReplicaError + '_ {
+pub(super) fn control_error(data_dir: &Path) -> impl Fn(ControlError) -> ReplicaError + '_ {
     move |cause| ReplicaError::Control { directory: data_dir.display().to_string(), cause }
 }
 

@@ -86,7 +86,7 @@ pub enum StoreError {
     #[error(
         "the database has rows that no command has written (the first key is {first_key:?}), and \
          other replicas would lack them; nothing was changed: start with an empty database, and \
-         write existing or initial rows by commands"
+         import existing rows when you found the group"
     )]
     ForeignRows {
         /// The key of the first of these rows.

@@ -142,6 +142,12 @@ pub trait StateStore: Send + Sync {
         Ok(None)
     }
 
+    /// Returns whether pairs can restore this store. If not, it must offer [`files`](Self::files),
+    /// and a rebuild fetches all of them instead of the ranges that differ.
+    fn restores_from_pairs(&self) -> bool {
+        true
+    }
+
     /// Reads all durable data from its device and verifies its checksums. Calls `keep_going` after
     /// each chunk of at most 1 MiB, with its length in bytes. The check ends early if that returns
     /// `false`. The default reads each pair once.

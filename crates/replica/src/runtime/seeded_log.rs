@@ -1,0 +1,86 @@
+//! The first log of a replica whose store has a state already, from an archive or an import.
+//!
+//! The log starts at a later LSN, as if everything before it was recycled. So an empty replica
+//! cannot follow it without fetching that state first.
+
+use std::path::Path;
+
+use outrigger_wal::disk::plain::{PlainDisk, PlainOptions, remove_all};
+use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
+use outrigger_wal::format::{Block, EpochEntry, MAX_SEGMENT_BYTES, Seal, SegmentHead};
+use outrigger_wal::recover::DurableMark;
+use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
+
+use super::ReplicaError;
+use super::open::control_error;
+use crate::control::{ControlFile, Identity};
+
+/// Returns where the log after a state at `applied` starts: a boundary for segments of any size.
+#[must_use]
+pub const fn start_after(applied: Lsn) -> Lsn {
+    Lsn((applied.0 / MAX_SEGMENT_BYTES + 2).saturating_mul(MAX_SEGMENT_BYTES))
+}
+
+/// Creates the log and the control file in a directory that is locked and has no control file. The
+/// store must be durable at `start`, and `hash` identifies its history. The log of an interrupted
+/// call is replaced.
+///
+/// # Errors
+/// The disk fails.
+pub fn create(
+    data_dir: &Path,
+    identity: Identity,
+    start: Lsn,
+    hash: RunningHash,
+) -> Result<(), ReplicaError> {
+    let Identity { log, shard, segment_bytes, .. } = identity;
+    // Epoch 0 stands for the history of the store, so the first primary has epoch 1, as everywhere.
+    let epoch = Epoch { number: 0, nonce: hash.0 };
+    let epochs =
+        vec![EpochEntry { epoch, start: Lsn(PAGE_BYTES), instance: InstanceId::default() }];
+    let head = SegmentHead {
+        log,
+        shard,
+        segment_bytes,
+        start,
+        predecessor_end: start,
+        predecessor_hash: hash,
+        epochs: epochs.clone(),
+    };
+    let seal = Seal {
+        log,
+        lsn: start,
+        epoch: 0,
+        hash_before: hash,
+        durable: start,
+        commit: start,
+        sealed_micros: 0,
+    };
+    let block = Block::segment_head(&head, &seal);
+    let mut options = PlainOptions::new(data_dir.join("wal"));
+    remove_all(&options.log_dir)?;
+    (options.instance_dir, options.threads, options.create) = (Some(data_dir.to_owned()), 1, true);
+    let (mut disk, file) = (PlainDisk::open(options)?, FileId::Prepared(0));
+    disk.blocking().run(DiskOp::Create(file))?;
+    disk.blocking().run(DiskOp::Zero { file, at: 0, len: segment_bytes })?;
+    disk.blocking().run(DiskOp::Write {
+        file,
+        at: 0,
+        parts: vec![block.stored().clone()],
+        dsync: false,
+    })?;
+    disk.blocking().publish(file, FileId::Segment(start.0 / segment_bytes))?;
+    let mark = DurableMark { epoch: 0, lsn: block.end() };
+    let control = ControlFile {
+        identity,
+        durable: mark,
+        commit: mark,
+        retain_from: start,
+        epochs,
+        ..ControlFile::default()
+    };
+    // ORDER: the control file is written last. The replica exists once it is there.
+    control.create(&mut disk.blocking()).map_err(control_error(data_dir))?;
+    disk.close();
+    Ok(())
+}
