@@ -52,3 +52,7 @@ struct Embedding;
 #[cfg(doctest)]
 #[doc = include_str!("../docs/serving.md")]
 struct Serving;
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/state-on-disk.md")]
+struct StateOnDisk;

@@ -91,7 +91,10 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     /// standard error, because the agent reads standard output.
     pub fn run_if_started_by_agent(
         serve: impl FnOnce(Self) -> io::Result<()> + Send + 'static,
-    ) -> Option<ExitCode> {
+    ) -> Option<ExitCode>
+    where
+        S::Options: Default,
+    {
         // The agent looks for these bytes in the executable.
         std::hint::black_box(crate::daemon::instance_program::MARK);
         if !exit_report::is_child_of_agent() {
@@ -217,7 +220,7 @@ impl Arguments {
         Some(parsed)
     }
 
-    fn run<S: ReplicatedState>(
+    fn run<S: ReplicatedState<Options: Default>>(
         self,
         serve: impl FnOnce(ClusterInstance<S>) -> io::Result<()> + Send + 'static,
     ) -> Result<Stop, Error> {
@@ -225,7 +228,7 @@ impl Arguments {
         if self.restores {
             return restore::run(
                 &self.config,
-                &|directory| Ok(Arc::new(S::open_store(directory)?)),
+                &|directory| Ok(Arc::new(S::open_store(directory, &Arc::default())?)),
                 None,
             )
             .map(|()| Stop::Terminated);
@@ -236,7 +239,7 @@ impl Arguments {
         }
         let serve: Arc<Mutex<Option<Serve<S>>>> = Arc::new(Mutex::new(Some(Box::new(serve))));
         let open = |directory: &Path, _: &InstanceConfig| {
-            let store = Arc::new(S::open_store(directory)?);
+            let store = Arc::new(S::open_store(directory, &Arc::default())?);
             let requests = Requests { store: Arc::clone(&store), serve: Arc::clone(&serve) };
             Ok(Application { store, requests: Arc::new(requests), follow_marks: None })
         };
@@ -244,7 +247,10 @@ impl Arguments {
         instance::run(&config, &self.config, mode, None, &open, |_| {})
     }
 
-    fn rebuild_options<S: ReplicatedState>(&self, config: &InstanceConfig) -> rebuild::Options {
+    fn rebuild_options<S: ReplicatedState<Options: Default>>(
+        &self,
+        config: &InstanceConfig,
+    ) -> rebuild::Options {
         rebuild::Options {
             from: self.from.clone(),
             mode: Some(if self.full { Mode::Full } else { Mode::Differential }),
@@ -261,7 +267,8 @@ impl Arguments {
                 });
             }),
             open_store: Arc::new(|directory: &Path| {
-                S::open_store(directory).map(|store| Arc::new(store) as Arc<dyn StateStore>)
+                S::open_store(directory, &Arc::default())
+                    .map(|store| Arc::new(store) as Arc<dyn StateStore>)
             }),
         }
     }

@@ -49,6 +49,8 @@ pub enum ErrorKind {
     InvalidData,
     /// Acknowledged log fails its checksums.
     CorruptLog,
+    /// A snapshot fails its checksum, or a state on disk reports that it is corrupt.
+    CorruptState,
     /// A snapshot did not read back as the state from which it was taken.
     UnreadableSnapshot,
     /// A peer does not answer.
@@ -155,6 +157,7 @@ impl Error {
 const fn store_kind(error: &StoreError) -> ErrorKind {
     match error {
         StoreError::DiskFull { .. } => ErrorKind::System,
+        StoreError::Corrupt { .. } => ErrorKind::CorruptState,
         StoreError::NewerFormat { .. } => ErrorKind::NewerFormat,
         StoreError::UnreadableSnapshot { .. } => ErrorKind::UnreadableSnapshot,
         _ => ErrorKind::InvalidData,

@@ -2,10 +2,14 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
 use std::time::SystemTime;
 
-use outrigger_node::state_machine::StateMachine;
+use bytes::Bytes;
+use outrigger_node::state_machine::{OnDisk, OnDiskStateMachine, Pairs, StateMachine};
+use outrigger_replica::store::{KeyRange, StoreError};
 use outrigger_sim::state_machine::{Simulation, SimulationFailure};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 const TOTAL: u64 = 1_000;
@@ -131,4 +135,61 @@ fn a_broken_invariant_names_its_line_and_a_seed_that_repeats_it() {
     let found = simulation().run(20).unwrap_err();
     assert!(found.cause.contains("simulated_state_machines.rs:"), "{found}");
     assert_eq!(simulation().run_seed(found.seed).unwrap_err(), found);
+}
+
+type Rows = BTreeMap<Bytes, Bytes>;
+
+/// A set of numbers, whose snapshots leave out the one that it is opened with.
+struct Numbers(Mutex<Rows>, Option<u8>);
+
+impl OnDiskStateMachine for Numbers {
+    type Command = u8;
+    type Reply = bool;
+    type Options = Option<u8>;
+    type Transaction<'a> = Rows;
+
+    fn open(_: &Path, forgotten: &Option<u8>) -> Result<Self, StoreError> {
+        Ok(Self(Mutex::default(), *forgotten))
+    }
+
+    fn begin(&self) -> Result<Rows, StoreError> {
+        Ok(self.0.lock().clone())
+    }
+
+    fn apply(rows: &mut Rows, number: u8) -> Result<bool, StoreError> {
+        Ok(rows.insert(vec![1, number].into(), Bytes::new()).is_none())
+    }
+
+    fn put(rows: &mut Rows, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
+        rows.remove(key);
+        rows.extend(value.map(|value| (key.to_vec().into(), value.to_vec().into())));
+        Ok(())
+    }
+
+    fn commit(&self, rows: Rows) -> Result<(), StoreError> {
+        *self.0.lock() = rows;
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn pairs(&self, range: &KeyRange) -> Result<Pairs, StoreError> {
+        let mut rows = self.begin()?;
+        rows.retain(|key, _| range.contains(key) && self.1.is_none_or(|it| **key != [1, it]));
+        Ok(Box::new(rows.into_iter().map(Ok)))
+    }
+}
+
+#[test]
+fn a_state_on_disk_is_simulated_and_a_snapshot_that_loses_a_row_is_found() {
+    let run = |forgotten| {
+        let simulation = Simulation::<OnDisk<Numbers>>::on_disk(3, forgotten);
+        simulation.commands(|rng| account(rng.below(5))).run(8)
+    };
+    let report = run(None).unwrap();
+    assert!(report.commands > 100 && report.crashes > 0, "{report:?}");
+    let found = run(Some(3)).unwrap_err();
+    assert!(found.cause.contains("another reply"), "{found}");
 }

@@ -30,13 +30,19 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, Location, catch_unwind};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ciborium::Value;
-use outrigger_node::state_machine::{ApplyContext, StateMachine, copy_through_snapshot};
+use outrigger_node::state_machine::{
+    ApplyContext, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
+    copy_through_snapshot,
+};
+use outrigger_replica::store::StoreError;
 use outrigger_wal::Lsn;
 use serde::Serialize;
+use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::effects::WriteId;
@@ -44,8 +50,9 @@ use crate::rng::Rng;
 use crate::shard_sim::ShardSim;
 use crate::world::{Plan, UserState};
 
-type Commands<S> = Box<dyn Fn(&mut Rng) -> <S as StateMachine>::Command + Send + Sync>;
-type Invariant<S> = (&'static Location<'static>, Box<dyn Fn(&S) -> bool + Send + Sync>);
+type Commands<S> = Box<dyn Fn(&mut Rng) -> <S as ReplicatedState>::Command + Send + Sync>;
+type Invariant<S> =
+    (&'static Location<'static>, Box<dyn Fn(&<S as ReplicatedState>::View) -> bool + Send + Sync>);
 
 /// Runs a state machine on simulated replicas, and compares these.
 ///
@@ -54,14 +61,14 @@ type Invariant<S> = (&'static Location<'static>, Box<dyn Fn(&S) -> bool + Send +
 /// `HashMap` in the state is no difference by itself; the order of a `HashSet` is one.
 ///
 /// In the [`ApplyContext`], the epoch is always 1, and about a second passes with each block.
-pub struct Simulation<S: StateMachine> {
+pub struct Simulation<S: ReplicatedState> {
     replicas: usize,
-    first: S,
+    first: Box<dyn Fn() -> Opened<S> + Send + Sync>,
     commands: Option<Commands<S>>,
     invariants: Vec<Invariant<S>>,
 }
 
-impl<S: StateMachine> fmt::Debug for Simulation<S> {
+impl<S: ReplicatedState> fmt::Debug for Simulation<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Simulation").field("replicas", &self.replicas).finish_non_exhaustive()
     }
@@ -93,7 +100,25 @@ impl<S: StateMachine> Simulation<S> {
     /// Creates a simulation with this number of replicas, which begin with the state `first`.
     #[must_use]
     pub fn new(replicas: usize, first: S) -> Self {
-        Self { replicas, first, commands: None, invariants: Vec::new() }
+        Self::with_first(replicas, move || Ok(Box::new(first.clone())))
+    }
+}
+
+impl<M: OnDiskStateMachine> Simulation<OnDisk<M>> {
+    /// Creates a simulation of a state on disk, which begins empty in temporary directories.
+    ///
+    /// A replica restarts from a snapshot, so this also finds one that loses data. The files are
+    /// real, so it does not test what the database does in a power cut.
+    #[must_use]
+    pub fn on_disk(replicas: usize, options: M::Options) -> Self {
+        let options = Arc::new(options);
+        Self::with_first(replicas, move || Database::open(|dir| OnDiskStore::open(dir, &options)))
+    }
+}
+
+impl<S: ReplicatedState> Simulation<S> {
+    fn with_first(replicas: usize, first: impl Fn() -> Opened<S> + Send + Sync + 'static) -> Self {
+        Self { replicas, first: Box::new(first), commands: None, invariants: Vec::new() }
     }
 
     /// Sets the function that draws a command.
@@ -109,7 +134,7 @@ impl<S: StateMachine> Simulation<S> {
     /// Adds a property that must hold after every command. A failure names the line of this call.
     #[must_use]
     #[track_caller]
-    pub fn always(mut self, holds: impl Fn(&S) -> bool + Send + Sync + 'static) -> Self {
+    pub fn always(mut self, holds: impl Fn(&S::View) -> bool + Send + Sync + 'static) -> Self {
         self.invariants.push((Location::caller(), Box::new(holds)));
         self
     }
@@ -146,7 +171,7 @@ impl<S: StateMachine> Simulation<S> {
     }
 }
 
-fn simulate<S: StateMachine>(
+fn simulate<S: ReplicatedState>(
     machine: &Arc<Simulation<S>>,
     seed: u64,
 ) -> Result<SimulationReport, SimulationFailure> {
@@ -159,7 +184,7 @@ fn simulate<S: StateMachine>(
     plan.faults.rollback = 0;
     let run = Arc::new(Run { machine: Arc::clone(machine), seed, seen: Mutex::default() });
     let mut sim = ShardSim::new(plan);
-    let first = Replica { state: machine.first.clone(), run, broken: None };
+    let first = Replica { state: (machine.first)(), run };
     sim.nodes.iter_mut().for_each(|node| node.store.set_user_state(&first));
     let outcome = sim.run();
     match outcome.violation {
@@ -173,7 +198,7 @@ fn simulate<S: StateMachine>(
 }
 
 /// One run, with what its first replica did at each LSN.
-struct Run<S: StateMachine> {
+struct Run<S: ReplicatedState> {
     machine: Arc<Simulation<S>>,
     seed: u64,
     seen: Mutex<Seen>,
@@ -186,29 +211,24 @@ struct Seen {
 }
 
 /// The state of one replica.
-struct Replica<S: StateMachine> {
-    state: S,
+struct Replica<S: ReplicatedState> {
+    state: Opened<S>,
     run: Arc<Run<S>>,
-    /// Why the state could not be copied.
-    broken: Option<String>,
 }
 
-impl<S: StateMachine> UserState for Replica<S> {
+impl<S: ReplicatedState> UserState for Replica<S> {
     fn apply(&mut self, lsn: Lsn, write: WriteId) -> Result<(), String> {
-        if let Some(cause) = &self.broken {
-            return Err(cause.clone());
-        }
+        let state = self.state.as_mut().map_err(|cause| cause.clone())?;
         let machine = &self.run.machine;
         let Some(draw) = &machine.commands else { return Ok(()) };
         let label = format!("{}.{}", write.client, write.sequence);
         let command = draw(&mut Rng::new(self.run.seed).fork(&label));
         let context = ApplyContext::new(lsn, 1, UNIX_EPOCH + Duration::from_millis(lsn.0 / 4));
-        let state = &mut self.state;
         let reply = catch_unwind(AssertUnwindSafe(|| context.scope(|| state.apply(command))))
-            .map_err(|_| "a command panicked".to_owned())?;
+            .map_err(|_| "a command panicked".to_owned())??;
         let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
         compare(&mut seen.replies, lsn, digest(&reply)?, "gave another reply to a command")?;
-        match machine.invariants.iter().find(|(_, holds)| !holds(&self.state)) {
+        match machine.invariants.iter().find(|(_, holds)| !holds(state.view())) {
             Some((at, _)) => Err(format!("the property at {at} does not hold after a command")),
             None => Ok(()),
         }
@@ -216,16 +236,78 @@ impl<S: StateMachine> UserState for Replica<S> {
 
     fn finish(&self, applied: Lsn) -> Result<(), String> {
         let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        compare(&mut seen.states, applied, digest(&self.state)?, "has another state")
+        compare(&mut seen.states, applied, self.state.as_ref()?.digest()?, "has another state")
     }
 
     fn duplicate(&self) -> Box<dyn UserState> {
         // As a snapshot does it. So each replica has its own order of a `HashMap`, too.
-        let (state, broken) = match copy_through_snapshot(&self.state) {
-            Ok(state) => (state, self.broken.clone()),
-            Err(error) => (self.state.clone(), Some(error.to_string())),
-        };
-        Box::new(Self { state, run: Arc::clone(&self.run), broken })
+        let state = self.state.as_ref().map_err(String::clone).and_then(|state| state.copy());
+        Box::new(Self { state, run: Arc::clone(&self.run) })
+    }
+}
+
+/// A state, or why it could not be opened or copied.
+type Opened<S> = Result<Box<dyn State<S>>, String>;
+
+/// A state in memory or on disk.
+trait State<S: ReplicatedState>: Send {
+    fn apply(&mut self, command: S::Command) -> Result<S::Reply, String>;
+    fn view(&self) -> &S::View;
+    fn digest(&self) -> Result<u64, String>;
+    fn copy(&self) -> Opened<S>;
+}
+
+impl<S: StateMachine> State<S> for S {
+    fn apply(&mut self, command: S::Command) -> Result<S::Reply, String> {
+        Ok(StateMachine::apply(self, command))
+    }
+
+    fn view(&self) -> &S {
+        self
+    }
+
+    fn digest(&self) -> Result<u64, String> {
+        digest(self)
+    }
+
+    fn copy(&self) -> Opened<S> {
+        Ok(Box::new(copy_through_snapshot(self).map_err(|error| error.to_string())?))
+    }
+}
+
+struct Database<M: OnDiskStateMachine> {
+    store: OnDiskStore<M>,
+    _dir: TempDir,
+}
+
+impl<M: OnDiskStateMachine> Database<M> {
+    fn open(open: impl FnOnce(&Path) -> Result<OnDiskStore<M>, StoreError>) -> Opened<OnDisk<M>> {
+        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let store = open(dir.path()).map_err(|error| error.to_string())?;
+        Ok(Box::new(Self { store, _dir: dir }))
+    }
+}
+
+impl<M: OnDiskStateMachine> State<OnDisk<M>> for Database<M> {
+    fn apply(&mut self, command: M::Command) -> Result<M::Reply, String> {
+        let machine = self.store.machine();
+        let applied = machine.begin().and_then(|mut transaction| {
+            let reply = M::apply(&mut transaction, command)?;
+            machine.commit(transaction).map(|()| reply)
+        });
+        applied.map_err(|error| format!("a command failed: {error}"))
+    }
+
+    fn view(&self) -> &M {
+        self.store.machine()
+    }
+
+    fn digest(&self) -> Result<u64, String> {
+        self.store.state_hash().map_err(|error| error.to_string())
+    }
+
+    fn copy(&self) -> Opened<OnDisk<M>> {
+        Self::open(|dir| self.store.copy_through_snapshot(dir))
     }
 }
 

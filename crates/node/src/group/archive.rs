@@ -45,8 +45,8 @@ pub(super) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), E
     let unusable = |cause: &str, advice| Err(Error::path(dir, cause.to_owned(), advice));
     let Restore { from, to, key_file } = match config.restore.clone() {
         None if staging.exists() => {
-            let advice = "give the option `restore` again, or remove the directory";
-            return unusable("holds an unfinished restore", advice);
+            let advice = "give the option `restore` or `import` again, or remove the directory";
+            return unusable("holds an unfinished restore or import", advice);
         }
         None => return Ok(()),
         Some(_) if dir.join("store").exists() => {

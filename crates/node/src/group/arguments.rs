@@ -21,6 +21,9 @@ struct Arguments {
     /// Found a new group with these peers, which must all be empty; give it once, to one node
     #[arg(long)]
     init: bool,
+    /// Existing data on the first peer, which a new group begins with; give it to all nodes
+    #[arg(long, value_name = "PATH")]
+    import: Option<PathBuf>,
     /// The address at which this node serves clients
     #[arg(long, value_name = "HOST:PORT")]
     clients: Option<String>,
@@ -70,6 +73,7 @@ impl NodeConfig {
         let given = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         Self {
             init: given.init,
+            import: given.import,
             client_address: given.clients,
             #[cfg(feature = "archive")]
             archive: given.archive,

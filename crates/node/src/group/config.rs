@@ -6,6 +6,7 @@ use std::time::Duration;
 use outrigger_net::transport::TcpOptions;
 use outrigger_replica::runtime::SyncLevel;
 use serde::{Deserialize, Deserializer};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::protocol::FoundingTerms;
 use crate::error::Error;
@@ -46,6 +47,12 @@ pub struct NodeConfig {
     /// second, empty group beside the survivors of the first. Default `false`.
     #[serde(default)]
     pub init: bool,
+    /// Existing data that a new group begins with: the directory of a closed database for a state
+    /// on disk, or a file with a state in memory as CBOR. All nodes need the same value, but only
+    /// the first peer needs the data. It is copied when the group is founded, and ignored from then
+    /// on. Default: the empty state.
+    #[serde(default)]
+    pub import: Option<PathBuf>,
     /// The address to listen on. Default: `address`.
     #[serde(default)]
     pub listen: Option<String>,
@@ -171,6 +178,7 @@ impl NodeConfig {
             previous_address: None,
             peers: peers.into_iter().map(Into::into).collect(),
             init: false,
+            import: None,
             listen: None,
             replicas: replicas(),
             takeover: takeover(),
@@ -200,6 +208,7 @@ impl NodeConfig {
 
     builders! {
         with_init(init: bool) => init;
+        with_import(import: impl Into<PathBuf>) => Some(import.into());
         with_listen(listen: impl Into<String>) => Some(listen.into());
         with_client_address(client_address: impl Into<String>) => Some(client_address.into());
         with_previous_address(previous_address: impl Into<String>) => Some(previous_address.into());
@@ -258,6 +267,9 @@ impl NodeConfig {
                 "`max_command_bytes` must not exceed {MAX_MESSAGE_BYTES}"
             )));
         }
+        if self.import.is_some() && super::archive::restore_hash(self).is_some() {
+            return Err(invalid("a group begins with `import` or `restore`, not both".to_owned()));
+        }
         let listen = [self.listen_address().to_owned()];
         crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
         #[cfg(feature = "archive")]
@@ -270,7 +282,8 @@ impl NodeConfig {
     }
 
     pub(super) fn founding_terms(&self) -> FoundingTerms {
-        let restore = super::archive::restore_hash(self);
+        let import = self.import.as_ref().map(|it| xxh3_64(it.as_os_str().as_encoded_bytes()));
+        let restore = super::archive::restore_hash(self).or(import);
         FoundingTerms { peers: self.peers.clone(), replicas: self.replicas, restore }
     }
 }

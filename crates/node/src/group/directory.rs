@@ -181,7 +181,10 @@ pub(super) fn create_replica(
     if read_identity(dir)?.is_none() {
         let identity = identity(vote.cluster(), instance);
         let is_founder = vote.accepted().config.primary == instance;
-        if !(is_founder && super::archive::create_restored_replica(dir, identity)?) {
+        let has_first_state = is_founder
+            && (super::import::create_replica(dir, identity)?
+                || super::archive::create_restored_replica(dir, identity)?);
+        if !has_first_state {
             Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
         }
     }

@@ -100,8 +100,8 @@ fn obstacle(me: &Description, address: &str, other: &Description) -> Option<Stri
             format!("the node at {address} has the address {}; correct the peers", other.address)
         }
         None if other.terms != me.terms => format!(
-            "{address} differs from this node in `peers`, `replicas` or `restore`; give all nodes \
-             of a new group the same values"
+            "{address} differs from this node in `peers`, `replicas`, `import` or `restore`; give \
+             all nodes of a new group the same values"
         ),
         None => return None,
     })

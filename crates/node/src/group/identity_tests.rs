@@ -280,7 +280,7 @@ fn an_empty_node_keeps_its_id_across_a_restart_but_does_not_pass_it_to_a_clone()
     let dir = tempfile::tempdir().unwrap();
     let instance = |address: &str| {
         let config = NodeConfig::new(dir.path(), address, [address]);
-        directory::open(&config, &lifecycle::store_opener::<Counters>()).unwrap().instance
+        directory::open(&config, &lifecycle::store_opener::<Counters>(&().into())).unwrap().instance
     };
     let original = instance("a:1");
     assert_eq!(instance("a:1"), original);

@@ -4,6 +4,9 @@
 //! fails or is interrupted, the node goes on with the old files, and begins again. A replica with
 //! commits that the primary lacks is never rebuilt, because it may be their last copy.
 //!
+//! A replica whose state is too corrupt to open is rebuilt in the same way, once a primary serves
+//! without it. Its log cannot be compared with the primary's then, so its files are set aside.
+//!
 //! Throughout, a [`RequestPort`] listens in the replica's place, so that the node goes on voting,
 //! reporting and forwarding writes.
 
@@ -26,7 +29,7 @@ use super::requests::NodeRequests;
 use super::running::Running;
 use super::{Shared, blocking_task, directory};
 use crate::data_dir;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::process::{replica_error, runtime};
 use crate::rebuild::{self, OpenStore, RebuildProgress};
 use crate::state_machine::ReplicatedState;
@@ -59,6 +62,10 @@ pub(super) async fn supervise<S: ReplicatedState>(weak: Weak<Shared<S>>) {
             _ if shared.is_closing() => return,
             Some(Reopen::Rebuilt(demand)) => shared.rebuild(demand).await,
             Some(Reopen::WhenDiskReturns) => shared.await_disk().await.map(|()| Duration::ZERO),
+            None if shared.local.acceptor().is_some() => {
+                shared.keep_reopening().await;
+                Ok(Duration::ZERO)
+            }
             None => shared.enter_group().await.map(|()| Duration::ZERO),
         };
         let pause = match outcome {
@@ -76,12 +83,25 @@ impl<S: ReplicatedState> Shared<S> {
     pub(super) fn start(&self) -> Result<(), Error> {
         let Some(vote) = self.local.acceptor() else { return self.open_port() };
         directory::create_replica(&self.local.config.data_dir, self.local.instance, &vote)?;
-        self.open_replica()
+        let replicas = &vote.accepted().config.replicas;
+        let has_other_copy = replicas.iter().any(|it| it.instance != self.local.instance);
+        match self.open_replica() {
+            Err(error) if error.kind() == ErrorKind::CorruptState && has_other_copy => {
+                tracing::error!(error = error.cause(), "fetching the state from another node");
+                self.open_port()
+            }
+            opened => opened,
+        }
     }
 
     fn open_replica(&self) -> Result<(), Error> {
         let free_address = || drop(self.port.lock().take());
-        let running = Running::open(Arc::clone(&self.local), self.control.handle(), free_address)?;
+        let running = Running::open(
+            Arc::clone(&self.local),
+            &self.options,
+            self.control.handle(),
+            free_address,
+        )?;
         *self.running.write() = Some(Arc::clone(&running));
         // ORDER: a caller that sees the role which these tasks publish must find the replica.
         running.member.start(self.control.handle());
@@ -177,7 +197,11 @@ impl<S: ReplicatedState> Shared<S> {
             local.set_waiting(Some("this node restores the first state of its group".to_owned()));
             local.founding.send_modify(|founding| founding.is_restoring = true);
         }
-        let staged = blocking_task(move || super::archive::stage(&config, &store_opener::<S>()));
+        let options = Arc::clone(&self.options);
+        let staged = blocking_task(move || match &config.import {
+            Some(from) => super::import::stage::<S>(from, &config.data_dir, &options),
+            None => super::archive::stage(&config, &store_opener::<S>(&options)),
+        });
         let staged = staged.await;
         local.founding.send_modify(|founding| founding.is_restoring = false);
         staged
@@ -246,8 +270,39 @@ impl<S: ReplicatedState> Shared<S> {
         while !self.is_closing() {
             let shared = Arc::clone(self);
             let Err(error) = blocking_task(move || shared.reopen_replica()).await else { break };
-            self.local.set_waiting(Some(format!("its replica cannot be opened: {error}")));
-            self.unless_closed(sleep(REOPEN_INTERVAL)).await;
+            if error.kind() == ErrorKind::CorruptState {
+                self.replace_corrupt_state(&error).await;
+            } else {
+                self.local.set_waiting(Some(format!("its replica cannot be opened: {error}")));
+                self.unless_closed(sleep(REOPEN_INTERVAL)).await;
+            }
+        }
+    }
+
+    /// Waits for a primary, and tries once to fetch its state. The primary refuses for as long as
+    /// this replica is in sync, and nothing is changed before it has agreed.
+    async fn replace_corrupt_state(self: &Arc<Self>, corruption: &Error) {
+        let local = &self.local;
+        local.set_waiting(Some(format!(
+            "this node needs the state of a primary, because its own is corrupt ({corruption})"
+        )));
+        let find_primary = async {
+            let mut pause = PollPause::default();
+            loop {
+                let mut others = local.survey().await.into_iter();
+                match others.find(|(_, node)| node.is_serving && node.group() == local.group()) {
+                    Some((address, _)) => break vec![address],
+                    None => sleep(pause.next(false)).await,
+                }
+            }
+        };
+        let Some(primary) = self.unless_closed(find_primary).await else { return };
+        tracing::warn!("the corrupt files will stay in `set-aside` until you remove them");
+        let shared = Arc::clone(self);
+        let fetched = blocking_task(move || shared.fetch_state(primary, RebuildRisk::Unproven));
+        if let Err(error) = fetched.await {
+            tracing::warn!(%error, "the corrupt state could not be replaced; trying again");
+            self.unless_closed(sleep(FAILURE_PAUSE)).await;
         }
     }
 
@@ -270,7 +325,7 @@ impl<S: ReplicatedState> Shared<S> {
         let dir = &self.local.config.data_dir;
         let settled = DirLock::acquire(dir)
             .map_err(Error::from)
-            .and_then(|_lock| rebuild::settle_interrupted(dir, store_opener::<S>()));
+            .and_then(|_lock| rebuild::settle_interrupted(dir, store_opener::<S>(&self.options)));
         settled.and_then(|()| self.open_replica()).or_else(|error| self.open_port().and(Err(error)))
     }
 
@@ -288,7 +343,7 @@ impl<S: ReplicatedState> Shared<S> {
             keep_until_in_sync: false,
             source_timeout: SOURCE_TIMEOUT,
             on_progress: Arc::new(log_progress),
-            open_store: store_opener::<S>(),
+            open_store: store_opener::<S>(&self.options),
         };
         let rebuilding = rebuild::rebuild(dir, local.tls(), &options);
         runtime()?.block_on(self.unless_closed(rebuilding)).unwrap_or(Ok(()))
@@ -316,8 +371,9 @@ async fn release<T: Send + Sync + 'static>(store: Option<Arc<T>>) {
     blocking_task(move || drop(store)).await;
 }
 
-pub(super) fn store_opener<S: ReplicatedState>() -> OpenStore {
-    Arc::new(|dir: &Path| S::open_store(dir).map(|store| Arc::new(store) as Arc<dyn StateStore>))
+pub(super) fn store_opener<S: ReplicatedState>(options: &Arc<S::Options>) -> OpenStore {
+    let options = Arc::clone(options);
+    Arc::new(move |dir: &Path| Ok(Arc::new(S::open_store(dir, &options)?)))
 }
 
 fn log_progress(progress: &RebuildProgress<'_>) {

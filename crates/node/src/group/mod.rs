@@ -23,6 +23,7 @@ mod blocking;
 mod clock;
 mod config;
 mod directory;
+mod divergence;
 mod feed;
 mod formation;
 mod forwarding;
@@ -33,6 +34,7 @@ mod founding_model;
 mod host_tests;
 #[cfg(test)]
 mod identity_tests;
+mod import;
 mod lifecycle;
 mod local_node;
 mod member;
@@ -44,6 +46,8 @@ mod rebuild_tests;
 mod report;
 mod requests;
 mod running;
+#[cfg(test)]
+mod state_tests;
 mod switchover;
 #[cfg(test)]
 mod tests;
@@ -127,6 +131,9 @@ pub struct NodeStatus {
     /// Why the node's latest snapshot could not be read back. The node keeps serving, but
     /// its log grows until a snapshot succeeds.
     pub snapshot_refused: Option<String>,
+    /// Says where this node's state differed from the primary's at their latest comparison, which
+    /// follows a snapshot of the primary. The node keeps serving, because either may be wrong.
+    pub diverged: Option<String>,
     /// Why this node has failed.
     pub failed: Option<String>,
 }
@@ -187,6 +194,7 @@ impl Drop for LastHandle {
 
 struct Shared<S: ReplicatedState> {
     local: Arc<LocalNode>,
+    options: Arc<S::Options>,
     /// `None` while the node is empty, is being rebuilt, or is closed.
     running: RwLock<Option<Arc<Running<S>>>>,
     /// Listens while no replica does.
@@ -219,20 +227,45 @@ impl<S: ReplicatedState> Node<S> {
     /// # Errors
     /// The configuration or the files are invalid, the port is taken, another process uses the
     /// directory, or the directory holds data that no node has written.
-    pub async fn open(config: NodeConfig) -> Result<Self, Error> {
-        blocking_task(move || Self::open_blocking(config)).await
+    pub async fn open(config: NodeConfig) -> Result<Self, Error>
+    where
+        S::Options: Default,
+    {
+        Self::open_with(config, S::Options::default()).await
+    }
+
+    /// As [`Node::open`], with the options for
+    /// [`OnDiskStateMachine::open`](crate::state_machine::OnDiskStateMachine::open).
+    ///
+    /// # Errors
+    /// As [`Node::open`].
+    pub async fn open_with(config: NodeConfig, options: S::Options) -> Result<Self, Error> {
+        blocking_task(move || Self::open_with_blocking(config, options)).await
     }
 
     /// As [`Node::open`], for threads without a runtime.
     ///
     /// # Errors
     /// As [`Node::open`].
-    pub fn open_blocking(config: NodeConfig) -> Result<Self, Error> {
+    pub fn open_blocking(config: NodeConfig) -> Result<Self, Error>
+    where
+        S::Options: Default,
+    {
+        Self::open_with_blocking(config, S::Options::default())
+    }
+
+    /// As [`Node::open_with`], for threads without a runtime.
+    ///
+    /// # Errors
+    /// As [`Node::open`].
+    pub fn open_with_blocking(config: NodeConfig, options: S::Options) -> Result<Self, Error> {
         config.check()?;
-        let files = directory::open(&config, &lifecycle::store_opener::<S>())?;
+        let options = Arc::new(options);
+        let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
         let local = LocalNode::new(config, files)?;
         let control = ControlThread::start()?;
         let shared = Arc::new(Shared {
+            options,
             running: RwLock::default(),
             port: Mutex::default(),
             replacing: tokio::sync::Mutex::default(),

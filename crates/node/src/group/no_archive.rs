@@ -34,8 +34,9 @@ pub(super) fn create_restored_replica(dir: &Path, _: Identity) -> Result<bool, E
 /// A group that was founded without the restored state would hide that it is missing.
 fn refuse_restore(dir: &Path) -> Result<(), Error> {
     if [FOUNDING_DIR, RESTORED_DIR].iter().any(|name| dir.join(name).exists()) {
-        let advice = "finish it with a program that has the feature `archive`";
-        return Err(Error::path(dir, "holds an unfinished restore", advice));
+        let advice =
+            "give `import` again, or restore with a program that has the feature `archive`";
+        return Err(Error::path(dir, "holds an unfinished restore or import", advice));
     }
     Ok(())
 }

@@ -153,7 +153,7 @@ pub(super) type Survey = BTreeMap<String, Description>;
 pub(super) struct FoundingTerms {
     pub(super) peers: Vec<String>,
     pub(super) replicas: usize,
-    /// A hash of the state to restore, because its URL may hold a secret.
+    /// A hash of the state to restore or import, because its URL may hold a secret.
     pub(super) restore: Option<u64>,
 }
 

@@ -23,6 +23,23 @@ use crate::{Error, ErrorKind};
 const PATIENT_INTERVAL: Duration = Duration::from_millis(50);
 
 impl<S: ReplicatedState> Node<S> {
+    /// As [`Node::read`], but calls `look` on one of Tokio's threads for blocking work. Use it for
+    /// a state on disk, and for any read that takes long.
+    ///
+    /// # Errors
+    /// As [`Node::read`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, a `look` that has begun runs to its end.
+    pub async fn spawn_read<T: Send + 'static>(
+        &self,
+        level: ReadLevel,
+        look: impl FnOnce(&S::View) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let store = Arc::clone(&self.shared.readable(level).await?.store);
+        Ok(super::blocking_task(move || S::read(&store, look)).await?)
+    }
+
     /// Waits until this node has applied log after `seen`, and returns how far it has applied.
     /// Begin with `Lsn::ZERO`, read the state after each call, and pass on the result: then no
     /// change is missed. It may also return when no command has changed anything.

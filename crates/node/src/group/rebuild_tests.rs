@@ -1,11 +1,13 @@
 //! Tests of a node whose replica cannot follow its primary.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
 use outrigger_archive::{Location, Target};
 use outrigger_replica::runtime::ReadLevel;
 use outrigger_replica::store::StoreError;
+use outrigger_wal::Lsn;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -14,7 +16,9 @@ use super::identity_tests::copy_directory;
 use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync};
 use super::{Node, NodeRole, NodeStatus, Restore};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
-use crate::state_machine::{MachineStore, OnDisk, OnDiskStore, ReplicatedState, Replies};
+use crate::state_machine::{
+    Comparison, MachineStore, OnDisk, OnDiskStore, ReplicatedState, Replies,
+};
 
 #[tokio::test]
 async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
@@ -89,24 +93,33 @@ static AT_GATE: Notify = Notify::const_new();
 impl ReplicatedState for Gated {
     type Command = Command;
     type Reply = u64;
+    type Options = ();
     type View = Accounts;
     type Store = OnDiskStore<Accounts>;
 
-    fn open_store(dir: &Path) -> Result<Self::Store, StoreError> {
+    fn open_store(dir: &Path, options: &Arc<()>) -> Result<Self::Store, StoreError> {
         let gate = GATE.lock().take_if(|_| dir.ends_with("held/rebuilding/store"));
         if let Some(gate) = gate {
             AT_GATE.notify_one();
             gate.recv().ok();
             return Err(StoreError::other("the test lets this rebuild fail"));
         }
-        OnDisk::<Accounts>::open_store(dir)
+        OnDisk::<Accounts>::open_store(dir, options)
+    }
+
+    fn import(from: &Path, dir: &Path, at: Lsn, (): &()) -> Result<(), StoreError> {
+        OnDisk::<Accounts>::import(from, dir, at, &())
+    }
+
+    fn comparison(store: &Self::Store) -> &Comparison {
+        OnDisk::<Accounts>::comparison(store)
     }
 
     fn read<T>(store: &Self::Store, look: impl FnOnce(&Accounts) -> T) -> Result<T, StoreError> {
         OnDisk::<Accounts>::read(store, look)
     }
 
-    fn were_skipped(_: &Self::Store, _: &[outrigger_wal::Lsn]) -> Option<Vec<bool>> {
+    fn were_skipped(_: &Self::Store, _: &[Lsn]) -> Option<Vec<bool>> {
         None
     }
 

@@ -33,17 +33,19 @@ impl<S: ReplicatedState> Running<S> {
     /// as late as possible before the replica takes the node's address.
     pub(super) fn open(
         local: Arc<LocalNode>,
+        options: &Arc<S::Options>,
         tasks: &Handle,
         before_listening: impl FnOnce(),
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
         let locked = LockedReplica::lock(&local.config.data_dir, local.config.settings)?;
         let dir = locked.store_dir();
-        let store = Arc::new(S::open_store(&dir).map_err(|error| Error::at(dir, error))?);
+        let store = Arc::new(S::open_store(&dir, options).map_err(|error| Error::at(dir, error))?);
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
         locked.check_store(&*store);
         before_listening();
         let member = Member::open(local, locked, Arc::clone(&store) as _, Arc::clone(&requests))?;
+        super::divergence::watch(S::comparison(&store), &member, tasks);
         let running = Arc::new(Self { member, store, caught_up: AtomicBool::new(false) });
         tasks.spawn(watch_clock(Arc::downgrade(&running)));
         let service = Arc::downgrade(&running);

@@ -188,13 +188,13 @@ async fn a_node_refuses_an_existing_database_and_opens_once_that_is_moved_away()
     let config = || NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers);
     let store = group.dir.path().join("store");
     std::fs::create_dir(&store).unwrap();
-    let existing = Accounts::open(&store).unwrap();
+    let existing = Accounts::open(&store, &()).unwrap();
     let mut transaction = existing.begin().unwrap();
     Accounts::apply(&mut transaction, Command::Set(1, 5)).unwrap();
     existing.commit(transaction).and_then(|()| existing.sync()).unwrap();
     drop(existing);
     Node::<OnDisk<Accounts>>::open(config()).await.unwrap_err();
-    assert_eq!(Accounts::open(&store).unwrap().balance(1), 5);
+    assert_eq!(Accounts::open(&store, &()).unwrap().balance(1), 5);
     std::fs::remove_dir_all(&store).unwrap();
     Node::<OnDisk<Accounts>>::open(config()).await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! A hash of everything that a value tells serde, to check that it was read back unchanged.
+//! A hash of everything that a value tells serde, to check that it was read back unchanged,
+//! and that replicas have the same.
 //!
 //! Comparing encoded bytes would not do. A `HashMap` or `HashSet` has another order after it is
 //! decoded, so the order of maps and sequences is ignored here. And CBOR has one `null` for `None`,

@@ -21,7 +21,7 @@ fn record(end: u64, body: Vec<u8>) -> Record {
     Record { lsn: Lsn(end - 1), end: Lsn(end), flag: RecordFlag::Record, body: body.into() }
 }
 
-fn check_history<S: ReplicatedState<Reply = u64>>(tell_time: &S::Command) {
+fn check_history<S: ReplicatedState<Reply = u64, Options = ()>>(tell_time: &S::Command) {
     let command = postcard::to_stdvec(tell_time).unwrap();
     let write = |store: &S::Store, end, name, micros| {
         let stamp = Stamp { epoch: 1, micros };
@@ -31,7 +31,7 @@ fn check_history<S: ReplicatedState<Reply = u64>>(tell_time: &S::Command) {
         ticket.take().unwrap()
     };
     let dir = tempfile::tempdir().unwrap();
-    let open = |name| S::open_store(&dir.path().join(name)).unwrap();
+    let open = |name| S::open_store(&dir.path().join(name), &().into()).unwrap();
     let (store, copy) = (open("original"), open("copy"));
     for (end, name, micros) in [(1, NAME, 500), (2, NAME, 400), (3, None, 300)] {
         assert_eq!(write(&store, end, name, micros), WriteReply::Reply(500));

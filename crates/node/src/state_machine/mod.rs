@@ -1,8 +1,12 @@
 //! State machines in memory or on disk, with replies, exactly-once writes, and snapshots.
 
+pub(crate) mod comparison;
 mod context;
 pub(crate) mod encoding;
 pub(crate) mod entry;
+mod file_snapshot;
+#[cfg(test)]
+pub(crate) mod file_snapshot_tests;
 mod fingerprint;
 mod history;
 #[cfg(test)]
@@ -22,6 +26,7 @@ mod tests;
 pub(crate) mod write;
 
 use std::path::Path;
+use std::sync::Arc;
 
 use outrigger_replica::store::{StateStore, StoreError};
 use outrigger_wal::Lsn;
@@ -29,6 +34,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use crate::sessions::WriteName;
+pub use comparison::Comparison;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
 pub use on_disk::{OnDisk, OnDiskStateMachine, OnDiskStore, Pairs};
@@ -84,6 +90,8 @@ pub trait ReplicatedState: 'static {
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
+    /// What the state is opened with: [`OnDiskStateMachine::Options`], or `()` in memory.
+    type Options: Send + Sync + 'static;
     /// What readers see.
     type View;
     /// The store that the log drives.
@@ -95,7 +103,15 @@ pub trait ReplicatedState: 'static {
     /// # Errors
     /// The state cannot be opened or read.
     #[doc(hidden)]
-    fn open_store(dir: &Path) -> Result<Self::Store, StoreError>;
+    fn open_store(dir: &Path, options: &Arc<Self::Options>) -> Result<Self::Store, StoreError>;
+
+    /// Creates a durable store in `dir` that has the data in `from` as its state at `at`.
+    #[doc(hidden)]
+    fn import(from: &Path, dir: &Path, at: Lsn, options: &Self::Options) -> Result<(), StoreError>;
+
+    /// Returns the store's part in the comparison of replicas.
+    #[doc(hidden)]
+    fn comparison(store: &Self::Store) -> &Comparison;
 
     /// Calls `look` with the current state, which contains committed commands only.
     ///
@@ -117,11 +133,20 @@ pub trait ReplicatedState: 'static {
 impl<S: StateMachine> ReplicatedState for S {
     type Command = S::Command;
     type Reply = S::Reply;
+    type Options = ();
     type View = S;
     type Store = MachineStore<S>;
 
-    fn open_store(dir: &Path) -> Result<MachineStore<S>, StoreError> {
+    fn open_store(dir: &Path, _: &Arc<()>) -> Result<MachineStore<S>, StoreError> {
         MachineStore::open(dir)
+    }
+
+    fn import(from: &Path, dir: &Path, at: Lsn, (): &()) -> Result<(), StoreError> {
+        MachineStore::<S>::import(from, dir, at)
+    }
+
+    fn comparison(store: &MachineStore<S>) -> &Comparison {
+        &store.comparison
     }
 
     fn read<T>(store: &MachineStore<S>, look: impl FnOnce(&S) -> T) -> Result<T, StoreError> {
@@ -140,11 +165,20 @@ impl<S: StateMachine> ReplicatedState for S {
 impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
     type Command = M::Command;
     type Reply = M::Reply;
+    type Options = M::Options;
     type View = M;
     type Store = OnDiskStore<M>;
 
-    fn open_store(dir: &Path) -> Result<OnDiskStore<M>, StoreError> {
-        OnDiskStore::open(dir)
+    fn open_store(dir: &Path, options: &Arc<M::Options>) -> Result<OnDiskStore<M>, StoreError> {
+        OnDiskStore::open(dir, options)
+    }
+
+    fn import(from: &Path, dir: &Path, at: Lsn, options: &M::Options) -> Result<(), StoreError> {
+        OnDiskStore::<M>::import(from, dir, at, options)
+    }
+
+    fn comparison(store: &OnDiskStore<M>) -> &Comparison {
+        &store.comparison
     }
 
     fn read<T>(store: &OnDiskStore<M>, look: impl FnOnce(&M) -> T) -> Result<T, StoreError> {

@@ -10,25 +10,32 @@
 //! | none, or anything else | are somebody else's | the store refuses to open if there are any |
 
 use std::marker::PhantomData;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use outrigger_replica::store::files::StoreFiles;
 use outrigger_replica::store::run::batches;
 use outrigger_replica::store::{KeyRange, Pair, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::plain;
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::comparison::{Comparison, HashJob, is_comparison};
 use super::entry::Head;
+use super::file_snapshot::{self, SnapshotDir};
 use super::history::History;
 use super::replies::Replies;
 
 /// Key of the mark. Only this replica has it.
 const MARK: &[u8] = &[0];
+/// The keys from here on are the embedder's.
+const FIRST_OWN_KEY: &[u8] = &[1];
 /// The mark during a restore.
 const RESTORING: &[u8] = b"outrigger: restoring";
 /// The mark at any other time, followed by the LSN up to which everything is applied.
@@ -50,6 +57,9 @@ pub type Pairs = Box<dyn Iterator<Item = Result<Pair, StoreError>> + Send>;
 /// keeps pairs of the node, whose keys begin with a zero byte. Keys of its own must begin with
 /// another byte.
 ///
+/// A state that is not made of pairs is copied as files instead: see
+/// [`file_snapshot`](Self::file_snapshot).
+///
 /// # Errors
 /// Every method may fail, and [`StoreError::other`] takes the error of any storage. The replica
 /// then ends, and continues from the last synced state after a restart. Only after
@@ -59,17 +69,21 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command. A refusal by the application is a reply, too.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
+    /// What [`open`](Self::open) needs besides a directory, such as a cache size or a key; `()` for
+    /// nothing. It comes from `Node::open_with`, and must not influence what a command does.
+    type Options: Send + Sync + 'static;
     /// Changes that are not committed. Dropping them undoes them.
     type Transaction<'a>
     where
         Self: 'a;
 
     /// Opens the state in a directory that belongs to it. The directory is empty at the first
-    /// start, and a rebuild replaces it as a whole.
+    /// start, except for names that begin with `outrigger-`, and a rebuild replaces it as a whole.
+    /// A node also opens copies of the state, in other directories and at the same time.
     ///
     /// It may create tables, but no [`pairs`](Self::pairs): every pair comes from a command. A node
     /// refuses a database that has others ([`StoreError::ForeignRows`]), and leaves it as it is.
-    fn open(dir: &Path) -> Result<Self, StoreError>;
+    fn open(dir: &Path, options: &Self::Options) -> Result<Self, StoreError>;
 
     /// Begins a transaction. There is one at a time.
     fn begin(&self) -> Result<Self::Transaction<'_>, StoreError>;
@@ -96,6 +110,19 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
 
     /// Returns the committed pairs of a range, in key order. Later commits do not change them.
     fn pairs(&self, range: &KeyRange) -> Result<Pairs, StoreError>;
+
+    /// Returns a function that copies the state into an empty directory, if snapshots are files
+    /// instead of pairs. A state machine returns one always or never; the default is never.
+    ///
+    /// The function runs while commands are applied. In its files, [`open`](Self::open) must find
+    /// the state of one commit, with the node's pairs, that is no older than the call. They need
+    /// not be synced, and their names consist of ASCII letters, digits, `.`, `_` and `-`.
+    ///
+    /// [`put`](Self::put) then gets only the node's pairs. Any others that [`pairs`](Self::pairs)
+    /// returns serve to compare replicas, so a checksum for each table is enough.
+    fn file_snapshot(&self) -> Option<impl FnOnce(&Path) -> Result<(), StoreError>> {
+        None::<fn(&Path) -> Result<(), StoreError>>
+    }
 }
 
 /// Names a state machine on disk as the state of a node: `Node::<OnDisk<Ledger>>`.
@@ -103,7 +130,11 @@ pub struct OnDisk<M>(PhantomData<fn() -> M>);
 
 /// A [`StateStore`] that drives an [`OnDiskStateMachine`] from the log.
 pub struct OnDiskStore<M: OnDiskStateMachine> {
+    // ORDER: dropped first, because its thread reads from the machine.
+    pub(super) comparison: Comparison,
     machine: M,
+    dir: PathBuf,
+    options: Arc<M::Options>,
     live: Mutex<Live>,
     applied: AtomicU64,
     checkpointed: AtomicU64,
@@ -124,22 +155,37 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     /// # Errors
     /// The state cannot be opened or read, or has rows that no command has written
     /// ([`StoreError::ForeignRows`]).
-    pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        outrigger_wal::disk::plain::make_dir(dir).map_err(StoreError::other)?;
-        let machine = M::open(dir)?;
-        let mut mark = machine.pairs(&KeyRange { from: MARK.into(), to: Some(after(MARK)) })?;
-        let mark = mark.next().transpose()?.map(|(_, mark)| mark).unwrap_or_default();
+    pub fn open(dir: &Path, options: &Arc<M::Options>) -> Result<Self, StoreError> {
+        plain::make_dir(dir).map_err(StoreError::other)?;
+        SnapshotDir::remove_abandoned(dir)?;
+        let is_new = file_snapshot::mark_if_new(dir)?;
+        let machine = M::open(dir, options)?;
+        let mark = read_mark(&machine)?;
         let applied = match mark.strip_prefix(APPLIED_PREFIX) {
             Some(at) => u64::from_be_bytes(at.try_into().map_err(StoreError::other)?),
             None if mark == RESTORING => undo_restore(&machine).map(|()| 0)?,
+            // Its pairs need not show its rows, so it gets the mark as soon as it is created.
+            None if machine.file_snapshot().is_some() => {
+                if !is_new {
+                    return Err(StoreError::other(
+                        "the database was not created by a node, so other replicas would lack its \
+                         rows; move it away, and import it when you found the group",
+                    ));
+                }
+                commit_mark(&machine, Some(&applied_mark(Lsn::ZERO))).map(|()| 0)?
+            }
             None => refuse_rows(machine.pairs(&KeyRange::all())?).map(|()| 0)?,
         };
         // ORDER: the log may be recycled up to here as soon as this returns.
         machine.sync()?;
+        file_snapshot::unmark_new(dir)?;
         let history = load_history(&machine)?;
         let at = Lsn(applied);
         Ok(Self {
+            comparison: Comparison::open(dir),
             machine,
+            dir: dir.to_owned(),
+            options: Arc::clone(options),
             live: Mutex::new(Live { history, applied: at, committed: at, failed: None }),
             applied: AtomicU64::new(applied),
             checkpointed: AtomicU64::new(applied),
@@ -155,6 +201,82 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     pub(super) fn were_skipped(&self, ends: &[Lsn]) -> Option<Vec<bool>> {
         let live = self.live.lock();
         ends.iter().map(|end| live.history.was_skipped(*end)).collect()
+    }
+
+    /// Copies the database in `from` to `dir`, and marks the copy as the state at `at`.
+    pub(super) fn import(
+        from: &Path,
+        dir: &Path,
+        at: Lsn,
+        options: &M::Options,
+    ) -> Result<(), StoreError> {
+        file_snapshot::copy_files(from, dir)?;
+        let machine = M::open(dir, options)?;
+        if read_mark(&machine)?.starts_with(APPLIED_PREFIX) {
+            // The sessions of an earlier group name the LSNs of its log.
+            remove_pairs(&machine, &node_rows())?;
+        } else if let Some(pair) =
+            machine.pairs(&KeyRange { from: Bytes::new(), ..node_rows() })?.next()
+        {
+            return Err(StoreError::other(format_args!(
+                "the database has the key {:?}, but the empty key and those that begin with a zero \
+                 byte belong to the node",
+                pair?.0
+            )));
+        }
+        commit_mark(&machine, Some(&applied_mark(at)))?;
+        machine.sync()
+    }
+
+    /// Returns the store that another replica would have after fetching this one into the empty
+    /// directory `dir`.
+    ///
+    /// # Errors
+    /// The snapshot cannot be made, or cannot be read back.
+    pub fn copy_through_snapshot(&self, dir: &Path) -> Result<Self, StoreError> {
+        let Some(write_files) = self.machine.file_snapshot() else {
+            let (copy, mut pairs) = (Self::open(dir, &self.options)?, self.snapshot(&rows())?);
+            return copy.restore(pairs.at(), &mut pairs).map(|()| copy);
+        };
+        // Commands go on meanwhile, so only the mark in the copy can tell its LSN.
+        let oldest = self.checkpoint()?;
+        write_files(dir)?;
+        let copy = Self::open(dir, &self.options)?;
+        if copy.applied() < oldest {
+            return Err(StoreError::other(format_args!(
+                "the files of a snapshot have the state at LSN {}, although {oldest} was committed \
+                 before; correct `file_snapshot`",
+                copy.applied()
+            )));
+        }
+        copy.verify(&mut |_| true).map(|()| copy)
+    }
+
+    /// Returns the hash by which replicas are compared.
+    ///
+    /// # Errors
+    /// The state cannot be read.
+    pub fn state_hash(&self) -> Result<u64, StoreError> {
+        self.hash_job()?(&|| true)
+    }
+
+    fn hash_job(&self) -> Result<HashJob, StoreError> {
+        let pairs = self.machine.pairs(&KeyRange { from: FIRST_OWN_KEY.into(), to: None })?;
+        Ok(Box::new(|keep_going| Ok(PairsHash::of(pairs.take_while(|_| keep_going()))?.0)))
+    }
+
+    /// Ends the transaction at each step of a comparison, because only commits can be read.
+    fn apply_and_compare(&self, live: &mut Live, run: &[Record]) -> Result<(), StoreError> {
+        for part in run.split_inclusive(is_comparison) {
+            let step = part.split_last().filter(|(last, _)| is_comparison(last));
+            self.apply_run(live, step.map_or(part, |(_, commands)| commands))?;
+            if let Some((step, _)) = step.filter(|(step, _)| step.end > live.applied) {
+                self.comparison.apply(step, || self.hash_job())?;
+                live.applied = step.end;
+                self.applied.store(step.end.0, Ordering::Release);
+            }
+        }
+        Ok(())
     }
 
     fn apply_run(&self, live: &mut Live, run: &[Record]) -> Result<(), StoreError> {
@@ -201,12 +323,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             self.machine.commit(transaction)?;
         }
         self.machine.sync()?;
-        let mut read = PairsHash::default();
-        for pair in self.machine.pairs(&rows())? {
-            let (key, value) = pair?;
-            read.add(&key, &value);
-        }
-        if read != written {
+        if PairsHash::of(self.machine.pairs(&rows())?)? != written {
             return Err(StoreError::other(
                 "the restored state cannot be read back: `pairs` does not return what `put` was \
                  given; correct the state machine",
@@ -221,6 +338,12 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
 struct PairsHash(u64);
 
 impl PairsHash {
+    fn of(mut pairs: impl Iterator<Item = Result<Pair, StoreError>>) -> Result<Self, StoreError> {
+        let mut hash = Self::default();
+        pairs.try_for_each(|pair| pair.map(|(key, value)| hash.add(&key, &value)))?;
+        Ok(hash)
+    }
+
     fn add(&mut self, key: &[u8], value: &[u8]) {
         self.0 = xxh3_64_with_seed(value, xxh3_64_with_seed(key, self.0));
     }
@@ -236,6 +359,17 @@ fn rows() -> KeyRange {
     KeyRange { from: after(MARK), to: None }
 }
 
+/// Returns the range of the node's pairs, without the mark.
+fn node_rows() -> KeyRange {
+    KeyRange { from: after(MARK), to: Some(FIRST_OWN_KEY.into()) }
+}
+
+/// Returns the mark, which is empty if there is none.
+fn read_mark<M: OnDiskStateMachine>(machine: &M) -> Result<Bytes, StoreError> {
+    let mut mark = machine.pairs(&KeyRange { from: MARK.into(), to: Some(after(MARK)) })?;
+    Ok(mark.next().transpose()?.map(|(_, mark)| mark).unwrap_or_default())
+}
+
 fn applied_mark(at: Lsn) -> Vec<u8> {
     [APPLIED_PREFIX, &at.0.to_be_bytes()].concat()
 }
@@ -247,9 +381,8 @@ fn commit_mark<M: OnDiskStateMachine>(machine: &M, mark: Option<&[u8]>) -> Resul
 }
 
 fn load_history<M: OnDiskStateMachine>(machine: &M) -> Result<History, StoreError> {
-    let range = KeyRange { from: after(MARK), to: Some(Bytes::from_static(&[1])) };
     let mut history = History::default();
-    for pair in machine.pairs(&range)? {
+    for pair in machine.pairs(&node_rows())? {
         let (key, value) = pair?;
         history.import(&key, &value)?;
     }
@@ -265,13 +398,18 @@ fn refuse_rows(mut pairs: Pairs) -> Result<(), StoreError> {
 
 /// Removes all pairs of a database whose mark says that a restore has begun.
 fn undo_restore<M: OnDiskStateMachine>(machine: &M) -> Result<(), StoreError> {
+    remove_pairs(machine, &rows())?;
+    // ORDER: the mark goes last, because rows without it are not ours.
+    commit_mark(machine, None)?;
+    machine.sync()
+}
+
+fn remove_pairs<M: OnDiskStateMachine>(machine: &M, range: &KeyRange) -> Result<(), StoreError> {
     loop {
-        let pairs = machine.pairs(&rows())?.take(PAIRS_PER_TRANSACTION);
+        let pairs = machine.pairs(range)?.take(PAIRS_PER_TRANSACTION);
         let pairs = pairs.collect::<Result<Vec<_>, _>>()?;
         if pairs.is_empty() {
-            // ORDER: the mark goes last, because rows without it are not ours.
-            commit_mark(machine, None)?;
-            return machine.sync();
+            return Ok(());
         }
         let mut transaction = machine.begin()?;
         for (key, _) in pairs {
@@ -285,7 +423,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         let mut live = self.live.lock();
         live.failed.clone().map_or(Ok(()), Err)?;
-        let Err(error) = self.apply_run(&mut live, run) else { return Ok(()) };
+        let Err(error) = self.apply_and_compare(&mut live, run) else { return Ok(()) };
         if let StoreError::DiskFull { .. } = error {
             // The transaction is undone, but the history has its changes.
             match load_history(&self.machine) {
@@ -320,6 +458,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         };
         self.machine.sync()?;
         self.checkpointed.fetch_max(applied.0, Ordering::AcqRel);
+        self.comparison.on_snapshot();
         Ok(applied)
     }
 
@@ -335,11 +474,28 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         Ok(Snapshot::new(live.applied, pairs))
     }
 
+    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
+        if self.restores_from_pairs() {
+            return Ok(None);
+        }
+        let dir = SnapshotDir::create(&self.dir)?;
+        // ORDER: the copy is closed before its files are listed.
+        let at = self.copy_through_snapshot(dir.path())?.applied();
+        dir.into_files(at).map(Some)
+    }
+
+    fn restores_from_pairs(&self) -> bool {
+        self.machine.file_snapshot().is_none()
+    }
+
     fn restore(
         &self,
         at: Lsn,
         pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
     ) -> Result<(), StoreError> {
+        if !self.restores_from_pairs() {
+            return Err(StoreError::Unsupported { what: "be restored from pairs" });
+        }
         let mut live = self.live.lock();
         let applied = live.applied;
         if applied > Lsn::ZERO {

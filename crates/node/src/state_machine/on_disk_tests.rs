@@ -46,9 +46,10 @@ fn number(bytes: &[u8]) -> u64 {
 impl OnDiskStateMachine for Accounts {
     type Command = Command;
     type Reply = u64;
+    type Options = ();
     type Transaction<'a> = redb::WriteTransaction;
 
-    fn open(dir: &Path) -> Result<Self, StoreError> {
+    fn open(dir: &Path, (): &()) -> Result<Self, StoreError> {
         let machine = Self(Database::create(dir.join("accounts")).map_err(StoreError::other)?);
         let transaction = machine.0.begin_write().map_err(StoreError::other)?;
         transaction.open_table(TABLE).map_err(StoreError::other)?;
@@ -149,13 +150,13 @@ struct Factory(Vec<TempDir>, OnDiskStore<Accounts>);
 impl Factory {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let encoder = OnDiskStore::open(dir.path()).unwrap();
+        let encoder = OnDiskStore::open(dir.path(), &Arc::default()).unwrap();
         Self(vec![dir], encoder)
     }
 
     fn open(&self, id: u64) -> Result<TestStore, StoreError> {
         let dir = self.0[usize::try_from(id).unwrap()].path();
-        let state = Arc::new(OnDiskStore::<Accounts>::open(dir)?);
+        let state = Arc::new(OnDiskStore::<Accounts>::open(dir, &Arc::default())?);
         Ok(TestStore { id, state })
     }
 }
@@ -202,7 +203,7 @@ fn the_store_keeps_the_contract_of_a_state_store() {
 #[test]
 fn named_writes_are_remembered_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let store = OnDiskStore::<Accounts>::open(dir.path()).unwrap();
+    let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
     // The sessions differ only in their upper half.
     let name = |number: u128, sequence| Some(WriteName { session: number << 64, sequence });
     let add = Command::Add(1, 1);
@@ -218,7 +219,7 @@ fn named_writes_are_remembered_after_a_restart() {
     }
     store.checkpoint().unwrap();
     drop(store);
-    let store = OnDiskStore::<Accounts>::open(dir.path()).unwrap();
+    let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
     let repeated = [
         (name(1, 1), WriteReply::SessionEnded),
         (name(2, 1), WriteReply::Reply(2)),
@@ -236,7 +237,7 @@ fn named_writes_are_remembered_after_a_restart() {
 #[test]
 fn a_failed_command_changes_nothing_and_ends_the_store() {
     let dir = tempfile::tempdir().unwrap();
-    let store = OnDiskStore::<Accounts>::open(dir.path()).unwrap();
+    let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
     write(&store, 10, None, &Command::Set(1, 1)).unwrap();
     let error = write(&store, 20, None, &Command::Fail).unwrap_err();
     assert_eq!(write(&store, 30, None, &Command::Set(1, 2)), Err(error));
@@ -248,7 +249,7 @@ fn a_failed_command_changes_nothing_and_ends_the_store() {
 #[test]
 fn a_full_disk_undoes_the_whole_run_and_its_named_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let store = OnDiskStore::<Accounts>::open(dir.path()).unwrap();
+    let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
     let name = Some(WriteName { session: 7, sequence: 1 });
     let record = |at: u64, name, command: &Command| {
         let (ticket, record) =

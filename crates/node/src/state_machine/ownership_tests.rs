@@ -27,9 +27,10 @@ struct Database;
 impl OnDiskStateMachine for Database {
     type Command = ();
     type Reply = ();
+    type Options = ();
     type Transaction<'a> = Rows;
 
-    fn open(_: &Path) -> Result<Self, StoreError> {
+    fn open(_: &Path, (): &()) -> Result<Self, StoreError> {
         Ok(Self)
     }
 
@@ -67,7 +68,7 @@ impl OnDiskStateMachine for Database {
 
 fn open(rows: &Rows) -> Result<OnDiskStore<Database>, StoreError> {
     COMMITS.set(vec![rows.clone()]);
-    OnDiskStore::open(tempfile::tempdir().unwrap().path())
+    OnDiskStore::open(tempfile::tempdir().unwrap().path(), &().into())
 }
 
 /// Returns more rows than two transactions hold.

@@ -15,7 +15,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::StateMachine;
+use super::comparison::{Comparison, HashJob, is_comparison};
 use super::encoding::{decode_state, encode_state};
+use super::fingerprint::fingerprint;
 use super::history::History;
 use super::replies::Replies;
 use super::snapshot_file::SnapshotFile;
@@ -76,6 +78,7 @@ impl<S: Clone> Live<S> {
 pub struct MachineStore<S: StateMachine> {
     live: RwLock<Live<S>>,
     file: SnapshotFile,
+    pub(super) comparison: Comparison,
     /// LSN of the durable snapshot. The thread that applies commands reads it, so it needs no lock.
     checkpointed: AtomicU64,
     /// Locked while a snapshot is written.
@@ -99,6 +102,7 @@ impl<S: StateMachine> MachineStore<S> {
         Ok(Self {
             live: RwLock::new(Live::new(state, applied)),
             file,
+            comparison: Comparison::open(dir),
             checkpointed: AtomicU64::new(applied.0),
             snapshotting: Mutex::default(),
             exported: Mutex::default(),
@@ -116,6 +120,15 @@ impl<S: StateMachine> MachineStore<S> {
         let machine = machine.read();
         drop(live);
         Ok(look(&machine))
+    }
+
+    /// Saves the state in the CBOR file `from` as the snapshot at `at` in `dir`.
+    pub(super) fn import(from: &Path, dir: &Path, at: Lsn) -> Result<(), StoreError> {
+        let encoded = std::fs::read(from).map_err(StoreError::other)?;
+        let machine = decode_state(&encoded).map_err(StoreError::other)?;
+        let (encoded, original) = encode_state(&State::<S> { machine, ..State::default() })?;
+        SnapshotFile::open(dir)?
+            .save(at, encoded, |body| original.read_back::<State<S>>(body).map(drop))
     }
 
     /// Returns the encoded state. A rebuild asks for it range by range, so it is kept until the
@@ -145,6 +158,10 @@ impl<S: StateMachine> MachineStore<S> {
     }
 }
 
+fn hash_job(machine: impl StateMachine) -> HashJob {
+    Box::new(move |_| fingerprint(&machine).map_err(StoreError::other))
+}
+
 /// Returns the key of an exported pair.
 fn pair_key(number: u32) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
@@ -169,6 +186,11 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         let mut machine = live.machine.write();
         for batch in batches(run, live.applied)? {
             for record in batch {
+                if is_comparison(record) {
+                    let step = self.comparison.apply(record, || Ok(hash_job(S::clone(&machine))));
+                    step.map_err(|error| live.failed.insert(error).clone())?;
+                    continue;
+                }
                 match live.history.apply(record, |command| Ok(machine.apply(command))) {
                     Ok((head, reply)) => self.replies.hand_out(&head, reply),
                     Err(error) => return Err(live.failed.insert(error).clone()),
@@ -204,6 +226,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         self.exported.lock().take_if(|(at, _)| *at != applied);
         self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body).map(drop))?;
         self.checkpointed.store(applied.0, Ordering::Release);
+        self.comparison.on_snapshot();
         Ok(applied)
     }
 

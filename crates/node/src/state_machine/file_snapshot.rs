@@ -1,0 +1,112 @@
+//! The files of a state on disk: copies for other replicas and for the archive, and imports.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use outrigger_replica::store::StoreError;
+use outrigger_replica::store::files::{FileSource, StoreFile, StoreFiles, is_safe_name};
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::{plain, private};
+
+/// How the node's own names in the directory of a state begin.
+const OWN_PREFIX: &str = "outrigger-";
+const SNAPSHOTS_DIR: &str = "outrigger-snapshots";
+/// Exists while a database is created, and so proves after a crash that it has nobody's rows.
+const NEW_MARKER: &str = "outrigger-new";
+
+/// Returns whether the directory is empty, or has a database whose creation was interrupted.
+pub(super) fn mark_if_new(dir: &Path) -> Result<bool, StoreError> {
+    let marker = dir.join(NEW_MARKER);
+    if fs::read_dir(dir).map_err(cannot("list", dir))?.next().is_none() {
+        plain::make_dir(&marker).map_err(StoreError::other)?;
+    }
+    Ok(marker.exists())
+}
+
+pub(super) fn unmark_new(dir: &Path) -> Result<(), StoreError> {
+    plain::remove_all(&dir.join(NEW_MARKER)).map_err(StoreError::other)
+}
+
+/// The directory of one snapshot, which is removed when this is dropped.
+pub(super) struct SnapshotDir(PathBuf);
+
+impl SnapshotDir {
+    pub(super) fn create(store: &Path) -> Result<Self, StoreError> {
+        let name = getrandom::u64().map_err(StoreError::other)?.to_string();
+        let dir = store.join(SNAPSHOTS_DIR).join(name);
+        plain::make_dir(&dir).map_err(StoreError::other)?;
+        Ok(Self(dir))
+    }
+
+    /// Removes the snapshots of a process that was killed.
+    pub(super) fn remove_abandoned(store: &Path) -> Result<(), StoreError> {
+        plain::remove_all(&store.join(SNAPSHOTS_DIR)).map_err(StoreError::other)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(super) fn into_files(self, at: Lsn) -> Result<StoreFiles, StoreError> {
+        let file = |name: PathBuf| match name.to_str().filter(|name| is_safe_name(name)) {
+            Some(name) => {
+                let source = FileSource::OnDisk { path: self.0.join(name), hash: None };
+                Ok(StoreFile { name: name.to_owned(), source })
+            }
+            None => Err(StoreError::other(format_args!(
+                "the name {name:?} in a snapshot is too long, or has other characters than ASCII \
+                 letters, digits, `.`, `_` and `-`"
+            ))),
+        };
+        let files = file_names(&self.0)?.into_iter().map(file).collect::<Result<_, _>>()?;
+        Ok(StoreFiles::new(at, files, self))
+    }
+}
+
+impl Drop for SnapshotDir {
+    fn drop(&mut self) {
+        // The next start removes what is left.
+        fs::remove_dir_all(&self.0).ok();
+    }
+}
+
+/// Copies the embedder's files from one directory into another, durably.
+pub(super) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
+    let names = file_names(from)?;
+    if names.is_empty() {
+        return Err(StoreError::other("the directory has no files"));
+    }
+    names.into_iter().try_for_each(|name| {
+        let (source, target) = (from.join(&name), to.join(&name));
+        let parent = target.parent().unwrap_or(to);
+        plain::make_dir(parent).map_err(StoreError::other)?;
+        let copied = private::create(&target).and_then(|mut file| {
+            io::copy(&mut File::open(&source)?, &mut file)?;
+            file.sync_all()?;
+            File::open(parent)?.sync_all()
+        });
+        copied.map_err(cannot("copy", &source))
+    })
+}
+
+/// Returns the relative paths of the embedder's files below `root`, in order.
+fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    let (mut files, mut directories) = (Vec::new(), vec![PathBuf::new()]);
+    while let Some(directory) = directories.pop() {
+        let path = root.join(&directory);
+        for entry in fs::read_dir(&path).map_err(cannot("list", &path))? {
+            let name = directory.join(entry.map_err(cannot("list", &path))?.file_name());
+            if !name.to_string_lossy().starts_with(OWN_PREFIX) {
+                let list = if root.join(&name).is_dir() { &mut directories } else { &mut files };
+                list.push(name);
+            }
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+fn cannot(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+    move |error| StoreError::other(format_args!("cannot {verb} {}: {error}", path.display()))
+}
