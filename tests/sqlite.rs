@@ -22,7 +22,8 @@ fn post(address: &str, path: &str, request: &Value) -> Option<Result<Value, Stri
     match head.split(' ').nth(1)? {
         "200" => serde_json::from_str(body).ok().map(Ok),
         "400" => Some(Err(body.to_owned())),
-        _ => None,
+        "503" => None,
+        _ => panic!("the thread of the request has panicked: {head}"),
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll};
 use std::thread::{JoinHandle, current};
 use std::time::Duration;
 
@@ -24,7 +25,6 @@ use outrigger_wal::InstanceId;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::Timeout;
 
 use super::ReplicaError;
 use super::driver::Shared;
@@ -78,6 +78,8 @@ impl Table {
 
 pub(super) struct Connections {
     handle: Handle,
+    /// Locked while a timer is polled, which would panic after its runtime has shut down.
+    is_open: RwLock<bool>,
     stop: Arc<Notify>,
     /// Starts the timer of the core, once the replica is complete.
     timer_start: Mutex<Option<oneshot::Sender<Weak<Shared>>>>,
@@ -158,7 +160,18 @@ impl Connections {
             .map_err(|cause| failed(&format!("listening on {}", listen.join(", ")), cause))?;
         let (table, timer_start) = (Mutex::default(), Mutex::new(Some(timer_start)));
         let (service, thread) = (RwLock::new(service), Mutex::new(Some(thread)));
-        Ok(Self { handle, stop, timer_start, local, settings, identity, table, service, thread })
+        Ok(Self {
+            handle,
+            is_open: RwLock::new(true),
+            stop,
+            timer_start,
+            local,
+            settings,
+            identity,
+            table,
+            service,
+            thread,
+        })
     }
 
     /// Starts the timer of the core. The replica is complete now.
@@ -173,10 +186,18 @@ impl Connections {
         self.local
     }
 
-    /// Limits a future to this time. The runtime's timer is used, so any thread may wait for it.
-    pub(super) fn timeout<F: Future>(&self, at_most: Duration, future: F) -> Timeout<F> {
-        let _inside = self.handle.enter();
-        tokio::time::timeout(at_most, future)
+    /// Waits for this time, or forever once this is closed. The network thread's timer is used, so
+    /// any thread may wait here.
+    pub(super) async fn sleep(&self, time: Duration) {
+        let mut sleep = std::pin::pin!({
+            let _inside = self.handle.enter();
+            tokio::time::sleep(time)
+        });
+        let poll = |context: &mut Context<'_>| {
+            let is_open = self.is_open.read();
+            if *is_open { sleep.as_mut().poll(context) } else { Poll::Pending }
+        };
+        std::future::poll_fn(poll).await;
     }
 
     pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
@@ -185,6 +206,7 @@ impl Connections {
 
     /// Ends the network thread and drops the client service.
     pub(super) fn close(&self) {
+        *self.is_open.write() = false;
         self.stop.notify_one();
         let thread = self.thread.lock().take();
         // The caller may be the network thread itself, which then exits after this.

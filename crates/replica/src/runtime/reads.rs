@@ -105,9 +105,11 @@ impl Replica {
                 }
             }
         };
-        // The timer belongs to the network thread, so any thread may wait here.
-        let timed = shared.links.timeout(timeout, read);
-        timed.await.unwrap_or(Err(ReplicaError::Timeout { waited: timeout }))
+        tokio::select! {
+            biased;
+            read = read => read,
+            () = shared.links.sleep(timeout) => Err(ReplicaError::Timeout { waited: timeout }),
+        }
     }
 
     async fn wait_for_token(
