@@ -47,7 +47,7 @@ async fn open(config: NodeConfig) -> Node<Journal> {
 }
 
 /// Returns three nodes that are in sync, the primary first.
-async fn start(group: &Group, change: fn(NodeConfig) -> NodeConfig) -> [Node<Journal>; 3] {
+async fn start(group: &Group, change: impl Fn(NodeConfig) -> NodeConfig) -> [Node<Journal>; 3] {
     let open = |at| open(change(config(group, at)));
     let nodes = [open(0).await, open(1).await, open(2).await];
     for node in &nodes {
@@ -190,6 +190,31 @@ async fn a_feed_crosses_segments_and_ends_with_an_error_where_the_log_is_recycle
 }
 
 #[tokio::test]
+async fn a_wiped_node_never_shows_its_empty_state_and_feeds_from_where_it_was_rebuilt() {
+    let group = Group::new(3);
+    let [first, _second, third] = start(&group, |mut config| {
+        config.settings.retain_bytes = 0;
+        config
+    })
+    .await;
+    let mut written = 0;
+    while replica(&first).log_start() == Lsn::ZERO {
+        first.write(vec![7; 900_000].into()).await.unwrap();
+        first.take_snapshot().await.unwrap();
+        written += 1;
+    }
+    third.shutdown().await.unwrap();
+    std::fs::remove_dir_all(config(&group, 2).data_dir).unwrap();
+    let third = open(config(&group, 2)).await;
+    let (seen, applied) = tokio::join!(count(&third, ReadLevel::Local), third.changed(Lsn::ZERO));
+    assert_eq!(seen, Ok(written));
+    let lost = third.subscribe(Lsn::ZERO).recv().await;
+    assert_eq!(lost.map(drop).unwrap_err().kind(), ErrorKind::NotRetained);
+    let (lsn, ..) = first.write(EMPTY).await.unwrap();
+    assert_eq!(third.subscribe(applied.unwrap()).recv().await.unwrap().0, Lsn(lsn));
+}
+
+#[tokio::test]
 async fn a_witness_refuses_to_wait_for_changes() {
     let group = Group::new(3);
     let open = |at| open(config(&group, at).with_replicas(2));
@@ -236,11 +261,20 @@ async fn an_overloaded_primary_refuses_writes_through_any_node_until_it_has_room
 }
 
 #[tokio::test]
-async fn the_size_of_a_command_is_limited_by_the_setting() {
+async fn commands_up_to_the_configured_size_are_written_through_any_node() {
     let group = Group::new(3);
-    for node in &start(&group, |it| it.with_max_command_bytes(100)).await {
-        node.write(vec![0; 99].into()).await.unwrap();
-        let refused = node.write(vec![0; 100].into()).await;
-        assert_eq!(refused, Err(WriteError::TooLarge { bytes: 101, limit: 100 }));
+    let largest = config(&group, 0).largest_command();
+    let limit = largest.min(2 << 20);
+    let unfit = Node::<Journal>::open(config(&group, 0).with_max_command_bytes(largest + 1)).await;
+    assert_eq!(unfit.unwrap_err().kind(), ErrorKind::Config);
+    let nodes = start(&group, |it| it.with_max_command_bytes(limit)).await;
+    let mut feed = nodes[2].subscribe(Lsn::ZERO);
+    // The length takes three bytes.
+    let command: Bytes = (0..251).cycle().take(limit - 2).collect();
+    for node in [&nodes[0], &nodes[1], &nodes[1]] {
+        node.write(command.slice(1..)).await.unwrap();
+        assert!(feed.recv().await.unwrap().1 == command[1..]);
+        let refused = node.write(command.clone()).await;
+        assert_eq!(refused, Err(WriteError::TooLarge { bytes: limit + 1, limit }));
     }
 }

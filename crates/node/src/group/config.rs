@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use outrigger_net::transport::TcpOptions;
 use outrigger_replica::runtime::SyncLevel;
+use outrigger_wal::format::max_record_bytes;
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::protocol::FoundingTerms;
 use crate::error::Error;
 use crate::settings::{ReplicaSettings, Settings};
+use crate::state_machine::entry::MAX_HEAD_BYTES;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
 
 /// Configuration of a node. All nodes of a new group need the same `peers` and `replicas`.
@@ -71,7 +73,8 @@ pub struct NodeConfig {
     /// it. Further ones fail at once with `WriteError::Overloaded`. Default 16,384.
     #[serde(default = "max_pending_writes")]
     pub max_pending_writes: usize,
-    /// The largest encoded command that this node accepts, in bytes. Default and maximum 1,000,000.
+    /// The largest encoded command that this node accepts, in bytes. It has to be 128 bytes below
+    /// both a quarter of a log segment and 16 MiB. Default 1,000,000.
     #[serde(default = "max_command_bytes")]
     pub max_command_bytes: usize,
     /// The settings of its replica. In a file, their keys stand beside the others.
@@ -234,6 +237,11 @@ impl NodeConfig {
         with_restore(restore: super::Restore) => Some(restore);
     }
 
+    pub(super) fn largest_command(&self) -> usize {
+        let log = super::directory::identity(Default::default(), Default::default());
+        (max_record_bytes(log.segment_bytes) as usize).saturating_sub(MAX_HEAD_BYTES)
+    }
+
     pub(super) fn check(&self) -> Result<(), Error> {
         let invalid = |cause: String| {
             Error::config(&self.data_dir, 0, cause)
@@ -262,9 +270,10 @@ impl NodeConfig {
         if self.max_pending_writes == 0 {
             return Err(invalid("`max_pending_writes` must be at least 1".to_owned()));
         }
-        if self.max_command_bytes > MAX_MESSAGE_BYTES {
+        let most = self.largest_command();
+        if self.max_command_bytes > most {
             return Err(invalid(format!(
-                "`max_command_bytes` must not exceed {MAX_MESSAGE_BYTES}"
+                "`max_command_bytes` exceeds {most}, the most that the log allows"
             )));
         }
         if self.import.is_some() && super::archive::restore_hash(self).is_some() {

@@ -7,13 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::{Call, Encoding, RpcConnection, RpcError, RpcTarget};
+use outrigger_net::rpc::{Call, Encoding, PendingResponse, RpcConnection, RpcError, RpcTarget};
 use outrigger_net::transport::tls::Tls;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::command_parts::split;
 use super::local_node::LocalNode;
 use super::protocol::{NodeRequest, NodeResponse};
 
@@ -29,6 +30,8 @@ pub(super) struct Forwarder {
     tasks: Handle,
     tls: Option<Tls>,
     latest: Mutex<Option<ConnectAttempt>>,
+    /// Keeps the parts of two commands from mixing.
+    sending_parts: Mutex<()>,
 }
 
 struct ConnectAttempt {
@@ -39,7 +42,7 @@ struct ConnectAttempt {
 
 impl Forwarder {
     pub(super) fn new(tasks: Handle, tls: Option<Tls>) -> Self {
-        Self { tasks, tls, latest: Mutex::default() }
+        Self { tasks, tls, latest: Mutex::default(), sending_parts: Mutex::default() }
     }
 
     /// Sends a request to the primary that `local` knows, and waits for the answer.
@@ -67,8 +70,7 @@ impl Forwarder {
             return NodeResponse::NotWritten("the primary does not answer".to_owned());
         };
         // The connection is kept until the answer has come, even if a newer one replaces it.
-        let sent =
-            connection.and_then(|it| Ok((it.request(request.service(), request.encode()?)?, it)));
+        let sent = connection.and_then(|it| Ok((self.send(&it, request)?, it)));
         let (pending, _connection) = match sent {
             Ok(sent) => sent,
             Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
@@ -89,6 +91,14 @@ impl Forwarder {
             Ok(Err(RpcError(reason))) => NodeResponse::InDoubt(reason),
             Err(_) => NodeResponse::InDoubt("the primary did not answer in time".to_owned()),
         }
+    }
+
+    fn send(&self, to: &RpcConnection, request: &NodeRequest) -> Result<PendingResponse, RpcError> {
+        let send = |request: &NodeRequest| to.request(request.service(), request.encode()?);
+        let Some(mut parts) = split(request) else { return send(request) };
+        let _one_at_a_time = self.sending_parts.lock();
+        let last = parts.try_fold(None, |_, part| send(&part).map(Some))?;
+        last.ok_or_else(|| RpcError("the command has no parts".to_owned()))
     }
 
     async fn connect(&self, target: &RpcTarget) -> ConnectOutcome {

@@ -21,6 +21,7 @@ mod archive;
 mod arguments;
 mod blocking;
 mod clock;
+mod command_parts;
 mod config;
 mod directory;
 mod divergence;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::command_parts::CommandPart;
 use super::report::NodeReport;
 use crate::state_machine::WriteName;
 
@@ -31,6 +32,7 @@ pub(super) enum NodeRequest {
         name: Option<WriteName>,
         command: Bytes,
     },
+    WritePart(CommandPart),
     /// Confirm that the node is the primary, and tell how far the log is committed.
     ReadIndex,
     /// Change the members of the group, if the node is the primary.
@@ -62,6 +64,7 @@ impl Call for NodeRequest {
             Self::Describe | Self::Report => Service::NodeDiscovery,
             Self::Init => Service::NodeFounding,
             Self::Write { .. }
+            | Self::WritePart(_)
             | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed

@@ -12,6 +12,7 @@ use outrigger_replica::config::voters::VoterRequest;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use super::command_parts::PartialCommands;
 use super::local_node::LocalNode;
 use super::protocol::{NodeRequest, NodeResponse, describe};
 use super::reads::read_index;
@@ -33,6 +34,7 @@ pub(super) trait NodeService: Send + Sync {
 pub(super) struct NodeRequests {
     local: Arc<LocalNode>,
     tasks: Handle,
+    partial_commands: PartialCommands,
     /// Unset at the port of a node whose replica is not open.
     service: OnceLock<Weak<dyn NodeService>>,
     /// The connection over which the primary last asked for a vote.
@@ -44,6 +46,7 @@ impl NodeRequests {
         Arc::new(Self {
             local,
             tasks,
+            partial_commands: PartialCommands::default(),
             service: OnceLock::new(),
             primary_connection: Arc::default(),
         })
@@ -121,6 +124,12 @@ impl NodeRequests {
                     return reply.send(&not_primary());
                 };
                 self.respond_later(reply, service.write_encoded(name, command));
+            }
+            NodeRequest::WritePart(part) => {
+                match self.partial_commands.add(part, reply.caller(), &self.tasks) {
+                    Some(write) => self.answer(write, reply),
+                    None => reply.send(&NodeResponse::NotWritten("a part is missing".to_owned())),
+                }
             }
             NodeRequest::ReadIndex => {
                 let Some(member) = local.member() else { return reply.send(&not_primary()) };

@@ -12,6 +12,8 @@ use super::encoding::{decode_message, encode_message};
 use crate::sessions::WriteName;
 
 const VERSION: u8 = 2;
+/// A record is at most this much larger than its command.
+pub(crate) const MAX_HEAD_BYTES: usize = 128;
 
 /// What a record says of its command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,7 +43,7 @@ impl Stamp {
 
 /// Encodes a record with an encoded command.
 pub(super) fn encode(head: &Head, command: &[u8]) -> Result<Vec<u8>, postcard::Error> {
-    let mut record = Vec::with_capacity(64 + command.len());
+    let mut record = Vec::with_capacity(MAX_HEAD_BYTES + command.len());
     record.push(VERSION);
     let mut record = postcard::to_extend(head, record)?;
     record.extend_from_slice(command);

@@ -64,7 +64,7 @@ pub enum WriteError {
     EpochEnded,
 }
 
-/// Maximum size of a command, and of a reply that another node passes on, in bytes.
+/// The bytes of a command or a reply that fit into one message between nodes.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1_000_000;
 
 pub(crate) fn encode_command(

@@ -73,8 +73,8 @@ pub enum ReadLevel {
     /// At least the write of this token and everything before it. Any replica. The read fails if a
     /// failover has lost the write.
     Token(ReadToken),
-    /// Everything that was committed when the read arrived, whichever client wrote it. Primary
-    /// only.
+    /// Everything that was committed when the read arrived, whichever client wrote it. A node of a
+    /// group asks its primary; any other replica has to be the primary.
     Linearizable,
 }
 
