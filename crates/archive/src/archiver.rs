@@ -294,7 +294,9 @@ impl Shared {
     /// Keeps the gauge of the lag current, also while both other threads hang in requests.
     fn measure(&self) {
         loop {
-            metrics::gauge!("outrigger_archive_lag_bytes").set(self.status().lag_bytes as f64);
+            let labels = self.source.replica.metric_labels().iter();
+            metrics::gauge!("outrigger_archive_lag_bytes", labels)
+                .set(self.status().lag_bytes as f64);
             let mut state = self.state.lock();
             self.changed.wait_while_for(&mut state, |it| !it.is_stopping, GAUGE_INTERVAL);
             if state.is_stopping {

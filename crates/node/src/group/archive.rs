@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Node;
 use super::config::NodeConfig;
 use super::directory::FOUNDING_DIR;
+use super::local_node::LocalNode;
 use crate::error::Error;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use crate::rebuild::OpenStore;
@@ -122,6 +123,12 @@ pub(super) fn open_host(
         host.start_archiver(archive, options, true)?;
     }
     Ok(host)
+}
+
+/// Returns why this node cannot archive at present.
+pub(super) fn trouble(local: &LocalNode) -> Option<String> {
+    let failure = local.member()?.host.archiver()?.status().failure.filter(|it| !it.is_over)?;
+    Some(format!("its archive has been failing since {}: {}", failure.since, failure.cause))
 }
 
 impl<S: ReplicatedState> Node<S> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outrigger_net::transport::TcpOptions;
 use outrigger_replica::runtime::SyncLevel;
-use outrigger_wal::format::max_record_bytes;
+use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -97,6 +97,11 @@ pub struct NodeConfig {
     /// in sync. Lower levels are refused, because only a committed command has a reply.
     #[serde(default, deserialize_with = "sync_level")]
     pub sync_level: SyncLevel,
+    /// The size of a file of the log, a power of two from 4 MiB to 1 GiB. An empty node has two of
+    /// them, and a command has to fit into a quarter of one. All nodes need the same value, which
+    /// cannot change after the founding. Default 4 MiB.
+    #[serde(default = "segment_bytes")]
+    pub segment_bytes: u64,
     /// The options of the sockets that carry the log.
     #[serde(default)]
     pub tcp: TcpOptions,
@@ -148,6 +153,10 @@ const fn max_command_bytes() -> usize {
     MAX_MESSAGE_BYTES
 }
 
+const fn segment_bytes() -> u64 {
+    4 << 20
+}
+
 fn sync_level<'de, D: Deserializer<'de>>(input: D) -> Result<SyncLevel, D::Error> {
     match String::deserialize(input)?.as_str() {
         "durable" => Ok(SyncLevel::Durable),
@@ -193,6 +202,7 @@ impl NodeConfig {
             tls: None,
             plaintext: false,
             sync_level: SyncLevel::Durable,
+            segment_bytes: segment_bytes(),
             tcp: TcpOptions::default(),
             #[cfg(feature = "archive")]
             archive: None,
@@ -224,6 +234,7 @@ impl NodeConfig {
         with_max_command_bytes(max_command_bytes: usize) => max_command_bytes;
         with_settings(settings: ReplicaSettings) => settings;
         with_sync_level(sync_level: SyncLevel) => sync_level;
+        with_segment_bytes(segment_bytes: u64) => segment_bytes;
         with_tcp(tcp: TcpOptions) => tcp;
     }
 
@@ -238,8 +249,7 @@ impl NodeConfig {
     }
 
     pub(super) fn largest_command(&self) -> usize {
-        let log = super::directory::identity(Default::default(), Default::default());
-        (max_record_bytes(log.segment_bytes) as usize).saturating_sub(MAX_HEAD_BYTES)
+        (max_record_bytes(self.segment_bytes) as usize).saturating_sub(MAX_HEAD_BYTES)
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
@@ -267,6 +277,11 @@ impl NodeConfig {
         if self.sync_level < SyncLevel::Durable {
             return Err(invalid("a reply needs the sync level durable or applied".to_owned()));
         }
+        if !is_segment_bytes(self.segment_bytes) || self.segment_bytes < segment_bytes() {
+            return Err(invalid(
+                "`segment_bytes` is no power of two from 4 MiB to 1 GiB".to_owned(),
+            ));
+        }
         if self.max_pending_writes == 0 {
             return Err(invalid("`max_pending_writes` must be at least 1".to_owned()));
         }
@@ -286,6 +301,13 @@ impl NodeConfig {
         self.settings.check().map_err(invalid)
     }
 
+    /// A snapshot frees many segments at once, and each one that is deleted instead of reused has
+    /// to be filled with zeros again.
+    pub(super) fn spare_segments(&self) -> usize {
+        let freed = self.settings.checkpoint_bytes.div_ceil(self.segment_bytes);
+        usize::try_from(freed + 1).unwrap_or(usize::MAX)
+    }
+
     pub(super) fn listen_address(&self) -> &str {
         self.listen.as_ref().unwrap_or(&self.address)
     }
@@ -293,6 +315,11 @@ impl NodeConfig {
     pub(super) fn founding_terms(&self) -> FoundingTerms {
         let import = self.import.as_ref().map(|it| xxh3_64(it.as_os_str().as_encoded_bytes()));
         let restore = super::archive::restore_hash(self).or(import);
-        FoundingTerms { peers: self.peers.clone(), replicas: self.replicas, restore }
+        FoundingTerms {
+            peers: self.peers.clone(),
+            replicas: self.replicas,
+            restore,
+            segment_bytes: self.segment_bytes,
+        }
     }
 }

@@ -14,7 +14,6 @@ use outrigger_replica::rules::Rules;
 use outrigger_replica::runtime::{Replica, ReplicaError};
 use outrigger_wal::disk::lock::{DirLock, LOCK_NAME};
 use outrigger_wal::disk::{plain, private};
-use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
 use super::config::NodeConfig;
@@ -63,6 +62,11 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         }
     };
     let (instance, replica_group) = match read_identity(dir)? {
+        Some(Identity { segment_bytes, .. }) if segment_bytes != config.segment_bytes => {
+            let cause =
+                format!("its log has other segments; set `segment_bytes` to {segment_bytes}");
+            return Err(Error::config(dir, 0, cause));
+        }
         Some(identity) => (identity.instance, Some(identity.cluster)),
         None => {
             if vote.is_none() {
@@ -174,12 +178,13 @@ pub(super) fn discard_vote(dir: &Path) -> Result<(), Error> {
 
 /// Creates the replica of a node that has a vote, unless it exists.
 pub(super) fn create_replica(
-    dir: &Path,
+    config: &NodeConfig,
     instance: InstanceId,
     vote: &Acceptor,
 ) -> Result<(), Error> {
+    let dir = &config.data_dir;
     if read_identity(dir)?.is_none() {
-        let identity = identity(vote.cluster(), instance);
+        let identity = identity(config, vote.cluster(), instance);
         let is_founder = vote.accepted().config.primary == instance;
         let has_first_state = is_founder
             && (super::import::create_replica(dir, identity)?
@@ -194,7 +199,11 @@ pub(super) fn create_replica(
         .map_err(|cause| Error::file("cannot be removed", &path, std::io::Error::other(cause)))
 }
 
-pub(super) const fn identity(group: ClusterId, instance: InstanceId) -> Identity {
-    let (log, segment_bytes) = (LogId(group.0), DEFAULT_SEGMENT_BYTES);
+pub(super) const fn identity(
+    config: &NodeConfig,
+    group: ClusterId,
+    instance: InstanceId,
+) -> Identity {
+    let (log, segment_bytes) = (LogId(group.0), config.segment_bytes);
     Identity { cluster: group, shard: SHARD, instance, log, segment_bytes }
 }

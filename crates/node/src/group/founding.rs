@@ -39,7 +39,16 @@ pub(super) enum EntryStep {
 pub(super) fn entry_step(me: &Description, others: &Survey) -> EntryStep {
     let mut expecting = groups_expecting(me, others).into_iter();
     match (expecting.next(), expecting.next()) {
-        (Some((group, accepted)), None) => return EntryStep::Join { group, accepted },
+        (Some((group, accepted)), None) => {
+            let members = others.values().filter(|node| node.group() == Some(group));
+            let mut sizes = members.map(|node| node.terms.segment_bytes);
+            return match sizes.find(|bytes| *bytes != me.terms.segment_bytes) {
+                Some(bytes) => EntryStep::Blocked(format!(
+                    "group {group} has other segments; set `segment_bytes` to {bytes}"
+                )),
+                None => EntryStep::Join { group, accepted },
+            };
+        }
         (Some((one, _)), Some((other, _))) => {
             return EntryStep::Blocked(format!(
                 "both group {one} and group {other} expect a node at this address; leave only the \
@@ -100,8 +109,8 @@ fn obstacle(me: &Description, address: &str, other: &Description) -> Option<Stri
             format!("the node at {address} has the address {}; correct the peers", other.address)
         }
         None if other.terms != me.terms => format!(
-            "{address} differs from this node in `peers`, `replicas`, `import` or `restore`; give \
-             all nodes of a new group the same values"
+            "{address} differs from this node in `peers`, `replicas`, `segment_bytes`, `import` \
+             or `restore`; give all nodes of a new group the same values"
         ),
         None => return None,
     })
@@ -178,7 +187,7 @@ pub(super) mod tests {
             address: address.to_owned(),
             instance,
             process: instance,
-            terms: FoundingTerms { peers, replicas: 2, restore: None },
+            terms: FoundingTerms { peers, replicas: 2, ..FoundingTerms::default() },
             ..Description::default()
         }
     }

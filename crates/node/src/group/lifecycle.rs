@@ -82,7 +82,7 @@ impl<S: ReplicatedState> Shared<S> {
     /// Opens the replica of a node that has a vote, or else the port that stands in for it.
     pub(super) fn start(&self) -> Result<(), Error> {
         let Some(vote) = self.local.acceptor() else { return self.open_port() };
-        directory::create_replica(&self.local.config.data_dir, self.local.instance, &vote)?;
+        directory::create_replica(&self.local.config, self.local.instance, &vote)?;
         let replicas = &vote.accepted().config.replicas;
         let has_other_copy = replicas.iter().any(|it| it.instance != self.local.instance);
         match self.open_replica() {
@@ -116,7 +116,11 @@ impl<S: ReplicatedState> Shared<S> {
                 tls: local.tls().cloned(),
                 ..TransportConfig::default()
             };
-            let identity = directory::identity(local.group().unwrap_or_default(), local.instance);
+            let identity = directory::identity(
+                &local.config,
+                local.group().unwrap_or_default(),
+                local.instance,
+            );
             let requests = NodeRequests::new(Arc::clone(local), self.control.handle().clone());
             let handler = crate::release::serve(requests.services());
             let opened =
@@ -137,7 +141,7 @@ impl<S: ReplicatedState> Shared<S> {
             let (local, dir) = (&shared.local, &shared.local.config.data_dir);
             let vote = directory::create_vote(dir, acceptor)?;
             tracing::info!(group = %vote.acceptor().cluster(), "this node has entered a group");
-            directory::create_replica(dir, local.instance, vote.acceptor())?;
+            directory::create_replica(&local.config, local.instance, vote.acceptor())?;
             // The port of an empty node would refuse connections that name the group.
             drop(shared.port.lock().take());
             local.set_vote(vote);
@@ -338,7 +342,9 @@ impl<S: ReplicatedState> Shared<S> {
             mode: None,
             bytes_per_second: None,
             repair: false,
-            identity: local.group().map(|group| directory::identity(group, local.instance)),
+            identity: local
+                .group()
+                .map(|group| directory::identity(&local.config, group, local.instance)),
             keep_old: risk != RebuildRisk::None,
             keep_until_in_sync: false,
             source_timeout: SOURCE_TIMEOUT,

@@ -92,6 +92,8 @@ impl Member {
         options.core.replica_stall_millis = millis(config.settings.disk_probe_timeout);
         // A primary that has just taken over must not wait long for the one that it replaces.
         options.core.startup_grace_millis = options.core.replica_grace_millis;
+        options.core.log.spare_segments = config.spare_segments();
+        options.metrics = super::metrics::of_replica(locked.identity().cluster);
         let parts = ReplicaParts {
             options,
             store,

@@ -17,6 +17,8 @@ pub mod admin;
 mod api_tests;
 #[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
 mod archive;
+#[cfg(all(test, feature = "archive"))]
+mod archive_tests;
 #[cfg(feature = "clap")]
 mod arguments;
 mod blocking;
@@ -26,6 +28,8 @@ mod config;
 mod directory;
 mod divergence;
 mod feed;
+#[cfg(test)]
+mod footprint_tests;
 mod formation;
 mod forwarding;
 mod founding;
@@ -39,6 +43,7 @@ mod import;
 mod lifecycle;
 mod local_node;
 mod member;
+mod metrics;
 mod primary_guard;
 mod protocol;
 mod reads;

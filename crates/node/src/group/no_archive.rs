@@ -6,6 +6,7 @@ use outrigger_replica::control::Identity;
 
 use super::NodeConfig;
 use super::directory::FOUNDING_DIR;
+use super::local_node::LocalNode;
 use crate::error::Error;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use crate::ownership::RESTORED_DIR;
@@ -20,6 +21,10 @@ pub(super) fn open_host(
 }
 
 pub(super) const fn restore_hash(_: &NodeConfig) -> Option<u64> {
+    None
+}
+
+pub(super) const fn trouble(_: &LocalNode) -> Option<String> {
     None
 }
 

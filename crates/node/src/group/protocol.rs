@@ -158,6 +158,8 @@ pub(super) struct FoundingTerms {
     pub(super) replicas: usize,
     /// A hash of the state to restore or import, because its URL may hold a secret.
     pub(super) restore: Option<u64>,
+    /// A node that joins later has to agree in this one, too.
+    pub(super) segment_bytes: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -27,7 +27,7 @@ pub struct NodeReport {
     pub members: Vec<String>,
     /// The addresses of the nodes that hold the data, and whether each is in sync.
     pub replicas: BTreeMap<String, bool>,
-    /// Why it has failed or cannot write, or that its state differs from the primary's.
+    /// Why it has failed or cannot write or archive, or that its state differs from the primary's.
     pub trouble: Option<String>,
     /// What it waits for before it can work.
     pub waiting: Option<String>,
@@ -55,7 +55,11 @@ impl NodeReport {
             applied: replica.map_or(0, |it| it.applied.0),
             members: if members.is_empty() { local.config.peers.clone() } else { members },
             replicas: replicas.collect(),
-            trouble: node.failed.or(node.disk_full).or(node.diverged),
+            trouble: node
+                .failed
+                .or(node.disk_full)
+                .or(node.diverged)
+                .or_else(|| super::archive::trouble(local)),
             waiting: node.waiting,
             snapshot_refused: node.snapshot_refused,
             version: Release::own().version,

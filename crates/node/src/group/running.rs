@@ -26,6 +26,7 @@ pub(super) struct Running<S: ReplicatedState> {
     pub(super) store: Arc<S::Store>,
     /// Whether the store has had everything that was committed at some time since it was opened.
     pub(super) caught_up: AtomicBool,
+    commit_seconds: metrics::Histogram,
 }
 
 impl<S: ReplicatedState> Running<S> {
@@ -45,8 +46,10 @@ impl<S: ReplicatedState> Running<S> {
         locked.check_store(&*store);
         before_listening();
         let member = Member::open(local, locked, Arc::clone(&store) as _, Arc::clone(&requests))?;
+        let commit_seconds = super::metrics::commit_seconds(member.replica());
         super::divergence::watch(S::comparison(&store), &member, tasks);
-        let running = Arc::new(Self { member, store, caught_up: AtomicBool::new(false) });
+        let running =
+            Arc::new(Self { member, store, caught_up: AtomicBool::new(false), commit_seconds });
         tasks.spawn(watch_clock(Arc::downgrade(&running)));
         let service = Arc::downgrade(&running);
         requests.set_service(service);
@@ -70,7 +73,14 @@ impl<S: ReplicatedState> Running<S> {
         deadline: Instant,
     ) -> Attempt<S::Reply> {
         let level = self.member.local.config.sync_level;
-        write::<S>(self.member.replica(), &self.store, epoch, name, command, level, deadline).await
+        let began = Instant::now();
+        let attempt =
+            write::<S>(self.member.replica(), &self.store, epoch, name, command, level, deadline)
+                .await;
+        if let Attempt::Replied(..) = attempt {
+            self.commit_seconds.record(began.elapsed());
+        }
+        attempt
     }
 }
 

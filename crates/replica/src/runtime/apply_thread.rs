@@ -158,6 +158,7 @@ impl ApplyLoop<'_> {
         while let Some(blocks) = queue.take(has_applied) {
             has_applied = true;
             let Some(end) = blocks.last().map(Block::end) else { continue };
+            let began = Instant::now();
             // A retry skips the blocks that are already applied.
             while let Err(error) = replay.apply(store, &blocks) {
                 if !matches!(error, StoreError::DiskFull { .. }) {
@@ -168,6 +169,7 @@ impl ApplyLoop<'_> {
                 }
             }
             let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { continue };
+            shared.metrics.apply_seconds.record(began.elapsed());
             shared.on_applied(end);
             let checkpointed = store.checkpointed();
             if end.since(checkpointed) >= self.checkpoint_bytes {

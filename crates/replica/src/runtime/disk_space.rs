@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Weak;
 use std::time::Duration;
 
-use metrics::{counter, gauge};
+use metrics::{Label, counter, gauge};
 use outrigger_wal::disk::plain::free_bytes;
 
 use super::cpu_idle::CpuMonitor;
@@ -31,13 +31,14 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> s
             if wants_cpu_load {
                 shared.set_cpu_idle(cpu.is_idle());
             }
-            report_status(&shared.status());
+            report_status(&shared.status(), &shared.metrics.labels);
             for stream in shared.streams() {
-                let replica = stream.replica.to_string();
+                let mut labels = shared.metrics.labels.clone();
+                labels.push(Label::new("replica", stream.replica.to_string()));
                 let behind = number(stream.slot.behind_bytes);
-                gauge!("outrigger_slot_behind_bytes", "replica" => replica.clone()).set(behind);
+                gauge!("outrigger_slot_behind_bytes", labels.iter()).set(behind);
                 let left = stream.slot.left_millis.map_or(f64::INFINITY, |left| number(left) / 1e3);
-                gauge!("outrigger_slot_left_seconds", "replica" => replica).set(left);
+                gauge!("outrigger_slot_left_seconds", labels).set(left);
             }
             drop(shared);
             std::thread::sleep(INTERVAL);
@@ -46,14 +47,21 @@ pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>, wants_cpu_load: bool) -> s
     std::thread::Builder::new().name("disk-space".to_owned()).spawn(run).map(drop)
 }
 
-fn report_status(status: &Status) {
-    gauge!("outrigger_replica_primary").set(f64::from(u8::from(status.role == Role::Primary)));
-    counter!("outrigger_replica_log_bytes_total").absolute(status.durable.0);
-    counter!("outrigger_replica_writes_total").absolute(status.writes);
-    gauge!("outrigger_replica_uncommitted_bytes").set(number(status.end.since(status.commit)));
-    gauge!("outrigger_replica_unapplied_bytes").set(number(status.commit.since(status.applied)));
+fn report_status(status: &Status, labels: &[Label]) {
+    let labels = || labels.iter();
+    let in_sync = status.config.as_ref().map_or(0, |config| config.in_sync_set().count());
+    gauge!("outrigger_replica_in_sync_replicas", labels()).set(number(in_sync as u64));
+    gauge!("outrigger_replica_epoch", labels()).set(number(status.epoch.number));
+    gauge!("outrigger_replica_primary", labels())
+        .set(f64::from(u8::from(status.role == Role::Primary)));
+    counter!("outrigger_replica_log_bytes_total", labels()).absolute(status.durable.0);
+    counter!("outrigger_replica_writes_total", labels()).absolute(status.writes);
+    gauge!("outrigger_replica_uncommitted_bytes", labels())
+        .set(number(status.end.since(status.commit)));
+    gauge!("outrigger_replica_unapplied_bytes", labels())
+        .set(number(status.commit.since(status.applied)));
     if let Some(free) = status.free_bytes {
-        gauge!("outrigger_replica_free_bytes").set(number(free));
+        gauge!("outrigger_replica_free_bytes", labels()).set(number(free));
     }
 }
 

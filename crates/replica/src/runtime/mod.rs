@@ -24,6 +24,7 @@ mod cpu_idle;
 mod disk_space;
 mod driver;
 mod error;
+mod metrics;
 mod open;
 mod reads;
 mod request_port;
@@ -36,6 +37,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use ::metrics::{Label, counter};
 use driver::Shared;
 use outrigger_net::message::RebuildRisk;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
@@ -56,6 +58,7 @@ pub use self::config_store::{ConfigSink, ConfigStore};
 pub use self::connections::ClientService;
 pub use self::corruption::UnrepairedRange;
 pub use self::error::ReplicaError;
+pub use self::metrics::ReplicaMetrics;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
 pub use self::request_port::RequestPort;
 pub use crate::core::{
@@ -102,6 +105,8 @@ pub struct ReplicaOptions {
     /// Whether the log is retained until an archiver says how much of it is archived. Without this,
     /// a restart may leave a gap in an archive that lags. Default `false`.
     pub is_archived: bool,
+    /// The labels and histograms of its metrics. Default: none.
+    pub metrics: ReplicaMetrics,
 }
 
 impl ReplicaOptions {
@@ -125,6 +130,7 @@ impl ReplicaOptions {
             store_corruption: None,
             recovery_progress: None,
             is_archived: false,
+            metrics: ReplicaMetrics::default(),
         }
     }
 }
@@ -610,11 +616,18 @@ impl Replica {
         }
     }
 
+    /// Returns the labels that every metric about this replica should have.
+    #[must_use]
+    pub fn metric_labels(&self) -> &[Label] {
+        &self.shared.metrics.labels
+    }
+
     /// Reports to logs, metrics and listeners that corrupt log was repaired.
     pub fn report_repaired(&self, range: &Range<Lsn>, received_bytes: u64) {
         let (from, to) = (range.start, range.end);
         tracing::info!(%from, %to, received_bytes, "repaired corrupt log from another replica");
-        metrics::counter!("outrigger_replica_repaired_ranges_total").increment(1);
+        counter!("outrigger_replica_repaired_ranges_total", self.metric_labels().iter())
+            .increment(1);
         self.shared.notify_listeners(Event::LogRepaired { from, to, received_bytes });
     }
 

@@ -229,6 +229,7 @@ pub(super) fn open(
         lock,
         applied,
         Duration::from_millis(options.tick_millis.max(1)),
+        options.metrics,
     ));
     let weak = Arc::downgrade(&shared);
     let hook = weak.clone();

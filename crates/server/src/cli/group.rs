@@ -168,7 +168,7 @@ fn problem(
              member, move its directory away and start it with an empty one",
             node.group().unwrap_or_default()
         )),
-        Ok(NodeReport { trouble: Some(cause), .. }) => Some(format!("cannot write: {cause}")),
+        Ok(NodeReport { trouble: Some(cause), .. }) => Some(format!("needs attention: {cause}")),
         Ok(node) if !state.newest.members.contains(address) && node.group().is_none() => {
             Some(format!("is no member; add it with `outrigger group add-node {address}`"))
         }

@@ -30,6 +30,7 @@ impl Shared {
     pub(super) fn perform(self: &Arc<Self>, state: &mut DriverState, action: Action) {
         match action {
             Action::Io(op, io) => {
+                state.syncs.start(op, &io, self.now());
                 let is_lone = is_small(&io) && state.core.log().writes_in_flight() == 1;
                 if is_lone && matches!(state.caller_write, CallerWrite::Wanted) {
                     state.caller_write = CallerWrite::Taken(op, io);

@@ -33,6 +33,7 @@ use super::commit::{EpochHandle, EpochProgress};
 use super::config_store::ConfigStore;
 use super::connections::Connections;
 use super::corruption::CorruptionState;
+use super::metrics::{ReplicaMetrics, SyncTimer};
 use super::{Join, ReplicaError, Status};
 use crate::control::Identity;
 use crate::core::{Action, Input, ReplicaCore};
@@ -54,6 +55,7 @@ pub(super) struct DriverState {
     /// Whether the inbox had more events than one step processes.
     has_more_events: bool,
     completions: Vec<(OpId, Result<DiskOutput, DiskError>)>,
+    syncs: SyncTimer,
     /// End of the blocks that were queued for the apply thread before it is woken.
     apply_end: Option<Lsn>,
     /// Since when the log up to this LSN has been waiting to become durable.
@@ -117,6 +119,7 @@ impl Inbox {
 /// State that all handles to a replica share.
 pub(super) struct Shared {
     pub(super) identity: Identity,
+    pub(super) metrics: ReplicaMetrics,
     state: CombiningLock<DriverState>,
     inbox: Mutex<Inbox>,
     started_at: Instant,
@@ -160,6 +163,7 @@ impl DriverState {
             permits: Vec::new(),
             has_more_events: false,
             completions: Vec::new(),
+            syncs: SyncTimer::default(),
             apply_end: None,
             unsynced: None,
             last_epoch: (0, 0),
@@ -184,10 +188,12 @@ impl Shared {
         lock: Arc<DirLock>,
         applied: Lsn,
         tick_interval: Duration,
+        metrics: ReplicaMetrics,
     ) -> Self {
         let (status, disk) = (status_of(&state.core), state.disk.clone());
         Self {
             identity,
+            metrics,
             state: CombiningLock::new(state),
             inbox: Mutex::default(),
             started_at,
@@ -316,6 +322,11 @@ impl Shared {
                 self.links.forget(*link);
             }
             let now = self.now();
+            if let Input::Io(op, _) = &event
+                && let Some(took) = state.syncs.stop(*op, now)
+            {
+                self.metrics.fsync_seconds.record(took);
+            }
             let mut actions = std::mem::take(&mut state.actions);
             state.core.step(now, event, &mut actions);
             // Messages to peers go first, because they take longer than the local disk.

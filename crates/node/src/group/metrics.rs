@@ -1,0 +1,21 @@
+//! The labels and histograms of a node. docs/metrics.md lists all metrics.
+
+use metrics::{Histogram, Label, counter, histogram};
+use outrigger_replica::runtime::{Replica, ReplicaMetrics};
+use outrigger_wal::ClusterId;
+
+pub(super) fn of_replica(group: ClusterId) -> ReplicaMetrics {
+    let labels = vec![Label::new("group", group.to_string())];
+    // An alert on the increase of a counter would miss the event that creates it.
+    counter!("outrigger_replica_repaired_ranges_total", labels.iter()).increment(0);
+    counter!("outrigger_wal_scrub_corrupt_ranges_total").increment(0);
+    ReplicaMetrics {
+        fsync_seconds: histogram!("outrigger_fsync_seconds", labels.iter()),
+        apply_seconds: histogram!("outrigger_apply_seconds", labels.iter()),
+        labels,
+    }
+}
+
+pub(super) fn commit_seconds(replica: &Replica) -> Histogram {
+    histogram!("outrigger_commit_seconds", replica.metric_labels().iter())
+}

@@ -1,0 +1,48 @@
+//! The labels and histograms that the owner of a replica gives it.
+
+use std::time::Duration;
+
+use metrics::{Histogram, Label};
+use outrigger_wal::Micros;
+use outrigger_wal::disk::{DiskOp, FileId, OpId};
+
+/// How a replica reports through the `metrics` crate. The default has no labels, and records no
+/// histograms, because exporters keep their samples until somebody collects them.
+#[derive(Clone, Debug)]
+pub struct ReplicaMetrics {
+    /// Labels of its gauges and counters, which tell the replicas of one process apart.
+    pub labels: Vec<Label>,
+    /// Gets the duration of each disk operation that makes log durable.
+    pub fsync_seconds: Histogram,
+    /// Gets the time that the store takes for each batch of committed records.
+    pub apply_seconds: Histogram,
+}
+
+impl Default for ReplicaMetrics {
+    fn default() -> Self {
+        Self {
+            labels: Vec::new(),
+            fsync_seconds: Histogram::noop(),
+            apply_seconds: Histogram::noop(),
+        }
+    }
+}
+
+/// The syncs and synchronous writes of the log that are in flight, and when each has begun.
+#[derive(Default)]
+pub(super) struct SyncTimer(Vec<(OpId, Micros)>);
+
+impl SyncTimer {
+    pub(super) fn start(&mut self, op: OpId, io: &DiskOp, now: Micros) {
+        if let DiskOp::Sync(FileId::Segment(_))
+        | DiskOp::Write { file: FileId::Segment(_), dsync: true, .. } = io
+        {
+            self.0.push((op, now));
+        }
+    }
+
+    pub(super) fn stop(&mut self, op: OpId, now: Micros) -> Option<Duration> {
+        let at = self.0.iter().position(|(started, _)| *started == op)?;
+        Some(Duration::from_micros(now.since(self.0.swap_remove(at).1)))
+    }
+}

@@ -1,0 +1,113 @@
+//! What clients have seen of one register, and whether a single copy could have shown them that.
+//!
+//! Every write has a value of its own and returns the one that it replaces, so a write that is
+//! lost, repeated or reordered shows in the next operation.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use todc_utils::{Action, Specification, WGLChecker};
+
+use crate::server::{Outcome, Request, ask};
+use crate::support::NODES;
+
+#[derive(Clone, Debug)]
+struct Operation {
+    node: usize,
+    time: Range<u64>,
+    request: Request,
+    outcome: Outcome,
+}
+
+struct Register;
+
+impl Specification for Register {
+    type State = u64;
+    type Operation = (Request, Outcome);
+
+    fn init() -> u64 {
+        0
+    }
+
+    fn apply((request, outcome): &Self::Operation, value: &u64) -> (bool, u64) {
+        let is_possible = [Outcome::Found(*value), Outcome::InDoubt].contains(outcome);
+        (is_possible, written(*request).unwrap_or(*value))
+    }
+}
+
+const fn written(request: Request) -> Option<u64> {
+    match request {
+        Request::Swap(value) | Request::SwapOnce { value, .. } => Some(value),
+        Request::Read | Request::LocalRead => None,
+    }
+}
+
+/// Returns a number that is larger than all earlier ones, so it also serves as the clock.
+pub(crate) fn unique() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Ordering::SeqCst)
+}
+
+pub(crate) struct History {
+    nodes: [String; NODES],
+    register: usize,
+    operations: Mutex<Vec<Operation>>,
+}
+
+impl History {
+    pub(crate) fn new(nodes: [String; NODES], register: usize) -> Self {
+        Self { nodes, register, operations: Mutex::default() }
+    }
+
+    /// Asks a node and records the outcome. A named write that is in doubt is repeated on the other
+    /// nodes, and counts as one operation.
+    pub(crate) fn call(&self, node: usize, request: Request, limit: Duration) -> Option<u64> {
+        let ask = |at: usize| ask(&self.nodes[at % NODES], self.register, request, limit);
+        let call_time = unique();
+        let mut outcome = ask(node);
+        if let (Request::SwapOnce { .. }, Outcome::InDoubt) = (request, outcome) {
+            let answer = (node + 1..node + NODES).map(ask).find(|it| found(*it).is_some());
+            outcome = answer.unwrap_or(outcome);
+        }
+        // A write in doubt may take effect at any later time.
+        let return_time = if outcome == Outcome::InDoubt { u64::MAX } else { unique() };
+        let operation = Operation { node, time: call_time..return_time, request, outcome };
+        self.operations.lock().unwrap().push(operation);
+        found(outcome)
+    }
+
+    /// Checks the writes together with this kind of reads. Returns the number of operations, or
+    /// their listing if they are not linearizable.
+    pub(crate) fn check(&self, reads: Request) -> Result<usize, String> {
+        let mut operations = self.operations.lock().unwrap().clone();
+        operations.retain(|it| it.request == reads || written(it.request).is_some());
+        let seen: BTreeSet<_> = operations.iter().filter_map(|it| found(it.outcome)).collect();
+        operations.retain(|it| match it.outcome {
+            Outcome::Found(_) => true,
+            Outcome::NoEffect => false,
+            // A write that nobody has seen explains nothing, but would double the search.
+            Outcome::InDoubt => written(it.request).is_some_and(|value| seen.contains(&value)),
+        });
+        let mut events = Vec::new();
+        for (id, it) in operations.iter().enumerate() {
+            events.push((it.time.start, (id, Action::Call((it.request, it.outcome)))));
+            events.push((it.time.end, (id, Action::Response((it.request, it.outcome)))));
+        }
+        events.sort_by_key(|(time, _)| *time);
+        let actions = events.into_iter().map(|(_, action)| action).collect();
+        if WGLChecker::<Register>::is_linearizable(todc_utils::History::from_actions(actions)) {
+            return Ok(operations.len());
+        }
+        let line = |Operation { node, time, request, outcome }| {
+            format!("{time:?} at node {node}: {request:?}, {outcome:?}\n")
+        };
+        Err(operations.into_iter().map(line).collect())
+    }
+}
+
+const fn found(outcome: Outcome) -> Option<u64> {
+    if let Outcome::Found(value) = outcome { Some(value) } else { None }
+}

@@ -1,0 +1,171 @@
+//! Clients of three real processes record what they see under kills, pauses and partitions, and
+//! `todc-utils` checks that it is linearizable, by the algorithm of Wing, Gong and Lowe that
+//! Porcupine uses too. `OUTRIGGER_FAULTS` sets the number of faults.
+//!
+//! Each fault has a register of its own, because the checker's memory grows with the square of a
+//! history's length.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod history;
+mod network;
+mod server;
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::time::Duration;
+use std::{env, thread};
+
+use history::{History, unique};
+use network::Network;
+use server::Request;
+use support::{Group, NODES, TIMEOUT, eventually, unused_addresses};
+
+/// With a configuration in this variable, the test's executable is a node.
+const NODE_CONFIG: &str = "OUTRIGGER_TEST_NODE";
+/// How long a client waits for a node that may be unable to answer.
+const PATIENCE: Duration = Duration::from_millis(300);
+/// A client pauses this much longer after each request, so that a slow round has no huge history.
+const PACE: Duration = Duration::from_micros(40);
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Kill,
+    KillAll,
+    Pause,
+    Isolate,
+    /// The third node still reaches both ends.
+    CutOneLink,
+}
+
+/// Each fault, and whether it hits the primary or a mirror.
+const FAULTS: [(Fault, bool); 8] = [
+    (Fault::Isolate, false),
+    (Fault::Kill, true),
+    (Fault::Pause, true),
+    (Fault::Isolate, true),
+    (Fault::Kill, false),
+    (Fault::CutOneLink, true),
+    (Fault::Pause, false),
+    (Fault::KillAll, true),
+];
+
+#[test]
+fn histories_under_faults_are_linearizable_unless_reads_are_local() {
+    if let Ok(config) = env::var(NODE_CONFIG) {
+        return server::serve(serde_json::from_str(&config).unwrap()).unwrap();
+    }
+    let faults = env::var("OUTRIGGER_FAULTS").map_or(FAULTS.len(), |it| it.parse().unwrap());
+    let listen = unused_addresses();
+    let mut group = Group::start({
+        let listen = listen.clone();
+        move |group, at| node_command(group, at, &listen[at])
+    });
+    let network = Network::start(&group, listen);
+    let mut has_rejected = false;
+    for (round, (fault, hits_primary)) in FAULTS.into_iter().cycle().enumerate() {
+        // On an overloaded machine, an isolated node may not have answered within `PATIENCE`.
+        if round >= faults && has_rejected {
+            break;
+        }
+        assert!(round < faults + 4 * FAULTS.len(), "no isolated node answers a local read");
+        let history = History::new(group.clients.clone(), round);
+        let has_stale_read = thread::scope(|scope| {
+            let _clients = start_clients(scope, &history);
+            let victim = (group.settled_primary() + usize::from(!hits_primary)) % NODES;
+            inject(fault, victim, &mut group, &network, &history)
+        });
+        let name = format!("round {round}, {fault:?}, primary: {hits_primary}");
+        match history.check(Request::Read) {
+            Ok(operations) => println!("{name}: {operations} operations are linearizable"),
+            Err(listing) => panic!("{listing}{name}: these operations are not linearizable"),
+        }
+        if has_stale_read {
+            assert!(history.check(Request::LocalRead).is_err(), "{name}: a stale read passes");
+            has_rejected = true;
+        }
+    }
+}
+
+fn node_command(group: &Group, at: usize, listen: &str) -> Command {
+    let config = serde_json::json!({
+        "data_dir": group.data_dir(at),
+        "address": group.peers[at],
+        "listen": listen,
+        "client_address": group.clients[at],
+        "peers": group.peers,
+        "replicas": NODES,
+        "init": group.is_first_start(at),
+        // So that restarts begin from snapshots.
+        "checkpoint_bytes": 1 << 20,
+    });
+    let mut command = Command::new(env::current_exe().unwrap());
+    command.arg("--nocapture").env(NODE_CONFIG, config.to_string()).stdout(Stdio::null());
+    command
+}
+
+/// Starts two writers and a reader at each node, which stop when the senders are dropped.
+fn start_clients<'a>(scope: &'a thread::Scope<'a, '_>, history: &'a History) -> Vec<Sender<()>> {
+    let start = |client| {
+        let ((running, stop), session) = (channel(), unique());
+        scope.spawn(move || {
+            let mut pause = Duration::ZERO;
+            while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                pause += PACE;
+                let request = match client / NODES {
+                    0 => Request::Swap(unique()),
+                    1 => Request::SwapOnce { session, value: unique() },
+                    _ => Request::Read,
+                };
+                history.call(client % NODES, request, PATIENCE);
+            }
+        });
+        running
+    };
+    (0..3 * NODES).map(start).collect()
+}
+
+/// Keeps up a fault until the others have served without its victim, and then heals it. Returns
+/// whether the history has a local read that cannot have seen an earlier write.
+fn inject(
+    fault: Fault,
+    victim: usize,
+    group: &mut Group,
+    network: &Network,
+    history: &History,
+) -> bool {
+    let [second, third] = [1, 2].map(|offset| (victim + offset) % NODES);
+    let write_through = |node| {
+        for _ in 0..20 {
+            eventually("a write succeeds", || history.call(node, Request::Swap(unique()), TIMEOUT));
+        }
+    };
+    write_through(victim);
+    match fault {
+        Fault::Kill => group.kill(victim),
+        Fault::KillAll => {
+            (0..NODES).for_each(|at| group.kill(at));
+            (0..NODES).for_each(|at| group.restart(at));
+        }
+        Fault::Pause => group.pause(victim),
+        Fault::Isolate => network.cut(group, &[[victim, second], [victim, third]]),
+        Fault::CutOneLink => network.cut(group, &[[victim, second]]),
+    }
+    write_through(third);
+    // An isolated node lacks those writes, so whatever it answers now is stale.
+    let has_stale_read = matches!(fault, Fault::Isolate)
+        && history.call(victim, Request::LocalRead, PATIENCE).is_some();
+    history.call(victim, Request::Read, PATIENCE);
+    match fault {
+        Fault::Kill => group.restart(victim),
+        Fault::KillAll => {}
+        Fault::Pause => group.resume(victim),
+        Fault::Isolate | Fault::CutOneLink => network.heal(),
+    }
+    write_through(victim);
+    for node in 0..NODES {
+        eventually("a read succeeds", || history.call(node, Request::Read, TIMEOUT));
+    }
+    has_stale_read
+}

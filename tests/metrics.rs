@@ -1,0 +1,77 @@
+//! What a recorder gets from the nodes of two groups in one process, compared with docs/metrics.md.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod support;
+
+use std::collections::BTreeSet;
+
+use metrics_exporter_prometheus::PrometheusBuilder;
+use outrigger::{Node, NodeConfig, StateMachine};
+use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+use serde::{Deserialize, Serialize};
+use support::{TIMEOUT, eventually, unused_addresses};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Nothing;
+
+impl StateMachine for Nothing {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+}
+
+/// Returns the name, the type and the labels of each series, as the guide's table has them.
+fn rows(page: &str) -> BTreeSet<String> {
+    let mut rows = BTreeSet::new();
+    for metric in page.split("# TYPE ").skip(1) {
+        let (head, series) = metric.split_once('\n').unwrap();
+        let (name, kind) = head.split_once(' ').unwrap();
+        for series in series.trim().lines() {
+            let labels = series.split(['{', ',']).filter_map(|it| Some(it.split_once('=')?.0));
+            let labels = labels.filter(|it| *it != "le").map(|it| format!(" `{it}`"));
+            rows.insert(format!("| `{name}` | {kind} |{} ", Vec::from_iter(labels).join(",")));
+        }
+    }
+    rows
+}
+
+#[test]
+fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
+    let recorder =
+        PrometheusBuilder::new().set_buckets(&[1.0]).unwrap().install_recorder().unwrap();
+    let (dir, addresses) = (tempfile::tempdir().unwrap(), unused_addresses());
+    let config = |at: usize, peers: &[String]| {
+        let config = NodeConfig::new(dir.path().join(at.to_string()), &addresses[at], peers);
+        config.with_init(true).with_replicas(peers.len()).with_write_timeout(TIMEOUT)
+    };
+    let authority = CertificateAuthority::open(&dir.path().join("authority")).unwrap();
+    let single = config(0, &addresses[..1])
+        .with_tls(authority.sign(&Subject { kind: "host", name: "db".into() }, 365).unwrap())
+        .with_archive(format!("file://{}/archive", dir.path().display()));
+    let [single, _primary, mirror] =
+        [single, config(1, &addresses[1..]), config(2, &addresses[1..])]
+            .map(|config| Node::<Nothing>::open_blocking(config).unwrap());
+
+    let value = |name: &str, node: &Node<Nothing>| {
+        let group = node.status().borrow().group.unwrap();
+        let series = format!("outrigger_{name}{{group=\"{group}\"}} ");
+        recorder.render().lines().find_map(|line| line.strip_prefix(&series)?.parse::<f64>().ok())
+    };
+    for (node, writes) in [(&single, 5), (&mirror, 3)] {
+        (1..=writes).for_each(|sequence| node.write_once_blocking(1, sequence, ()).unwrap());
+        for name in ["commit", "fsync", "apply"] {
+            assert!(value(&format!("{name}_seconds_count"), node) >= Some(writes as f64), "{name}");
+            assert!(value(&format!("{name}_seconds_sum"), node) > Some(0.0), "{name}");
+        }
+    }
+    assert_eq!(value("commit_seconds_count", &single), Some(5.0));
+
+    let table = include_str!("../docs/metrics.md").lines().filter(|it| it.starts_with("| `"));
+    let listed: BTreeSet<_> = table.map(|it| it.rsplitn(3, '|').last().unwrap().into()).collect();
+    for row in &listed {
+        let is_reported = || rows(&recorder.render()).contains(row).then_some(());
+        eventually(&format!("{row} is reported"), is_reported);
+    }
+    assert_eq!(rows(&recorder.render()), listed);
+}
