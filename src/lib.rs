@@ -44,11 +44,7 @@ pub mod archive {
     pub use outrigger_node::group::Restore;
 }
 
-/// Compiles and runs the code of the guide.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/embedding.md")]
-struct Embedding;
-
+/// Compiles and runs the code of the guide. `outrigger-sim` does so for its first page.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/serving.md")]
 struct Serving;

@@ -38,3 +38,8 @@ pub mod world;
 pub use clock::{NodeClock, Pause};
 pub use disk::SimDisk;
 pub use rng::Rng;
+
+/// Compiles and runs the code of the guide, which needs the simulator and the cluster too.
+#[cfg(all(doctest, feature = "state-machine"))]
+#[doc = include_str!("../../../docs/embedding.md")]
+struct Embedding;
