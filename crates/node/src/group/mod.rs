@@ -17,7 +17,8 @@ pub mod admin;
 mod api_tests;
 #[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
 mod archive;
-#[cfg(all(test, feature = "archive"))]
+#[cfg(test)]
+#[cfg(feature = "archive")]
 mod archive_tests;
 #[cfg(feature = "clap")]
 mod arguments;
