@@ -142,6 +142,7 @@ fn inject(
         }
     };
     write_through(victim);
+    group.settled_primary();
     match fault {
         Fault::Kill => group.kill(victim),
         Fault::KillAll => {

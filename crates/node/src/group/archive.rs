@@ -50,6 +50,10 @@ pub(super) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), E
             return unusable("holds an unfinished restore or import", advice);
         }
         None => return Ok(()),
+        Some(_) if super::import::staging(dir).exists() => {
+            let advice = "give the option `import` again, or remove the directory";
+            return unusable("holds an unfinished import", advice);
+        }
         Some(_) if dir.join("store").exists() => {
             let advice = "a restore overwrites nothing, so choose an empty directory";
             return unusable("has a store from a start without `restore`", advice);

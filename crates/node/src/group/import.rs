@@ -22,7 +22,7 @@ const START: Lsn = seeded_log::start_after(Lsn::ZERO);
 
 /// Returns the directory of the copy. It outlives the store in it, to show after a crash that the
 /// log has to begin at [`START`].
-fn staging(dir: &Path) -> PathBuf {
+pub(super) fn staging(dir: &Path) -> PathBuf {
     dir.join(FOUNDING_DIR).join("import")
 }
 

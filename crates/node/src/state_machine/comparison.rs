@@ -26,7 +26,7 @@ use tokio::sync::watch;
 /// The first byte of a step's record, where a command has its version.
 const TAG: u8 = 0xFF;
 /// Keeps a divergence over a restart. It lies in the store's directory, which a rebuild replaces.
-const DIVERGED_FILE: &str = "outrigger-diverged";
+pub(super) const DIVERGED_FILE: &str = "outrigger-diverged";
 
 /// Hashes a state that later commands do not change. It may stop once its argument returns `false`.
 pub(super) type HashJob = Box<dyn FnOnce(&dyn Fn() -> bool) -> Result<u64, StoreError> + Send>;

@@ -9,8 +9,8 @@ use outrigger_replica::store::files::{FileSource, StoreFile, StoreFiles, is_safe
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{plain, private};
 
-/// How the node's own names in the directory of a state begin.
-const OWN_PREFIX: &str = "outrigger-";
+/// The node's own names in the directory of a state.
+const OWN_NAMES: [&str; 3] = [SNAPSHOTS_DIR, NEW_MARKER, super::comparison::DIVERGED_FILE];
 const SNAPSHOTS_DIR: &str = "outrigger-snapshots";
 /// Exists while a database is created, and so proves after a crash that it has nobody's rows.
 const NEW_MARKER: &str = "outrigger-new";
@@ -97,7 +97,7 @@ fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
         let path = root.join(&directory);
         for entry in fs::read_dir(&path).map_err(cannot("list", &path))? {
             let name = directory.join(entry.map_err(cannot("list", &path))?.file_name());
-            if !name.to_string_lossy().starts_with(OWN_PREFIX) {
+            if !OWN_NAMES.iter().any(|own| name == Path::new(own)) {
                 let list = if root.join(&name).is_dir() { &mut directories } else { &mut files };
                 list.push(name);
             }
@@ -109,4 +109,18 @@ fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
 
 fn cannot(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     move |error| StoreError::other(format_args!("cannot {verb} {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_leaves_out_only_the_nodes_own_files() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in OWN_NAMES.into_iter().chain(["outrigger-app.db"]) {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        assert_eq!(file_names(dir.path()).unwrap(), [Path::new("outrigger-app.db")]);
+    }
 }
