@@ -5,7 +5,8 @@
 
 pub use outrigger_net::transport::TcpOptions;
 pub use outrigger_node::group::{
-    ChangeFeed, Node, NodeConfig, NodeRole, NodeStatus, PrimaryGuard, WriteError,
+    ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, NodeRole, NodeStatus, PrimaryGuard,
+    WriteError,
 };
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::state_machine::{

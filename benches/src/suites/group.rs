@@ -139,7 +139,7 @@ async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
     let peers = addresses();
     let mut nodes = Vec::new();
     for peer in &peers {
-        let config = NodeConfig::new(dir.join(peer), peer, &peers).with_init(true);
+        let config = NodeConfig::new(dir.join(peer), peer, &peers).with_replicas(2).with_init(true);
         nodes.push(Node::<Accounts>::open(config).await?);
     }
     wait_for(&nodes[0], |status| status.in_sync == 2).await?;
@@ -310,7 +310,8 @@ async fn calm(node: &Node<Accounts>, time: Duration) -> Result<Row, Error> {
 async fn failovers(dir: &Path, runs: u32) -> Result<Row, Error> {
     std::fs::create_dir_all(dir).map_err(|cause| error_at(dir, cause))?;
     let peers = addresses();
-    let witness = NodeConfig::new(dir.join("2"), &peers[2], &peers).with_init(true);
+    let witness =
+        NodeConfig::new(dir.join("2"), &peers[2], &peers).with_replicas(2).with_init(true);
     let witness = Node::<Accounts>::open(witness);
     let mut processes = Vec::new();
     for at in 0..2 {
@@ -350,7 +351,8 @@ pub(crate) fn run_node(options: &NodeOptions) -> Result<Verdict, Error> {
     let NodeOptions { dir, at, peers, die_with } = options;
     die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
     let address = peers.get(*at).cloned().unwrap_or_default();
-    let node = Node::<Accounts>::open_blocking(NodeConfig::new(dir, &address, peers))?;
+    let node =
+        Node::<Accounts>::open_blocking(NodeConfig::new(dir, &address, peers).with_replicas(2))?;
     if let Ok(address) = address.parse() {
         announce(address);
     }

@@ -17,7 +17,7 @@ use outrigger_cluster::catalog_recovery::{
     HostInventory, QuorumState, plan,
 };
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::control::Identity;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::recover::DurableMark;
@@ -47,7 +47,14 @@ fn host_of(instance: u128) -> usize {
 fn replica(instance: u128, in_sync: bool) -> ReplicaInfo {
     let durable = DurableMark { epoch: 1, lsn: Lsn(100) };
     let addresses = vec![format!("10.0.0.{}:{}", host_of(instance), 6000 + instance)];
-    ReplicaInfo { instance: InstanceId(instance), addresses, in_sync, excluded: false, durable }
+    ReplicaInfo {
+        instance: InstanceId(instance),
+        addresses,
+        in_sync,
+        excluded: false,
+        standing: Standing::Full,
+        durable,
+    }
 }
 
 /// Returns a configuration with both replicas in sync.
@@ -58,7 +65,7 @@ fn config(shard: i32, version: u64, epoch: u64) -> ShardConfig {
         epoch: Epoch { number: epoch, nonce: u128::from(epoch) + 40 },
         primary,
         replicas: vec![replica(primary.0, true), replica(mirror.0, true)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     }
 }
@@ -193,7 +200,7 @@ pub(crate) fn inventory() -> ClusterInventory {
         epoch: Epoch { number: 5, nonce: 50 },
         primary: COORDINATOR,
         replicas: vec![replica(1, true)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     };
     let voters = QuorumState { newest, promised: 5, answered: 3, voters: 3 };

@@ -17,7 +17,7 @@ use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
 use outrigger_net::codec::CodecError;
 use outrigger_net::rpc::{Encoding, VERSION};
 use outrigger_net::shard_config::{
-    AcceptedDataLoss as AcceptedLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
+    AcceptedDataLoss as AcceptedLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
 };
 use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, MemorySlots};
 use outrigger_replica::config::register::{DurableReport, Initiator};
@@ -54,6 +54,7 @@ fn a_config() -> impl Strategy<Value = ShardConfig> {
             addresses,
             in_sync,
             excluded: held,
+            standing: Standing::Full,
             durable,
         },
     );
@@ -66,7 +67,7 @@ fn a_config() -> impl Strategy<Value = ShardConfig> {
             epoch,
             primary,
             replicas,
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::ONE,
             accepted_loss: loss,
         },
     )

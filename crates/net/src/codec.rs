@@ -10,8 +10,8 @@ use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
 
 use crate::shard_config::{
-    AcceptedDataLoss, CommitRule, ConfigVersion, MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_REPLICAS,
-    ReplicaInfo, ShardConfig,
+    AcceptedDataLoss, ConfigVersion, Copies, MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_REPLICAS,
+    MinInSync, ReplicaInfo, ShardConfig, Standing,
 };
 
 const ADDRESS: &str = "an address";
@@ -250,10 +250,7 @@ impl<'a> FieldReader<'a> {
             version: self.version()?,
             epoch: self.epoch()?,
             primary: self.instance()?,
-            commit_rule: match self.u8()? {
-                1 => CommitRule::AllInSync,
-                _ => return Err(CodecError::Malformed { what: "the commit rule is unknown" }),
-            },
+            min_in_sync: self.min_in_sync()?,
             accepted_loss: self.option(|take| {
                 Ok(AcceptedDataLoss {
                     instance: take.instance()?,
@@ -262,15 +259,30 @@ impl<'a> FieldReader<'a> {
                 })
             })?,
             replicas: self.list(REPLICAS, MAX_REPLICAS, REPLICA_BYTES, |take| {
-                Ok(ReplicaInfo {
-                    instance: take.instance()?,
-                    in_sync: take.flag()?,
-                    excluded: take.flag()?,
-                    durable: take.durable_mark()?,
-                    addresses: take.addresses()?,
-                })
+                let (instance, in_sync, bits) = (take.instance()?, take.flag()?, take.u8()?);
+                let standing = match bits >> 1 {
+                    0 => Standing::Full,
+                    1 => Standing::Damaged,
+                    2 => Standing::Learner,
+                    3 => Standing::ReadReplica,
+                    _ => return Err(CodecError::Malformed { what: "a standing is unknown" }),
+                };
+                let (durable, addresses) = (take.durable_mark()?, take.addresses()?);
+                let excluded = bits & 1 == 1;
+                Ok(ReplicaInfo { instance, addresses, in_sync, excluded, standing, durable })
             })?,
         })
+    }
+
+    fn min_in_sync(&mut self) -> Result<MinInSync, CodecError> {
+        let bits = self.u8()?;
+        let copies = match bits & !WAIVED {
+            MAJORITY => Copies::Majority,
+            MAJORITY_UNLESS_PAIR => Copies::MajorityUnlessPair,
+            count if (1..=MAX_REPLICAS).contains(&count.into()) => Copies::Count(count),
+            _ => return Err(CodecError::Malformed { what: "`min_in_sync` is out of range" }),
+        };
+        Ok(MinInSync { copies, is_waived: bits & WAIVED != 0 })
     }
 
     /// Fails if bytes are left.
@@ -278,6 +290,11 @@ impl<'a> FieldReader<'a> {
         if self.rest.is_empty() { Ok(()) } else { Err(CodecError::Trailing) }
     }
 }
+
+// The byte of a `MinInSync` holds a count or one of the first two values, and the third as a flag.
+const MAJORITY: u8 = 0x7E;
+const MAJORITY_UNLESS_PAIR: u8 = 0x7F;
+const WAIVED: u8 = 0x80;
 
 const fn check_cap(what: &'static str, found: usize, cap: usize) -> Result<usize, CodecError> {
     if found > cap { Err(CodecError::TooLong { what, found, cap }) } else { Ok(found) }
@@ -415,9 +432,12 @@ impl FieldWriter {
         self.u64(config.version.0);
         self.epoch(config.epoch);
         self.u128(config.primary.0);
-        self.u8(match config.commit_rule {
-            CommitRule::AllInSync => 1,
-        });
+        let copies = match config.min_in_sync.copies {
+            Copies::Majority => MAJORITY,
+            Copies::MajorityUnlessPair => MAJORITY_UNLESS_PAIR,
+            Copies::Count(copies) => copies,
+        };
+        self.u8(if config.min_in_sync.is_waived { copies | WAIVED } else { copies });
         self.option(config.accepted_loss, |put, loss| {
             put.u128(loss.instance.0);
             put.u64(loss.epoch);
@@ -426,7 +446,13 @@ impl FieldWriter {
         self.list(REPLICAS, MAX_REPLICAS, &config.replicas, |put, replica| {
             put.u128(replica.instance.0);
             put.flag(replica.in_sync);
-            put.flag(replica.excluded);
+            let standing = match replica.standing {
+                Standing::Full => 0,
+                Standing::Damaged => 1,
+                Standing::Learner => 2,
+                Standing::ReadReplica => 3,
+            };
+            put.u8(standing << 1 | u8::from(replica.excluded));
             put.durable_mark(replica.durable);
             put.addresses(&replica.addresses);
         });

@@ -2,7 +2,7 @@
 //!
 //! The configuration store assigns each version one value, which never changes. The in-sync set is
 //! a relative of Kafka's ISR and of PacificA: a record is committed when every replica in the set
-//! holds it durably.
+//! holds it durably, and the set is not below its floor.
 
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
@@ -37,13 +37,59 @@ impl ConfigVersion {
     }
 }
 
-/// Rule that decides which replicas must hold a record durably before it is committed.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
-#[non_exhaustive]
-pub enum CommitRule {
-    /// Every replica in the in-sync set.
-    #[default]
-    AllInSync,
+/// How the floor of the in-sync set follows from the membership. It corresponds to Kafka's
+/// `min.insync.replicas`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct MinInSync {
+    pub copies: Copies,
+    /// Whether an administrator has forced a primary (S10). The floor is 1 then, until the in-sync
+    /// set has grown back to `copies`.
+    pub is_waived: bool,
+}
+
+impl MinInSync {
+    /// The primary may commit alone, as in WarehousePG.
+    pub const ONE: Self = Self::new(Copies::Count(1));
+
+    #[must_use]
+    pub const fn new(copies: Copies) -> Self {
+        Self { copies, is_waived: false }
+    }
+}
+
+/// The number of replicas that every commit needs. Learners and read replicas do not count.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Copies {
+    /// A majority of the replicas.
+    Majority,
+    /// The same in a group with a witness, whose purpose is to let one of two replicas go on alone.
+    MajorityUnlessPair,
+    /// From 1 to [`MAX_REPLICAS`], or all replicas while there are fewer.
+    Count(u8),
+}
+
+/// How a replica counts towards the floor of the in-sync set.
+///
+/// Only a full replica counts as a copy, and any other one leaves the in-sync set at once. A
+/// replica that joins the set becomes a full one, so the floor never rises above the set's size.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Standing {
+    Full,
+    /// It has lost data, and cannot get it back while commits wait for it. It still counts among
+    /// the replicas from which the floor is computed, because no failure may lower the floor.
+    Damaged,
+    /// It is new, and has never been in sync.
+    Learner,
+    /// It receives the log, but never joins the in-sync set.
+    ReadReplica,
+}
+
+impl Standing {
+    /// Returns whether the floor is computed without such a replica.
+    #[must_use]
+    pub const fn is_learner(self) -> bool {
+        matches!(self, Self::Learner | Self::ReadReplica)
+    }
 }
 
 /// One replica of a shard.
@@ -58,6 +104,7 @@ pub struct ReplicaInfo {
     /// Whether an administrator keeps the replica out: its primary neither connects to it nor
     /// accepts its connections. Never set for an in-sync replica.
     pub excluded: bool,
+    pub standing: Standing,
     /// The highest durable LSN that the configuration store knew at the last change, and the epoch
     /// whose log it refers to. It is part of the replica's durable floor, up to the start of the
     /// next epoch (S6).
@@ -87,8 +134,7 @@ pub struct ShardConfig {
     pub primary: InstanceId,
     /// All replicas, in sync or not.
     pub replicas: Vec<ReplicaInfo>,
-    /// Rule that decides when a record is committed.
-    pub commit_rule: CommitRule,
+    pub min_in_sync: MinInSync,
     /// The last data loss that an administrator accepted; kept until the next one.
     pub accepted_loss: Option<AcceptedDataLoss>,
 }
@@ -119,6 +165,41 @@ impl ShardConfig {
         let loss =
             self.accepted_loss.filter(|loss| loss.instance == instance && epoch < loss.epoch);
         loss.map(|loss| loss.end)
+    }
+
+    /// Returns the standing of the replica of `instance`, if there is one.
+    #[must_use]
+    pub fn standing(&self, instance: InstanceId) -> Option<Standing> {
+        self.replica(instance).map(|replica| replica.standing)
+    }
+
+    /// Returns the floor of the in-sync set that the membership calls for.
+    #[must_use]
+    pub fn promised_copies(&self) -> usize {
+        let replicas = self.replicas.iter().filter(|it| !it.standing.is_learner()).count();
+        match self.min_in_sync.copies {
+            Copies::MajorityUnlessPair if replicas <= 2 => 1,
+            Copies::Majority | Copies::MajorityUnlessPair => replicas / 2 + 1,
+            Copies::Count(copies) => replicas.min(copies.into()).max(1),
+        }
+    }
+
+    /// Returns the floor of the in-sync set that is in force.
+    #[must_use]
+    pub fn required_copies(&self) -> usize {
+        if self.min_in_sync.is_waived { 1 } else { self.promised_copies() }
+    }
+
+    /// Returns the number of in-sync replicas that count towards the floor.
+    #[must_use]
+    pub fn copies(&self) -> usize {
+        self.replicas.iter().filter(|it| it.in_sync && it.standing == Standing::Full).count()
+    }
+
+    /// Returns how many replicas have to join the in-sync set before anything can commit.
+    #[must_use]
+    pub fn missing_copies(&self) -> usize {
+        self.required_copies().saturating_sub(self.copies())
     }
 
     pub fn in_sync_set(&self) -> impl Iterator<Item = InstanceId> + '_ {

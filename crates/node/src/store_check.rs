@@ -129,7 +129,9 @@ impl StoreCheck {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+    use outrigger_net::shard_config::{
+        ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
+    };
     use outrigger_replica::control::Identity;
     use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot};
     use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
@@ -197,6 +199,7 @@ mod tests {
             addresses: Vec::new(),
             in_sync: true,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         };
         let config = ShardConfig {
@@ -204,7 +207,7 @@ mod tests {
             epoch: Epoch { number: 1, nonce: 1 },
             primary: InstanceId(primary),
             replicas: vec![replica(1), replica(2)],
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
         let mut options = PlainOptions::new(dir.path().join("wal"));

@@ -323,6 +323,10 @@ impl VoterTask {
                     sink.config_recorded(config, epoch);
                 }
             }
+            Action::StepDown(epoch) => {
+                self.connections.clear();
+                self.config_sink.iter().for_each(|sink| sink.quorum_lost(epoch));
+            }
             Action::Activated { op, text, .. } => self.finish_activation(op, Ok(text)),
             Action::Denied { op, denial } => self.finish_activation(op, Err(denial)),
             Action::Event(event) => self.on_event(event),

@@ -20,6 +20,8 @@ pub enum Rule {
     S1Durable,
     /// S2: the primary waits for a replica until a configuration without it is recorded.
     S2Shrink,
+    /// S2: the in-sync set does not shrink below its floor, and nothing commits while it is smaller.
+    S2MinInSync,
     /// S3: only a replica in the in-sync set is promoted.
     S3Member,
     /// S4: commits wait for a joining replica before its membership is requested.
@@ -69,12 +71,13 @@ pub enum Rule {
 
 impl Rule {
     /// Rules of a single shard. The simulator leaves them out one by one.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::S0Epoch,
         Self::S0Version,
         Self::S1Session,
         Self::S1Durable,
         Self::S2Shrink,
+        Self::S2MinInSync,
         Self::S3Member,
         Self::S4Wait,
         Self::S4Reach,

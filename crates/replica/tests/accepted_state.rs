@@ -6,7 +6,7 @@
 //! durable writes. A step now waits only for what the slots of the control file do not have yet.
 
 use outrigger_net::message::{Envelope, Message, RefusalReason, SessionId};
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::core::{Action, Input, LinkId, Role};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
@@ -24,6 +24,7 @@ fn config_event(number: u64, primary: InstanceId) -> Input {
         addresses: Vec::new(),
         in_sync: true,
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark::NONE,
     };
     let config = ShardConfig {
@@ -31,7 +32,7 @@ fn config_event(number: u64, primary: InstanceId) -> Input {
         epoch: epoch(number),
         primary,
         replicas: vec![replica(ME), replica(PEER)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     };
     Input::Config { config, coordinator_epoch: 1 }

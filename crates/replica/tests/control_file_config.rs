@@ -2,7 +2,7 @@
 //! catalog can be rebuilt. Files of releases that stored none can still be read.
 
 use outrigger_net::shard_config::{
-    AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
 };
 use outrigger_replica::control::{ControlError, ControlFile};
 use outrigger_wal::recover::DurableMark;
@@ -14,6 +14,7 @@ fn config() -> ShardConfig {
         addresses: vec!["10.0.0.1:6000".to_owned(), "10.0.1.1:6000".to_owned()],
         in_sync,
         excluded: !in_sync,
+        standing: Standing::Full,
         durable: DurableMark { epoch: 2, lsn: Lsn(4096) },
     };
     ShardConfig {
@@ -21,7 +22,7 @@ fn config() -> ShardConfig {
         epoch: Epoch { number: 3, nonce: 99 },
         primary: InstanceId(1),
         replicas: vec![replica(1, true), replica(2, false)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: Some(AcceptedDataLoss { instance: InstanceId(1), epoch: 3, end: Lsn(4096) }),
     }
 }

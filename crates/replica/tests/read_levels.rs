@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
 use outrigger_replica::runtime::{
@@ -88,6 +88,7 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
         addresses: vec![replica.local_addr().to_string()],
         in_sync: replica.instance() == InstanceId(1),
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark::NONE,
     };
     *register.config.lock() = Some(ShardConfig {
@@ -95,7 +96,7 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(1),
         replicas: vec![replica(&a), replica(&b)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     });
     register.push();

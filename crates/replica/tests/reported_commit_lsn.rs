@@ -8,7 +8,7 @@
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::message::{Envelope, Message, SessionId};
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::core::{Action, Input, LinkId, Role, SwitchoverRequest};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, Fetch, Lsn};
@@ -93,6 +93,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         addresses: Vec::new(),
         in_sync: instance == ME,
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark::NONE,
     };
     let known = ShardConfig {
@@ -100,7 +101,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         epoch: Epoch { number: 8, nonce: 8 },
         primary: ME,
         replicas: vec![replica(ME), replica(PEER)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     };
     world.give(Input::Config { config: known.clone(), coordinator_epoch: 1 });

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
 use outrigger_replica::core::{BackupRefused, Event};
@@ -60,6 +60,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
         addresses: vec![address.to_string()],
         in_sync: instance == 1,
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark::NONE,
     };
     *register.config.lock() = Some(ShardConfig {
@@ -67,7 +68,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(1),
         replicas: vec![replica(1, a.local_addr()), replica(2, b)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     });
     register.push();

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::{Event, Limit};
 use outrigger_replica::runtime::{
@@ -68,6 +68,7 @@ fn primary_without_mirror(
         addresses: vec![own_address(port)],
         in_sync: instance == 1,
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark::NONE,
     };
     *register.config.lock() = Some(ShardConfig {
@@ -75,7 +76,7 @@ fn primary_without_mirror(
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(1),
         replicas: vec![replica(1, primary.local_addr().port()), replica(2, port)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     });
     register.push();

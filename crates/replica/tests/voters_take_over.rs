@@ -61,8 +61,8 @@ struct Group {
     delay_millis: fn(usize, u64) -> u64,
 }
 
-const fn position(epoch: u64, end: u64) -> ReplicaPosition {
-    ReplicaPosition { epoch, end: Lsn(end), commit: DurableMark::NONE }
+fn position(epoch: u64, end: u64) -> ReplicaPosition {
+    ReplicaPosition { epoch, end: Lsn(end), ..ReplicaPosition::default() }
 }
 
 impl Group {

@@ -28,7 +28,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let open = |at: usize, known: &[String]| {
         let config = NodeConfig::new(dir.path().join(at.to_string()), &peers[at], known);
         Node::<Counter>::open_blocking(
-            config.with_takeover(std::time::Duration::from_millis(60_000)),
+            config.with_replicas(2).with_takeover(std::time::Duration::from_millis(60_000)),
         )
         .unwrap()
     };
@@ -42,7 +42,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
         });
     };
     assert!(group(&["state"]).error(2).contains("no node answers"));
-    let [first, _second, third] = [0, 1, 2].map(|at| open(at, &peers[..3]));
+    let [first, second, third] = [0, 1, 2].map(|at| open(at, &peers[..3]));
     let empty = group(&["state"]);
     assert_eq!(empty.code, Some(1));
     assert!(empty.out.contains("outrigger group init"), "{}", empty.out);
@@ -56,7 +56,8 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     group(&["switchover"]).ok();
     wait_for_roles(["mirror", "primary", "witness"]);
 
-    assert!(group(&["remove-node", &peers[0]]).error(2).contains("shut it down first"));
+    let force = |at: usize| group(&["force-primary", &peers[at], "--accept-data-loss"]);
+    assert!(force(0).error(2).contains("is the primary; stop it first"));
     first.shutdown_blocking().unwrap();
     let state = group(&["state"]);
     assert_eq!(state.code, Some(1));
@@ -76,6 +77,18 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let fourth = open(3, &peers[2..]);
     group(&["add-node", &peers[3]]).ok();
     wait_for_roles(["primary", "witness", "mirror"]);
-    group(&["switchover", "--to", &peers[3]]).ok();
+    group(&["remove-node", &peers[1]]).ok();
+    second.shutdown_blocking().unwrap();
     assert_eq!(fourth.write_blocking(1), Ok(6));
+
+    // The last replica cannot start an epoch without its witness.
+    third.shutdown_blocking().unwrap();
+    fourth.shutdown_blocking().unwrap();
+    let fourth = open(3, &peers[2..]);
+    let force = ["group", "--peers", &peers[3], "force-primary", &peers[3], "--accept-data-loss"];
+    let unconfirmed = run(&force[..5]);
+    assert!(unconfirmed.code == Some(2) && unconfirmed.out.contains("1 of 2 nodes answer"));
+    let forced = run(&force);
+    assert!(forced.out.contains("not proved") && !forced.out.contains("catalog"), "{}", forced.out);
+    assert_eq!(fourth.write_blocking(1), Ok(7));
 }

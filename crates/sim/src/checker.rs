@@ -225,6 +225,25 @@ impl Checker {
         Ok(())
     }
 
+    /// Checks that a new commit has reached as many disks as the floor of the in-sync set promises.
+    pub(crate) fn check_copies(
+        &self,
+        node: usize,
+        to: Lsn,
+        shadows: &[&Shadow],
+        floor: usize,
+    ) -> Verdict {
+        let hash = shadows[node].boundaries.get(&to);
+        let has_held = |it: &&&Shadow| {
+            it.rolled_back_from >= to || (it.durable >= to && it.boundaries.get(&to) == hash)
+        };
+        let copies = shadows.iter().filter(has_held).count();
+        if copies < floor && to > self.committed_end && !shadows[node].holds_lost_commits {
+            return Err(format!("node {node} commits {to} on {copies} disks, not on {floor}"));
+        }
+        Ok(())
+    }
+
     /// Checks a commit LSN that has risen to `to`. `in_sync` is the recorded in-sync set.
     pub(crate) fn check_commit(
         &mut self,

@@ -66,6 +66,11 @@ fn committing_without_a_replica_before_its_removal_is_recorded_is_detected() {
 }
 
 #[test]
+fn committing_below_the_floor_of_the_in_sync_set_is_detected() {
+    assert_detected(Suite::Group, Rule::S2MinInSync, 10);
+}
+
+#[test]
 fn adding_a_replica_without_waiting_for_it_is_detected() {
     assert_detected(Suite::Shard, Rule::S4Wait, 30);
 }

@@ -30,7 +30,7 @@ pub(crate) async fn start(dir: PathBuf, replicas: usize) -> Result<Box<dyn Group
     let mut nodes = Vec::new();
     for (number, peer) in peers.iter().enumerate() {
         let mut config = NodeConfig::new(dir.join(number.to_string()), peer, &peers);
-        config.replicas = replicas;
+        config.replicas = Some(replicas);
         config.init = true;
         nodes.push(Node::open(config).await?);
     }

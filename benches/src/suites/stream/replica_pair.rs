@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::runtime::{Replica, Status};
 use outrigger_testkit::{Error, MemorySampler, Process, error_at};
 use outrigger_wal::Epoch;
@@ -127,6 +127,7 @@ impl ReplicaPair {
             addresses: vec![address.to_string()],
             in_sync: instance == PRIMARY,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         };
         self.register.record(ShardConfig {
@@ -134,7 +135,7 @@ impl ReplicaPair {
             epoch: Epoch { number: 1, nonce: 1 },
             primary: PRIMARY,
             replicas: vec![replica(PRIMARY, self.primary.local_addr()), replica(MIRROR, mirror)],
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         });
         self.wait_for("the mirror did not get in sync", is_mirrored)

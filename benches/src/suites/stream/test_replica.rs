@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use outrigger_net::rpc::Services;
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_net::transport::tls::Tls;
 use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use outrigger_node::settings::ReplicaSettings;
@@ -93,9 +93,10 @@ fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Erro
             addresses: Vec::new(),
             in_sync: true,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         }],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     });
     ensure(replica.wait_serving(MAX_WAIT), "a primary without a mirror does not serve")

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, LogId, ShardId};
@@ -111,13 +111,14 @@ impl Coordinator {
                 in_sync: row.instance == primary.instance,
                 durable: DurableMark::NONE,
                 excluded: false,
+                standing: Standing::Full,
             };
             let config = ShardConfig {
                 version: ConfigVersion(1),
                 epoch: Epoch::NONE,
                 primary: primary.instance,
                 replicas: replicas.iter().map(|(_, row)| replica(row)).collect(),
-                commit_rule: CommitRule::AllInSync,
+                min_in_sync: MinInSync::ONE,
                 accepted_loss: None,
             };
             let log = LogId(self.random.next());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::config::register::Initiator;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, ShardId};
@@ -141,6 +141,7 @@ pub(super) fn new_replica(instance: InstanceId, addresses: &[String]) -> Replica
         addresses: addresses.to_vec(),
         in_sync: false,
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark::NONE,
     }
 }

@@ -16,7 +16,7 @@ use outrigger_cluster::coordinator::{Action, CATALOG, Input};
 use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 use outrigger_net::message::{Envelope, Message, Role, SessionId};
 use outrigger_net::shard_config::{
-    AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
 };
 use outrigger_replica::config::Denial;
 use outrigger_replica::config::register::Initiator;
@@ -169,9 +169,10 @@ pub(crate) fn own() -> ShardConfig {
             addresses: vec!["cdw:5432".to_owned()],
             in_sync: true,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         }],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     }
 }

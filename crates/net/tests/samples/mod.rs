@@ -8,7 +8,7 @@ use outrigger_net::message::{
 };
 use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::{
-    AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
 };
 use outrigger_wal::format::{Block, BlockBuilder, EpochEntry, RecordFlag, Seal};
 use outrigger_wal::recover::DurableMark;
@@ -71,6 +71,7 @@ pub(crate) fn config() -> ShardConfig {
         addresses: vec![format!("host{n}:7000"), String::new()],
         in_sync: n == 1,
         excluded: n == 2,
+        standing: Standing::Full,
         durable: DurableMark { epoch: 2, lsn: Lsn(4096 * u64::from(n)) },
     };
     ShardConfig {
@@ -78,7 +79,7 @@ pub(crate) fn config() -> ShardConfig {
         epoch: Epoch { number: 3, nonce: 5 },
         primary: InstanceId(1),
         replicas: vec![replica(1), replica(2)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: Some(AcceptedDataLoss {
             instance: InstanceId(1),
             epoch: 3,

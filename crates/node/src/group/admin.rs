@@ -10,16 +10,14 @@ use std::time::Duration;
 use outrigger_net::rpc::{RpcError, RpcTarget};
 use outrigger_net::transport::tls::Tls;
 use outrigger_wal::{ClusterId, InstanceId};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::NodeRole;
-use super::protocol::{MemberChange, NodeRequest, NodeResponse, anybody_at, ask, target};
+use super::protocol::{MemberChange, NodeRequest, NodeResponse, ask, ask_within, outcome, target};
 pub use super::report::NodeReport;
+use super::report::{Reports, reports};
+use super::{MemberKind, NodeRole};
 use crate::error::Error;
 
-/// Time that a node has for its report.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 impl NodeReport {
@@ -34,8 +32,6 @@ impl NodeReport {
         target(addresses, self.group().unwrap_or_default(), InstanceId(self.instance))
     }
 }
-
-type Reports = BTreeMap<String, Result<NodeReport, String>>;
 
 /// The reports of all nodes of a group.
 #[derive(Clone, Debug)]
@@ -71,7 +67,7 @@ impl GroupState {
             nodes.extend(reports(tls, others.cloned().collect()).await);
             let of_group = nodes.values().flatten().filter(|node| node.group == known.group);
             let newest = match known.group {
-                Some(_) => of_group.max_by_key(|node| recency(node)).cloned(),
+                Some(_) => of_group.max_by_key(|node| node.recency()).cloned(),
                 None => representative(&nodes),
             };
             known = newest.unwrap_or(known);
@@ -105,18 +101,50 @@ impl GroupState {
     pub async fn add_node(
         &self,
         address: String,
-        holds_data: bool,
+        kind: MemberKind,
         limit: Duration,
     ) -> Result<(), Error> {
-        self.change(MemberChange::Add { address, holds_data }, limit).await
+        self.change(MemberChange::Add { address, kind }, limit).await
     }
 
-    /// Removes the node at `address`, which was shut down.
+    /// Removes the node at `address`, as [`Node::remove_node`](super::Node::remove_node) does.
     ///
     /// # Errors
     /// As [`GroupState::add_node`].
     pub async fn remove_node(&self, address: String, limit: Duration) -> Result<(), Error> {
+        if let Some(mirror) = self.mirror_in_sync().filter(|_| self.primary() == Some(&address)) {
+            self.switch_over(mirror, limit).await?;
+            let state = Self::read(&self.newest.members, self.tls.as_ref()).await?;
+            return state.change(MemberChange::Remove { address }, limit).await;
+        }
         self.change(MemberChange::Remove { address }, limit).await
+    }
+
+    /// Returns the address of the in-sync mirror that has applied most, if one answers.
+    #[must_use]
+    pub fn mirror_in_sync(&self) -> Option<&str> {
+        let mirrors = self.reports().filter(|node| {
+            node.role == NodeRole::Mirror && self.newest.replicas.get(&node.address) == Some(&true)
+        });
+        mirrors.min_by_key(|node| std::cmp::Reverse(node.applied)).map(|node| node.address.as_str())
+    }
+
+    /// Makes the node at `address` the primary, as
+    /// [`Node::force_primary`](super::Node::force_primary) does, and returns what is not proved.
+    ///
+    /// # Errors
+    /// Another node is the primary, or this one does not answer or holds no data.
+    pub async fn force_primary(&self, address: &str, limit: Duration) -> Result<String, Error> {
+        if let Some(primary) = self.primary().filter(|primary| *primary != address) {
+            return Err(Error::refused(format!(
+                "{primary} is the primary; stop it first, or switch over"
+            )));
+        }
+        let node = self.node_at(address)?;
+        match ask_within(self.tls.as_ref(), &node, &NodeRequest::ForcePrimary, limit).await {
+            Ok(NodeResponse::Forced(unproved)) => Ok(unproved),
+            answer => outcome(&node, answer).map(|()| String::new()),
+        }
     }
 
     /// Founds a group, as [`Node::init`](super::Node::init) does. `limit` is the time for
@@ -153,16 +181,20 @@ impl GroupState {
     /// # Errors
     /// The node is no mirror of this group that is in sync, does not answer, or does not catch up.
     pub async fn switch_over(&self, address: &str, limit: Duration) -> Result<(), Error> {
+        execute(self.tls.as_ref(), &self.node_at(address)?, &NodeRequest::TakeOver, limit).await
+    }
+
+    fn node_at(&self, address: &str) -> Result<RpcTarget, Error> {
         self.check_unambiguous()?;
-        let mirror = self.reports().find(|node| node.address == address);
-        let mirror = mirror
-            .ok_or_else(|| Error::refused(format!("no node of this group answers at {address}")))?;
-        execute(self.tls.as_ref(), &mirror.target(), &NodeRequest::TakeOver, limit).await
+        let node = self.reports().find(|node| node.address == address).map(NodeReport::target);
+        node.ok_or_else(|| Error::refused(format!("no node of this group answers at {address}")))
     }
 
     async fn change(&self, change: MemberChange, limit: Duration) -> Result<(), Error> {
         self.check_unambiguous()?;
-        self.primary().ok_or_else(|| Error::refused("the group has no primary"))?;
+        if !self.newest.is_primary {
+            return Err(Error::refused("the group has no primary"));
+        }
         execute(self.tls.as_ref(), &self.newest.target(), &NodeRequest::Change(change), limit).await
     }
 
@@ -191,39 +223,6 @@ async fn execute(
     outcome(node, ask_within(tls, node, request, limit).await)
 }
 
-fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) -> Result<(), Error> {
-    let (what, cause) = match answer {
-        Ok(NodeResponse::Changed) => return Ok(()),
-        Ok(NodeResponse::Refused(cause) | NodeResponse::NotWritten(cause)) => ("refused", cause),
-        Ok(NodeResponse::InDoubt(cause)) | Err(cause) => ("the outcome is unknown", cause),
-        Ok(_) => ("the outcome is unknown", "it sent an unexpected answer".to_owned()),
-    };
-    let advice = "check the state of the group, then repeat the request";
-    Err(Error::peer(node.addresses.join(", "), what, cause, advice))
-}
-
-async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Reports {
-    let mut asked = JoinSet::new();
-    for address in addresses {
-        let tls = tls.cloned();
-        asked.spawn(async move {
-            match ask_within(
-                tls.as_ref(),
-                &anybody_at(&address),
-                &NodeRequest::Report,
-                REPORT_TIMEOUT,
-            )
-            .await
-            {
-                Ok(NodeResponse::Report(report)) => (address, Ok(report)),
-                Ok(_) => (address, Err("it sent an unexpected answer".to_owned())),
-                Err(cause) => (address, Err(cause)),
-            }
-        });
-    }
-    asked.join_all().await.into_iter().collect()
-}
-
 /// Returns the newest report of the group to which most of these nodes belong.
 fn representative(nodes: &Reports) -> Option<NodeReport> {
     let answers = || nodes.values().flatten();
@@ -233,19 +232,5 @@ fn representative(nodes: &Reports) -> Option<NodeReport> {
         (node.group.is_some(), companions, claimed, node.role == NodeRole::Primary)
     };
     let group = answers().max_by_key(weight)?.group;
-    answers().filter(|node| node.group == group).max_by_key(|node| recency(node)).cloned()
-}
-
-fn recency(node: &NodeReport) -> (u64, bool) {
-    (node.epoch, node.role == NodeRole::Primary)
-}
-
-async fn ask_within(
-    tls: Option<&Tls>,
-    node: &RpcTarget,
-    request: &NodeRequest,
-    limit: Duration,
-) -> Result<NodeResponse, String> {
-    let answer = timeout(limit, ask(tls, node, request)).await;
-    answer.map_err(|_| format!("no answer within {limit:?}"))?.map_err(|RpcError(cause)| cause)
+    answers().filter(|node| node.group == group).max_by_key(|node| node.recency()).cloned()
 }

@@ -27,9 +27,12 @@ struct Arguments {
     /// The address at which this node serves clients
     #[arg(long, value_name = "HOST:PORT")]
     clients: Option<String>,
-    /// How many of the first peers hold the data; the others only vote
-    #[arg(long, default_value_t = 2)]
-    replicas: usize,
+    /// How many of the first peers hold the data; the others only vote [default: all]
+    #[arg(long)]
+    replicas: Option<usize>,
+    /// On how many of them a write must be durable [default: a majority; 1 of 2 with a witness]
+    #[arg(long, value_name = "N")]
+    min_in_sync: Option<u8>,
     /// The directory with the certificate of this host, as `outrigger cert` makes it
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
@@ -84,6 +87,7 @@ impl NodeConfig {
                 key_file: None,
             }),
             replicas: given.replicas,
+            min_in_sync: given.min_in_sync,
             tls: given.tls,
             plaintext: given.plaintext,
             ..Self::new(given.dir, given.address, given.peers)

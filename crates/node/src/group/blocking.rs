@@ -3,7 +3,7 @@
 use outrigger_replica::runtime::{ReadLevel, ReadToken};
 use outrigger_wal::Lsn;
 
-use super::{Node, PrimaryGuard, WriteError};
+use super::{MemberKind, MemberStatus, Node, PrimaryGuard, WriteError};
 use crate::error::Error;
 use crate::state_machine::ReplicatedState;
 
@@ -63,9 +63,20 @@ impl<S: ReplicatedState> Node<S> {
     pub fn add_node_blocking(
         &self,
         address: impl Into<String>,
-        holds_data: bool,
+        kind: MemberKind,
     ) -> Result<(), WriteError> {
-        self.block_on(self.add_node(address, holds_data))
+        self.block_on(self.add_node(address, kind))
+    }
+
+    /// As [`Node::members`].
+    #[must_use]
+    pub fn members_blocking(&self) -> Vec<MemberStatus> {
+        self.block_on(self.members())
+    }
+
+    /// As [`Node::switch_over`].
+    pub fn switch_over_blocking(&self, address: &str) -> Result<(), Error> {
+        self.block_on(self.switch_over(address))
     }
 
     /// As [`Node::remove_node`].

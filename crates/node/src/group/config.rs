@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use outrigger_net::shard_config::MAX_REPLICAS;
 use outrigger_net::transport::TcpOptions;
 use outrigger_replica::runtime::SyncLevel;
 use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
@@ -15,13 +16,14 @@ use crate::settings::{ReplicaSettings, Settings};
 use crate::state_machine::entry::MAX_HEAD_BYTES;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
 
-/// Configuration of a node. All nodes of a new group need the same `peers` and `replicas`.
+/// Configuration of a node. All nodes of a new group need the same `peers`, `replicas` and
+/// `min_in_sync`.
 ///
 /// ```
 /// use outrigger_node::group::NodeConfig;
 ///
 /// let peers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
-/// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers).with_replicas(3);
+/// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers).with_init(true);
 /// ```
 ///
 /// It can also be read from TOML, or from any other format of serde. With the feature `clap`,
@@ -58,12 +60,25 @@ pub struct NodeConfig {
     /// The address to listen on. Default: `address`.
     #[serde(default)]
     pub listen: Option<String>,
-    /// The number of nodes that hold the data: the first ones in `peers`. The others only vote.
-    /// Every write waits until it is durable on all of them that are in sync. Default 2.
-    #[serde(default = "replicas")]
-    pub replicas: usize,
-    /// How long a primary may be silent before another node takes over. A process that has exited
-    /// is noticed at once. Default 1 s.
+    /// The number of nodes of a new group that hold the data: the first ones in `peers`. The others
+    /// are witnesses, which only vote. Default: all of them.
+    #[serde(default)]
+    pub replicas: Option<usize>,
+    /// The number of replicas on which every write is durable before it is answered. While fewer
+    /// are available, writes wait. A new group records it, and it counts as all replicas while the
+    /// group has fewer.
+    ///
+    /// Default: a majority of the replicas, however their number changes. With two replicas and a
+    /// witness it is 1, so the loss of one disk can then lose answered writes.
+    #[serde(default)]
+    pub min_in_sync: Option<u8>,
+    /// How much less than its primary a mirror may have applied, in bytes of log space. Beyond that
+    /// it leaves the in-sync set, or writes wait if `min_in_sync` forbids that. This bounds what a
+    /// new primary has to apply before it serves. Default 128 MiB.
+    #[serde(default = "max_apply_lag_bytes")]
+    pub max_apply_lag_bytes: u64,
+    /// How long a primary may be silent before another node takes over, or unable to work before
+    /// it steps down. A process that has exited is noticed at once. Default 700 ms.
     #[serde(default = "takeover", with = "humantime_serde")]
     pub takeover: Duration,
     /// How long a write, a read or a change of the members may take. Default 10 s.
@@ -133,12 +148,12 @@ pub struct NodeConfig {
     pub restore: Option<super::Restore>,
 }
 
-const fn replicas() -> usize {
-    2
+const fn max_apply_lag_bytes() -> u64 {
+    128 << 20
 }
 
 const fn takeover() -> Duration {
-    Duration::from_secs(1)
+    Duration::from_millis(700)
 }
 
 const fn write_timeout() -> Duration {
@@ -192,7 +207,9 @@ impl NodeConfig {
             init: false,
             import: None,
             listen: None,
-            replicas: replicas(),
+            replicas: None,
+            min_in_sync: None,
+            max_apply_lag_bytes: max_apply_lag_bytes(),
             takeover: takeover(),
             write_timeout: write_timeout(),
             max_pending_writes: max_pending_writes(),
@@ -227,7 +244,9 @@ impl NodeConfig {
         with_previous_address(previous_address: impl Into<String>) => Some(previous_address.into());
         with_tls(tls: impl Into<PathBuf>) => Some(tls.into());
         with_plaintext(plaintext: bool) => plaintext;
-        with_replicas(replicas: usize) => replicas;
+        with_replicas(replicas: usize) => Some(replicas);
+        with_min_in_sync(min_in_sync: u8) => Some(min_in_sync);
+        with_max_apply_lag_bytes(max_apply_lag_bytes: u64) => max_apply_lag_bytes;
         with_takeover(takeover: Duration) => takeover;
         with_write_timeout(write_timeout: Duration) => write_timeout;
         with_max_pending_writes(max_pending_writes: usize) => max_pending_writes;
@@ -271,7 +290,10 @@ impl NodeConfig {
         if self.peers.len() > outrigger_replica::config::voters::MAX_VOTERS {
             return Err(invalid(format!("{} peers are too many", self.peers.len())));
         }
-        if self.replicas == 0 {
+        if self.min_in_sync.is_some_and(|count| !(1..=MAX_REPLICAS).contains(&count.into())) {
+            return Err(invalid(format!("`min_in_sync` must be between 1 and {MAX_REPLICAS}")));
+        }
+        if self.replicas == Some(0) {
             return Err(invalid("a group needs a node that holds the data".to_owned()));
         }
         if self.sync_level < SyncLevel::Durable {
@@ -317,7 +339,8 @@ impl NodeConfig {
         let restore = super::archive::restore_hash(self).or(import);
         FoundingTerms {
             peers: self.peers.clone(),
-            replicas: self.replicas,
+            replicas: self.replicas.unwrap_or(usize::MAX).min(self.peers.len()),
+            min_in_sync: self.min_in_sync,
             restore,
             segment_bytes: self.segment_bytes,
         }

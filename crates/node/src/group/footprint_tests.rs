@@ -52,7 +52,7 @@ async fn a_node_with_another_segment_size_than_its_group_neither_joins_nor_opens
     let refused = status.wait_for(|it| it.waiting.as_ref().is_some_and(|it| it.contains(advice)));
     tokio::select! {
         refused = timeout(TIMEOUT, refused) => drop(refused.unwrap().unwrap()),
-        Ok(()) = first.add_node(&group.peers[1], true) => panic!("the node has joined"),
+        Ok(()) = first.add_node(&group.peers[1], super::MemberKind::Replica) => panic!("the node has joined"),
     }
     first.shutdown().await.unwrap();
     let error = open_larger(0).await.unwrap_err();

@@ -9,6 +9,7 @@
 //! These are decisions without I/O, which `member` carries out.
 
 use outrigger_replica::config::voters::{RegisterValue, VoterId, VoterList};
+use outrigger_wal::InstanceId;
 
 use super::protocol::{Description, Survey};
 
@@ -73,7 +74,9 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
     if !group().any(Description::has_started) && !missing.is_empty() {
         return FormationStep::Wait(format!("the founding is not complete: {}", explain()));
     }
-    let recorded = value.voters.addresses(VoterId(vote.id));
+    let (as_voter, replica) =
+        (value.voters.addresses(VoterId(vote.id)), value.config.replica(InstanceId(me.instance)));
+    let recorded = as_voter.or(replica.map(|replica| replica.addresses.as_slice()));
     let is_here = recorded.is_some_and(|addresses| addresses.contains(&me.address));
     // Somebody may run with the same files at the address that the group knows.
     if let Some(from) = recorded.and_then(<[String]>::first).filter(|_| !is_here)
@@ -85,7 +88,7 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
             me.address
         ));
     }
-    let is_only_voter = recorded.is_some() && value.voters.len() == 1;
+    let is_only_voter = as_voter.is_some() && value.voters.len() == 1;
     // Any other voter that was rolled back still needs a majority, which knows better.
     let is_silent = |peer: &&String| {
         let has_vote = |node: &Description| node.group == me.group && node.vote.is_some();
@@ -108,7 +111,8 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
     let has_new_replica = value.config.replicas.iter().any(|replica| {
         replica.addresses.contains(&me.address) && replica.instance.0 != me.instance
     });
-    let membership = if !is_here || has_new_replica {
+    let lacks_vote = as_voter.is_none() && replica.is_some_and(|it| !it.standing.is_learner());
+    let membership = if !is_here || has_new_replica || lacks_vote {
         Membership::Missing
     } else if missing.len() * 2 < value.voters.len() {
         Membership::Confirmed

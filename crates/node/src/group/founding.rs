@@ -14,7 +14,9 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{
+    ConfigVersion, Copies, MinInSync, ReplicaInfo, ShardConfig, Standing,
+};
 use outrigger_replica::config::voters::{RegisterValue, VoterId};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId};
@@ -76,11 +78,11 @@ pub(super) fn entry_step(me: &Description, others: &Survey) -> EntryStep {
 fn groups_expecting(me: &Description, others: &Survey) -> BTreeMap<ClusterId, RegisterValue> {
     let expects = |primary: &Description| {
         let (group, value) = (primary.group()?, primary.accepted()?);
-        let is_listed = value.voters.iter().any(|(_, addresses)| addresses.contains(&me.address));
+        let is_listed = value.members().contains(&me.address);
         let is_expected = is_listed || primary.invited.contains(&me.address);
         (is_expected && me.group().is_none_or(|own| own == group)).then_some((group, value))
     };
-    others.values().filter(|other| other.is_serving).filter_map(expects).collect()
+    others.values().filter(|other| other.is_primary).filter_map(expects).collect()
 }
 
 /// Accepts the founding that `other` has accepted, if it names this node.
@@ -109,8 +111,8 @@ fn obstacle(me: &Description, address: &str, other: &Description) -> Option<Stri
             format!("the node at {address} has the address {}; correct the peers", other.address)
         }
         None if other.terms != me.terms => format!(
-            "{address} differs from this node in `peers`, `replicas`, `segment_bytes`, `import` \
-             or `restore`; give all nodes of a new group the same values"
+            "{address} differs from this node in `peers`, `replicas`, `min_in_sync`, \
+             `segment_bytes`, `import` or `restore`; give all nodes of a new group the same values"
         ),
         None => return None,
     })
@@ -155,13 +157,17 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
         in_sync: InstanceId(node.instance) == primary,
         durable: DurableMark::NONE,
         excluded: false,
+        standing: Standing::Full,
     };
+    let count = nodes.first().and_then(|node| node.terms.min_in_sync);
+    let majority =
+        if replicas < nodes.len() { Copies::MajorityUnlessPair } else { Copies::Majority };
     let config = ShardConfig {
         version: ConfigVersion(1),
         epoch: Epoch::NONE,
         primary,
         replicas: nodes.iter().take(replicas).map(replica).collect(),
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::new(count.map_or(majority, Copies::Count)),
         accepted_loss: None,
     };
     let voter =
@@ -210,7 +216,7 @@ pub(super) mod tests {
     }
 
     fn primary(address: &str, life: u128) -> Description {
-        Description { is_serving: true, ..member(address, life, true) }
+        Description { is_primary: true, ..member(address, life, true) }
     }
 
     fn asked(node: Description) -> Description {

@@ -8,7 +8,7 @@ use outrigger_wal::{ClusterId, InstanceId};
 use super::admin::GroupState;
 use super::protocol::{MemberChange, NodeRequest, ask, target};
 use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync, wait_for_role};
-use super::{Node, NodeConfig, NodeRole, NodeStatus, WriteError, directory, lifecycle};
+use super::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError, directory, lifecycle};
 use crate::state_machine::write::encode_command;
 
 /// Opens a node that does not ask for a founding.
@@ -75,8 +75,8 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
     let founder = open(&group, 0, &group.peers[..1]).await;
     founder.init().await.unwrap();
     let (second, _third) = (group.open(1).await, group.open(2).await);
-    founder.add_node(&group.peers[1], true).await.unwrap();
-    founder.add_node(&group.peers[2], false).await.unwrap();
+    founder.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
+    founder.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
     assert_eq!(founder.write(add("a")).await, Ok(1));
     wait_for_in_sync(&second, 2).await;
     founder.shutdown().await.unwrap();
@@ -204,7 +204,7 @@ async fn files_at_another_address_take_part_only_after_an_administrator_has_adde
     copy_directory(&path("1"), &path("3"));
     let moved = open(&group, 3, &group.peers[3..]).await;
     wait_until_waiting(&moved, "is no copy").await;
-    first.add_node(&group.peers[3], true).await.unwrap();
+    first.add_node(&group.peers[3], MemberKind::Replica).await.unwrap();
     wait_for_in_sync(&first, 2).await;
     assert_eq!(first.shared.local.members().len(), 3);
 }
@@ -220,8 +220,8 @@ async fn group_with_a_rolled_back_founder() -> Group {
     copy_directory(&path("0"), &path("disk-snapshot"));
     let founder = open(&group, 0, &group.peers[..1]).await;
     let (second, third) = (group.open(1).await, group.open(2).await);
-    founder.add_node(&group.peers[1], true).await.unwrap();
-    founder.add_node(&group.peers[2], false).await.unwrap();
+    founder.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
+    founder.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
     wait_for_in_sync(&founder, 2).await;
     assert_eq!(founder.write(add("a")).await, Ok(2));
     // In this order the mirror stays in sync, because the primary has no majority to remove it.

@@ -24,7 +24,7 @@ use outrigger_wal::{ClusterId, InstanceId};
 use tokio::time::{sleep, timeout};
 
 use super::founding::{EntryStep, entry_step, first_voter};
-use super::member::{PollPause, RebuildDemand, Reopen};
+use super::member::{PollPause, RebuildDemand};
 use super::requests::NodeRequests;
 use super::running::Running;
 use super::{Shared, blocking_task, directory};
@@ -40,14 +40,14 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// How long a primary may refuse or be unreachable before the rebuild fails.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a node checks whether its disk is back, or its old store has no reader left.
+/// Interval at which a node checks whether its old store has no reader left.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Takes the node into a group, and then rebuilds its replica whenever that is needed.
 pub(super) async fn supervise<S: ReplicatedState>(weak: Weak<Shared<S>>) {
     loop {
         let Some(shared) = weak.upgrade() else { return };
-        let demands = shared.running().map(|running| running.member.reopen.subscribe());
+        let demands = shared.running().map(|running| running.member.rebuild.subscribe());
         // Only the embedder's handles keep a working node alive.
         drop(shared);
         let demand = match demands {
@@ -60,8 +60,7 @@ pub(super) async fn supervise<S: ReplicatedState>(weak: Weak<Shared<S>>) {
         let replacing = shared.replacing.lock().await;
         let outcome = match demand {
             _ if shared.is_closing() => return,
-            Some(Reopen::Rebuilt(demand)) => shared.rebuild(demand).await,
-            Some(Reopen::WhenDiskReturns) => shared.await_disk().await.map(|()| Duration::ZERO),
+            Some(demand) => shared.rebuild(demand).await,
             None if shared.local.acceptor().is_some() => {
                 shared.keep_reopening().await;
                 Ok(Duration::ZERO)
@@ -252,24 +251,6 @@ impl<S: ReplicatedState> Shared<S> {
         Ok(pause)
     }
 
-    /// Opens the replica again once its disk accepts writes.
-    async fn await_disk(self: &Arc<Self>) -> Result<(), Error> {
-        let Some(running) = self.running() else { return Ok(()) };
-        let member = Arc::clone(&running.member);
-        drop(running);
-        while !member.host.probe_delay().is_zero() {
-            if self.unless_closed(sleep(RELEASE_INTERVAL)).await.is_none() {
-                return Ok(());
-            }
-        }
-        drop(member);
-        let shared = Arc::clone(self);
-        let store = blocking_task(move || shared.close_replica()).await?;
-        self.unless_closed(release(store)).await;
-        self.keep_reopening().await;
-        Ok(())
-    }
-
     async fn keep_reopening(self: &Arc<Self>) {
         while !self.is_closing() {
             let shared = Arc::clone(self);
@@ -294,7 +275,7 @@ impl<S: ReplicatedState> Shared<S> {
             let mut pause = PollPause::default();
             loop {
                 let mut others = local.survey().await.into_iter();
-                match others.find(|(_, node)| node.is_serving && node.group() == local.group()) {
+                match others.find(|(_, node)| node.is_primary && node.group() == local.group()) {
                     Some((address, _)) => break vec![address],
                     None => sleep(pause.next(false)).await,
                 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use outrigger_net::rpc::RpcTarget;
 use outrigger_net::shard_config::ShardConfig;
 use outrigger_net::transport::tls::Tls;
-use outrigger_replica::config::voters::{Acceptor, VoterReply, VoterRequest};
+use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterReply, VoterRequest};
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
@@ -45,6 +45,8 @@ pub(super) struct LocalNode {
     pub(super) founding: watch::Sender<FoundingProgress>,
     /// Each write that waits on this node has a permit.
     pub(super) write_permits: Semaphore,
+    /// When another process last sent a request.
+    pub(super) asked_at: Mutex<Instant>,
     member: Mutex<Weak<Member>>,
     lock: Mutex<Option<DirLock>>,
 }
@@ -79,6 +81,7 @@ impl LocalNode {
             acceptor: Mutex::default(),
             status: watch::Sender::default(),
             founding: watch::Sender::default(),
+            asked_at: Mutex::new(Instant::now()),
             member: Mutex::default(),
             lock: Mutex::new(Some(lock)),
         };
@@ -117,8 +120,9 @@ impl LocalNode {
             tracing::error!(%error, "this node's vote failed, and it no longer votes; restart it");
         });
         let config = &host.acceptor().accepted().config;
-        if self.member().is_none() {
-            self.status.send_if_modified(|status| status.set_config(Some(config)));
+        match self.member() {
+            Some(member) => member.on_accepted(config),
+            None => drop(self.status.send_if_modified(|status| status.set_config(Some(config)))),
         }
         Some((reply.ok()?, request.from == config.primary))
     }
@@ -159,7 +163,7 @@ impl LocalNode {
     /// its vote, which may not be recorded and so only tells whom to ask.
     pub(super) fn shard_config(&self) -> Option<Arc<ShardConfig>> {
         match self.member() {
-            Some(member) => member.replica().status().config,
+            Some(member) => member.config(&member.replica().status()),
             None => self.acceptor().map(|vote| Arc::new(vote.accepted().config.clone())),
         }
     }
@@ -170,11 +174,17 @@ impl LocalNode {
         Some(protocol::target(primary.addresses.clone(), self.group()?, primary.instance))
     }
 
-    /// Returns the addresses of all nodes of the group, as far as the vote of this node knows them.
+    /// Returns the newest value that this node knows. Nobody updates the vote of a learner, but its
+    /// replica reads what the voters have recorded.
+    pub(super) fn newest_value(&self) -> Option<RegisterValue> {
+        let recorded = self.member().and_then(|member| member.recorded());
+        let accepted = self.acceptor().map(|vote| vote.accepted().clone());
+        recorded.into_iter().chain(accepted).max_by_key(RegisterValue::order)
+    }
+
+    /// Returns the addresses of all nodes of the group, as far as this node knows them.
     pub(super) fn members(&self) -> Vec<String> {
-        let vote = self.acceptor();
-        let voters = vote.iter().flat_map(|vote| vote.accepted().voters.iter());
-        voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect()
+        self.newest_value().iter().flat_map(RegisterValue::members).collect()
     }
 
     /// Describes this node to the others.
@@ -197,7 +207,7 @@ impl LocalNode {
             terms: self.config.founding_terms(),
             wants_founding: self.config.init || callers > 0,
             is_restoring,
-            is_serving: member.as_ref().is_some_and(|member| member.is_serving()),
+            is_primary: member.as_ref().is_some_and(|member| member.is_primary()),
             invited: member.map(|member| member.invited()).unwrap_or_default(),
             primary: self.primary().map(|primary| primary.addresses).unwrap_or_default(),
             client_address: self.config.client_address.clone(),

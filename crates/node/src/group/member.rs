@@ -4,18 +4,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::config::Denial;
 use outrigger_replica::config::voters::membership::{self, MemberStep, NodeIdentity};
-use outrigger_replica::config::voters::{QuorumOptions, RegisterValue, VoterList};
+use outrigger_replica::config::voters::{QuorumOptions, RegisterValue, VoterId, VoterList};
 use outrigger_replica::control::Identity;
-use outrigger_replica::core::Role;
+use outrigger_replica::core::{HostFault, Role};
 use outrigger_replica::runtime::{BaseBackupNeed, ConfigStore, Replica, Status};
 use outrigger_replica::store::StateStore;
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,15 +26,16 @@ use super::protocol::{
     ask_to_describe, describe,
 };
 use super::requests::NodeRequests;
-use super::{NodeRole, blocking_task, directory};
+use super::{NodeRole, blocking_task, directory, switchover};
 use crate::data_dir;
 use crate::error::Error;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use crate::settings::millis;
 use crate::voter_client::{OwnVoter, PrimarySilence, VoterClient, VoterEvent};
 
-/// Interval at which the replica's view of its primary is reported to the voters' client.
-const WATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Every mirror asks the voters for the configuration once a second, so a primary that nobody has
+/// asked for this long cannot be reached.
+const UNASKED_LIMIT: Duration = Duration::from_millis(1_300);
 /// Interval at which a primary shows the voters that it is alive.
 const ALIVE_MILLIS: u64 = 100;
 /// Pause before a question to another node is repeated.
@@ -54,16 +55,10 @@ pub(super) struct Member {
     membership: Mutex<Option<Membership>>,
     /// The addresses of the nodes that are being added.
     invited: Mutex<Vec<String>>,
-    /// Says why the replica has to be closed and opened again.
-    pub(super) reopen: watch::Sender<Option<Reopen>>,
+    pub(super) rebuild: watch::Sender<Option<RebuildDemand>>,
+    /// Says that the status of the replica has changed, or is about to.
+    pub(super) changed: Arc<Notify>,
     is_closed: AtomicBool,
-}
-
-#[derive(Clone, Debug)]
-pub(super) enum Reopen {
-    Rebuilt(RebuildDemand),
-    /// The replica was taken down, so that another node would take over from it.
-    WhenDiskReturns,
 }
 
 /// Says that the replica cannot follow the recorded primary.
@@ -94,6 +89,8 @@ impl Member {
         options.core.startup_grace_millis = options.core.replica_grace_millis;
         options.core.log.spare_segments = config.spare_segments();
         options.metrics = super::metrics::of_replica(locked.identity().cluster);
+        options.core.step_down_millis = Some(millis(config.takeover));
+        options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
         let parts = ReplicaParts {
             options,
             store,
@@ -102,6 +99,12 @@ impl Member {
             connections: None,
         };
         let host = super::archive::open_host(config, locked, parts)?;
+        let changed = Arc::new(Notify::new());
+        let on_event = Arc::clone(&changed);
+        host.replica().on_event(move |_| {
+            on_event.notify_one();
+            true
+        });
         let member = Arc::new(Self {
             local,
             host,
@@ -111,7 +114,8 @@ impl Member {
             client_address: Mutex::default(),
             membership: Mutex::default(),
             invited: Mutex::default(),
-            reopen: watch::Sender::new(None),
+            rebuild: watch::Sender::new(None),
+            changed,
             is_closed: AtomicBool::new(false),
         });
         member.local.set_member(Arc::downgrade(&member));
@@ -131,6 +135,32 @@ impl Member {
         self.replica().status().serving_epoch.is_some()
     }
 
+    /// Returns whether this node is the primary, even if it cannot commit yet. It has to change the
+    /// members then too, because its first commit may need a new one.
+    pub(super) fn is_primary(&self) -> bool {
+        self.replica().status().role == Role::Primary
+    }
+
+    pub(super) fn recorded(&self) -> Option<RegisterValue> {
+        self.value.borrow().clone()
+    }
+
+    /// Returns the configuration of the replica, or that of a later epoch. A replica whose disk
+    /// hangs accepts none, and its node still has to find the primary.
+    pub(super) fn config(&self, status: &Status) -> Option<Arc<ShardConfig>> {
+        let (own, value) = (status.config.as_ref()?, self.value.borrow());
+        let later = value.as_ref().filter(|value| value.config.epoch.number > own.epoch.number);
+        Some(later.map_or_else(|| Arc::clone(own), |value| Arc::new(value.config.clone())))
+    }
+
+    /// Takes note of what the vote of this node holds. A newer configuration is probably recorded
+    /// by now, and the replica would otherwise ask only once a second.
+    pub(super) fn on_accepted(&self, config: &ShardConfig) {
+        if self.value.borrow().as_ref().is_some_and(|it| it.config.version < config.version) {
+            self.read_config();
+        }
+    }
+
     /// Returns whether the voters have recorded this node.
     pub(super) fn is_member(&self) -> bool {
         *self.membership.lock() == Some(Membership::Confirmed)
@@ -147,6 +177,10 @@ impl Member {
 
     /// Makes this node the primary, although no majority answers.
     pub(super) async fn force_primary(&self) -> Result<String, Denial> {
+        let has_replica = |it: RegisterValue| it.config.replica(self.local.instance).is_some();
+        if !self.local.newest_value().is_some_and(has_replica) {
+            return Err("this node holds no data of its group; force one that does".into());
+        }
         // A node that is alone has not begun, because nobody could confirm its address.
         if self.membership.lock().is_none()
             && let Some(vote) = self.local.acceptor()
@@ -174,16 +208,23 @@ impl Member {
             _ => None,
         };
         let deadline = Instant::now() + self.local.config.write_timeout;
-        let mut is_proposed = false;
+        let (mut is_proposed, mut answering) = (false, Vec::new());
+        if matches!(change, MemberChange::Remove { .. }) {
+            let nodes = self.local.survey().await.into_values().chain([self.local.describe()]);
+            answering.extend(nodes.filter_map(|node| node.voter()));
+        }
         loop {
-            let value = self.value.borrow().clone();
-            let (Some(value), Some(_)) = (value, self.replica().status().serving_epoch) else {
+            let Some(value) = self.recorded().filter(|_| self.is_primary()) else {
                 return NodeResponse::NotWritten("this node is not the primary".to_owned());
             };
-            let reason = match self.member_step(&value, change).await {
+            let reason = match self.member_step(&value, change, &answering).await {
                 MemberStep::Done => return NodeResponse::Changed,
                 MemberStep::Refuse(reason) => return NodeResponse::Refused(reason.to_owned()),
                 MemberStep::Wait(reason) => reason,
+                MemberStep::SwitchOver => {
+                    switchover::leave(self).await;
+                    "it is the primary, and no mirror takes over"
+                }
                 MemberStep::Voters(change) => {
                     is_proposed = true;
                     self.voters.change_voters(change);
@@ -207,17 +248,19 @@ impl Member {
         }
     }
 
-    async fn member_step(&self, value: &RegisterValue, change: &MemberChange) -> MemberStep {
+    async fn member_step(
+        &self,
+        value: &RegisterValue,
+        change: &MemberChange,
+        answering: &[VoterId],
+    ) -> MemberStep {
         let (address, added) = match change {
             MemberChange::Remove { address } => {
-                let node = describe(self.local.tls(), address).await;
-                return match node.filter(|node| node.group() == self.local.group()) {
-                    Some(_) => MemberStep::Refuse("the node runs; shut it down first"),
-                    None => membership::remove(value, address),
-                };
+                let answers = |voter| answering.contains(&voter);
+                return membership::remove(value, address, answers);
             }
             MemberChange::Rejoin { address } => (address, None),
-            MemberChange::Add { address, holds_data } => (address, Some(*holds_data)),
+            MemberChange::Add { address, kind } => (address, Some(*kind)),
         };
         let Some(node) = describe(self.local.tls(), address).await else {
             return MemberStep::Wait("the node does not answer");
@@ -274,11 +317,11 @@ impl Member {
     /// primary refuses, if it does.
     async fn rejoin(&self, others: &Survey) -> Option<String> {
         let change = MemberChange::Rejoin { address: self.local.config.address.clone() };
-        let answer = if self.is_serving() {
+        let answer = if self.is_primary() {
             self.change_members(&change).await
         } else {
             let mut group = others.iter().filter(|(_, node)| node.group() == self.local.group());
-            let (address, primary) = group.find(|(_, node)| node.is_serving)?;
+            let (address, primary) = group.find(|(_, node)| node.is_primary)?;
             let (primary, request) = (primary.target(address)?, NodeRequest::Change(change));
             timeout(self.local.config.write_timeout, ask(self.local.tls(), &primary, &request))
                 .await
@@ -351,21 +394,11 @@ impl Member {
         *self.membership.lock() = Some(membership);
     }
 
-    /// Falls silent, so that a mirror takes over. A primary whose disk hangs cannot step down
-    /// durably, so it announces nothing, and the next epoch fences it.
-    fn fall_silent(&self) {
-        let reason = "the disk of this node accepts no writes";
-        tracing::error!("{reason}, so a mirror takes over");
-        self.replica().fail(reason.to_owned());
-        self.voters.stop();
-        // From now on the vote tells who the primary is, as it does on a witness.
-        self.local.set_member(Weak::new());
-        self.local.status.send_modify(|status| {
-            status.role = NodeRole::Starting;
-            status.set_config(None);
-        });
-        self.local.set_waiting(Some(reason.to_owned()));
-        self.reopen.send_replace(Some(Reopen::WhenDiskReturns));
+    fn host_fault(&self) -> Option<HostFault> {
+        if self.host.probe_delay() > self.local.config.settings.disk_probe_timeout {
+            return Some(HostFault::DiskUnwritable);
+        }
+        (self.local.asked_at.lock().elapsed() > UNASKED_LIMIT).then_some(HostFault::Unreachable)
     }
 
     fn show_rollback(&self, status: &Status) {
@@ -449,10 +482,14 @@ fn voter_client(
     let options = QuorumOptions {
         watch_millis: ALIVE_MILLIS,
         takeover_millis: Some(u32::try_from(millis(local.config.takeover)).unwrap_or(u32::MAX)),
+        is_group: true,
         ..QuorumOptions::default()
     };
     let on_event = Box::new(move |event| match event {
-        VoterEvent::Recorded(recorded) => drop(value.send_replace(Some(recorded))),
+        VoterEvent::Recorded(recorded) => {
+            let recorded = Some(recorded);
+            value.send_if_modified(|known| std::mem::replace(known, recorded.clone()) != recorded);
+        }
         VoterEvent::Deposed(_) => tracing::info!("another node has become the primary"),
         VoterEvent::NotAReplica(_) => tracing::debug!("this node votes, and holds no data"),
         VoterEvent::RolledBack(reason) => *rollback.lock() = Some(reason),
@@ -460,7 +497,8 @@ fn voter_client(
     Ok(VoterClient::start(identity, options, local.tls().cloned(), data_dir::random()?, on_event))
 }
 
-/// Takes the steps of the formation until this node is a member of its group.
+/// Takes the steps of the formation until this node is a member of its group, and again whenever
+/// the group lacks its vote: a learner then asks for it, and a removed node says that it is out.
 async fn form_group(weak: Weak<Member>) {
     let mut pause = PollPause::default();
     while let Some(member) = weak.upgrade().filter(|member| !member.is_closed()) {
@@ -469,7 +507,17 @@ async fn form_group(weak: Weak<Member>) {
             Ok(Some(reason)) => member.local.set_waiting(Some(reason)),
             Ok(None) => {
                 member.local.set_waiting(None);
-                return;
+                member.changed.notify_one();
+                let (mut value, me) = (member.value.subscribe(), member.local.instance);
+                let Some(voter) = member.local.acceptor().map(|vote| vote.id()) else { return };
+                drop(member);
+                let lacks_vote = |value: &RegisterValue| {
+                    value.voters.addresses(voter).is_none()
+                        && !value.config.standing(me).is_some_and(Standing::is_learner)
+                };
+                sleep(PollPause::LONGEST).await;
+                value.wait_for(|value| value.as_ref().is_some_and(lacks_vote)).await.ok();
+                continue;
             }
             Err(error) => {
                 member.local.fail(error.to_string());
@@ -503,31 +551,31 @@ async fn learn_client_address(member: Arc<Member>, primary: Option<String>) {
 /// embedder.
 async fn watch_replica(weak: Weak<Member>) {
     let mut silence = PrimarySilence::default();
-    let (mut asked, mut disk_wait) = (None, Duration::ZERO);
+    let (mut asked, mut host_fault, mut changed_at) = (None, None, Instant::now());
+    let Some(mut recorded) = weak.upgrade().map(|member| member.value.subscribe()) else { return };
     while let Some(member) = weak.upgrade().filter(|member| !member.is_closed()) {
         let status = member.replica().status();
         let me = member.replica().instance();
-        member.voters.report_primary_silence(silence.measure(&status, me));
-        // The time is counted in rounds, so that a pause of the whole process is no disk failure.
-        let is_overdue = !member.host.probe_delay().is_zero();
-        disk_wait = if is_overdue { disk_wait + WATCH_INTERVAL } else { Duration::ZERO };
-        if disk_wait > member.local.config.settings.disk_probe_timeout && has_successor(&status) {
-            return member.fall_silent();
+        let silence = silence.measure(&status, me);
+        member.voters.report_primary_silence(silence);
+        let fault = member.host_fault();
+        if std::mem::replace(&mut host_fault, fault) != fault {
+            member.replica().set_host_fault(fault);
         }
         if status.failed.is_some() {
             // Without this, the voters would still hear a primary that does not serve.
             member.voters.stop();
         }
         if let Some(demand) = rebuild_demand(&status, me) {
-            member.reopen.send_replace(Some(Reopen::Rebuilt(demand)));
+            member.rebuild.send_replace(Some(demand));
         }
         member.show_rollback(&status);
         let role = role(&status, me, member.is_member());
-        let mut primary = None;
+        let (config, mut primary) = (member.config(&status), None);
         member.local.status.send_if_modified(|shown| {
             let before = shown.clone();
             if !member.is_closed() {
-                shown.set_config(status.config.as_deref());
+                shown.set_config(config.as_deref());
                 shown.role = role;
                 shown.primary_client_address = member.client_address_of(&shown.primary);
                 shown.disk_full.clone_from(&status.disk_full);
@@ -541,9 +589,29 @@ async fn watch_replica(weak: Weak<Member>) {
             asked.clone_from(&primary);
             tokio::spawn(learn_client_address(Arc::clone(&member), primary));
         }
+        let silence = silence.filter(|_| config.is_some_and(|config| config.is_in_sync(me)));
+        let pause = watch_pause(changed_at.elapsed(), silence, member.local.config.takeover);
+        let changed = Arc::clone(&member.changed);
         drop((status, member));
-        sleep(WATCH_INTERVAL).await;
+        tokio::select! {
+            () = sleep(pause) => {}
+            () = changed.notified() => changed_at = Instant::now(),
+            Ok(()) = recorded.changed() => changed_at = Instant::now(),
+        }
     }
+}
+
+/// Returns when to look at the replica again: soon after a change, because more tend to follow, and
+/// when the silence of its primary would call for a takeover. An idle node rarely wakes.
+fn watch_pause(
+    unchanged_for: Duration,
+    silence_millis: Option<u32>,
+    takeover: Duration,
+) -> Duration {
+    let until_takeover =
+        silence_millis.map(|it| takeover.saturating_sub(Duration::from_millis(it.into())));
+    let pause = (unchanged_for / 4).min(until_takeover.unwrap_or(Duration::MAX));
+    pause.clamp(Duration::from_millis(5), PollPause::LONGEST)
 }
 
 fn rebuild_demand(status: &Status, me: InstanceId) -> Option<RebuildDemand> {
@@ -555,17 +623,12 @@ fn rebuild_demand(status: &Status, me: InstanceId) -> Option<RebuildDemand> {
 }
 
 fn role(status: &Status, me: InstanceId, is_member: bool) -> NodeRole {
-    let has_no_data = status.config.as_ref().is_some_and(|config| config.replica(me).is_none());
-    match status.role {
-        Role::Primary if status.serving_epoch.is_some() => NodeRole::Primary,
-        Role::Mirror => NodeRole::Mirror,
-        Role::Waiting if is_member && has_no_data => NodeRole::Witness,
+    let Some(config) = &status.config else { return NodeRole::Starting };
+    match (status.role, config.standing(me)) {
+        (Role::Primary, _) if status.serving_epoch.is_some() => NodeRole::Primary,
+        (Role::Mirror, Some(standing)) if standing.is_learner() => NodeRole::Learner,
+        (Role::Mirror, Some(_)) => NodeRole::Mirror,
+        (Role::Waiting | Role::Mirror, None) if is_member => NodeRole::Witness,
         _ => NodeRole::Starting,
     }
-}
-
-/// Returns whether this replica is the primary, and a mirror could take over from it.
-fn has_successor(status: &Status) -> bool {
-    let in_sync = status.config.as_ref().map_or(0, |config| config.in_sync_set().count());
-    status.serving_epoch.is_some() && in_sync > 1
 }

@@ -5,11 +5,12 @@
 //! coordinators' catalog ([`outrigger_replica::config::voters`]). No clock decides about writes.
 //!
 //! # Guarantees
-//! - A write that was answered is durable on every replica that is in sync, and every later primary
-//!   has it.
+//! - A write that was answered is durable on every replica that is in sync, which by default is at
+//!   least a majority, and every later primary has it.
 //! - At most one primary answers. An old one that was cut off can commit nothing.
 //! - A group is founded only on request, and has a random id. Nodes of other groups change nothing.
-//! - A primary that has exited, or that a majority does not hear, is replaced by a replica in sync.
+//! - A primary that has exited, cannot work, or that a majority does not hear, is replaced by a
+//!   replica in sync.
 
 #[cfg(feature = "admin")]
 pub mod admin;
@@ -43,7 +44,10 @@ mod identity_tests;
 mod import;
 mod lifecycle;
 mod local_node;
+#[cfg(test)]
+mod majority_tests;
 mod member;
+mod members;
 mod metrics;
 mod primary_guard;
 mod protocol;
@@ -74,7 +78,7 @@ use tokio::time::{Instant, sleep};
 
 use self::forwarding::Forwarder;
 use self::local_node::LocalNode;
-use self::protocol::{MemberChange, NodeRequest, NodeResponse};
+use self::protocol::{NodeRequest, NodeResponse};
 use self::running::Running;
 use crate::ErrorKind;
 use crate::error::Error;
@@ -86,14 +90,12 @@ use crate::state_machine::{ReplicatedState, WriteName};
 pub use self::archive::Restore;
 pub use self::config::NodeConfig;
 pub use self::feed::ChangeFeed;
+pub use self::members::{MemberKind, MemberStatus};
 pub use self::primary_guard::PrimaryGuard;
 pub use crate::state_machine::write::WriteError;
 
 /// Pause before a write is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-
-/// How much longer a node waits for a change of the members than the primary does.
-const CHANGE_MARGIN: Duration = Duration::from_secs(2);
 
 /// Role of a node in its group.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -106,6 +108,9 @@ pub enum NodeRole {
     Primary,
     /// It holds the data, and follows the primary.
     Mirror,
+    /// It follows the primary, but neither votes nor delays commits: a new node that has not caught
+    /// up yet, or a read replica.
+    Learner,
     /// It only votes.
     Witness,
 }
@@ -133,6 +138,8 @@ pub struct NodeStatus {
     /// How far the time of the latest command is ahead of this node's clock, if by more than 2 s.
     /// Either the clock of a primary has jumped ahead, or this one is behind.
     pub time_ahead: Option<Duration>,
+    /// The number of replicas on which a write has to be durable ([`NodeConfig::min_in_sync`]).
+    pub min_in_sync: usize,
     /// Why the log cannot grow. Writes wait until the disk has space again.
     pub disk_full: Option<String>,
     /// Why the node's latest snapshot could not be read back. The node keeps serving, but
@@ -153,11 +160,13 @@ impl NodeStatus {
         let epoch = config.map_or(0, |config| config.epoch.number);
         let in_sync = config.map_or(0, |config| config.in_sync_set().count());
         let has_new_primary = self.primary.as_ref() != primary;
-        let has_changed = has_new_primary || self.epoch != epoch || self.in_sync != in_sync;
+        let numbers = (epoch, in_sync, config.map_or(0, ShardConfig::required_copies));
+        let has_changed =
+            has_new_primary || (self.epoch, self.in_sync, self.min_in_sync) != numbers;
         if has_new_primary {
             (self.primary, self.primary_client_address) = (primary.cloned(), None);
         }
-        (self.epoch, self.in_sync) = (epoch, in_sync);
+        (self.epoch, self.in_sync, self.min_in_sync) = numbers;
         has_changed
     }
 }
@@ -396,43 +405,6 @@ impl<S: ReplicatedState> Node<S> {
         Ok(S::read(&running.store, look)?)
     }
 
-    /// Adds a new node to the group: one that was started with an empty directory, and with nodes
-    /// of this group among its peers. It becomes a voter, and also holds the data if `holds_data`.
-    /// Any node accepts this; with TLS only the primary does, because the certificate of a host
-    /// gives no right to administer another node.
-    ///
-    /// # Errors
-    /// The change can be repeated after either error.
-    pub async fn add_node(
-        &self,
-        address: impl Into<String>,
-        holds_data: bool,
-    ) -> Result<(), WriteError> {
-        self.shared.change(MemberChange::Add { address: address.into(), holds_data }).await
-    }
-
-    /// Makes this node the primary although no majority of the nodes answers, or although it may
-    /// lack writes. Use it only when a majority has lost its files for good. Nodes without files
-    /// can then join again.
-    ///
-    /// By this call an administrator guarantees that no other node serves, and accepts the loss of
-    /// what this node lacks. Returns a description of what could not be proved.
-    ///
-    /// # Errors
-    /// The node has no open replica, or the voters that answer refuse.
-    pub async fn force_primary(&self) -> Result<String, Error> {
-        let member = self.shared.local.member().ok_or_else(no_replica)?;
-        member.force_primary().await.map_err(|denial| Error::refused(denial.text))
-    }
-
-    /// Removes a node that was shut down. The others need a majority without it.
-    ///
-    /// # Errors
-    /// As [`Node::add_node`].
-    pub async fn remove_node(&self, address: impl Into<String>) -> Result<(), WriteError> {
-        self.shared.change(MemberChange::Remove { address: address.into() }).await
-    }
-
     /// Takes a snapshot of the state now, and returns when it is durable. Writes go on meanwhile. A
     /// node also takes snapshots by itself, as its log grows.
     ///
@@ -576,34 +548,6 @@ impl<S: ReplicatedState> Shared<S> {
             NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
             NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
             _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),
-        }
-    }
-
-    /// Changes the members here if this node is the primary, or else at the primary.
-    async fn change(&self, change: MemberChange) -> Result<(), WriteError> {
-        let deadline = Instant::now() + self.local.config.write_timeout;
-        loop {
-            let response = if let Some(running) = self.serving() {
-                running.member.change_members(&change).await
-            } else if self.local.tls().is_some() {
-                let reason = "with TLS, only the primary and an administrator's certificate can change the \
-                              members";
-                return Err(WriteError::NotWritten { reason: reason.to_owned() });
-            } else {
-                let request = NodeRequest::Change(change.clone());
-                // The primary's own answer comes at its deadline.
-                self.forwarder.forward(&self.local, &request, deadline + CHANGE_MARGIN).await
-            };
-            match response {
-                NodeResponse::Changed => return Ok(()),
-                NodeResponse::Refused(reason) => return Err(WriteError::NotWritten { reason }),
-                NodeResponse::NotWritten(reason) | NodeResponse::InDoubt(reason)
-                    if Instant::now() >= deadline =>
-                {
-                    return Err(WriteError::InDoubt { reason });
-                }
-                _ => sleep(RETRY_INTERVAL).await,
-            }
         }
     }
 }

@@ -8,6 +8,7 @@ use outrigger_net::derive_encoding;
 use outrigger_net::message::Role;
 use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_net::transport::tls::Tls;
+use outrigger_replica::config::voters::membership::MemberKind;
 use outrigger_replica::config::voters::{RegisterValue, VoterId};
 use outrigger_replica::runtime::ReadToken;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
@@ -17,6 +18,7 @@ use tokio::time::timeout;
 
 use super::command_parts::CommandPart;
 use super::report::NodeReport;
+use crate::error::Error;
 use crate::state_machine::WriteName;
 
 /// The only shard of a group.
@@ -41,8 +43,10 @@ pub(super) enum NodeRequest {
     Report,
     /// Become the primary by a switchover.
     TakeOver,
-    /// The same, at the request of a primary that shuts down.
+    /// The same, at the request of the primary.
     Succeed,
+    /// Become the primary, although that may lose writes.
+    ForcePrimary,
     /// Found a group, unless the node is a member of one.
     Init,
     /// Describe the node that the receiver reaches at this address.
@@ -69,7 +73,7 @@ impl Call for NodeRequest {
             | Self::DescribeAt { .. }
             | Self::Succeed
             | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
-            Self::Change(_) | Self::TakeOver => Service::NodeAdmin,
+            Self::Change(_) | Self::TakeOver | Self::ForcePrimary => Service::NodeAdmin,
         }
     }
 }
@@ -77,8 +81,9 @@ impl Call for NodeRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum MemberChange {
     /// Add the new node at this address.
-    Add { address: String, holds_data: bool },
-    /// Accept the node at this address, which is a member that lost its files or has moved.
+    Add { address: String, kind: MemberKind },
+    /// Accept the node at this address, which is a member that lost its files, has moved, or has
+    /// caught up and needs its vote.
     Rejoin { address: String },
     /// Remove the node at this address.
     Remove { address: String },
@@ -103,6 +108,8 @@ pub(super) enum NodeResponse {
     Changed,
     /// They cannot change in this way, or the command of a write cannot be decoded.
     Refused(String),
+    /// The node is the primary. The text says what could not be proved.
+    Forced(String),
     Report(NodeReport),
 }
 
@@ -136,8 +143,8 @@ pub(super) struct Description {
     pub(super) wants_founding: bool,
     /// Whether it reads the first state of a new group from an archive.
     pub(super) is_restoring: bool,
-    /// Whether it is a primary that answers writes.
-    pub(super) is_serving: bool,
+    /// Whether it is the primary. It may still wait for the replicas that its first commit needs.
+    pub(super) is_primary: bool,
     /// The addresses of the new nodes that it is adding to its group.
     pub(super) invited: Vec<String>,
     /// `None` if the node has no vote yet.
@@ -156,6 +163,7 @@ pub(super) type Survey = BTreeMap<String, Description>;
 pub(super) struct FoundingTerms {
     pub(super) peers: Vec<String>,
     pub(super) replicas: usize,
+    pub(super) min_in_sync: Option<u8>,
     /// A hash of the state to restore or import, because its URL may hold a secret.
     pub(super) restore: Option<u64>,
     /// A node that joins later has to agree in this one, too.
@@ -249,4 +257,26 @@ pub(super) async fn ask(
     request: &NodeRequest,
 ) -> Result<NodeResponse, RpcError> {
     RpcConnection::connect(target, tls).await?.call(request).await
+}
+
+pub(super) async fn ask_within(
+    tls: Option<&Tls>,
+    node: &RpcTarget,
+    request: &NodeRequest,
+    limit: Duration,
+) -> Result<NodeResponse, String> {
+    let answer = timeout(limit, ask(tls, node, request)).await;
+    answer.map_err(|_| format!("no answer within {limit:?}"))?.map_err(|RpcError(cause)| cause)
+}
+
+/// Returns what the answer to an administrative request means.
+pub(super) fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) -> Result<(), Error> {
+    let (what, cause) = match answer {
+        Ok(NodeResponse::Changed) => return Ok(()),
+        Ok(NodeResponse::Refused(cause) | NodeResponse::NotWritten(cause)) => ("refused", cause),
+        Ok(NodeResponse::InDoubt(cause)) | Err(cause) => ("the outcome is unknown", cause),
+        Ok(_) => ("the outcome is unknown", "it sent an unexpected answer".to_owned()),
+    };
+    let advice = "check the state of the group, then repeat the request";
+    Err(Error::peer(node.addresses.join(", "), what, cause, advice))
 }

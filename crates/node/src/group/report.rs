@@ -1,12 +1,21 @@
 //! What a node tells an administrator about itself.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use outrigger_net::shard_config::Standing;
+use outrigger_net::transport::tls::Tls;
+use outrigger_replica::runtime::ReadLevel;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
 
 use super::NodeRole;
 use super::local_node::LocalNode;
+use super::protocol::{NodeRequest, NodeResponse, anybody_at, ask_within};
 use crate::release::Release;
+
+/// Time that a node has for its report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of one node, as it sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -27,6 +36,16 @@ pub struct NodeReport {
     pub members: Vec<String>,
     /// The addresses of the nodes that hold the data, and whether each is in sync.
     pub replicas: BTreeMap<String, bool>,
+    /// The addresses of the members that vote.
+    pub voters: Vec<String>,
+    /// The addresses of the replicas that are not meant to be in sync.
+    pub read_replicas: Vec<String>,
+    /// The number of replicas on which the group promises to keep every write.
+    pub min_in_sync: usize,
+    /// Whether writes need only one replica, because the primary was forced.
+    pub is_forced: bool,
+    /// Whether it is the primary, even if it cannot commit yet.
+    pub is_primary: bool,
     /// Why it has failed or cannot write or archive, or that its state differs from the primary's.
     pub trouble: Option<String>,
     /// What it waits for before it can work.
@@ -38,10 +57,40 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    pub(super) fn of(local: &LocalNode) -> Self {
-        let (node, config) = (local.status.borrow().clone(), local.shard_config());
+    /// Returns the report after trying what a write needs. A linearizable read shows that every
+    /// in-sync replica follows this primary and that it applies commands, and the probe shows that
+    /// the disk takes them.
+    pub(super) async fn checked(local: &LocalNode) -> Self {
+        let mut trouble = None;
+        if let Some(member) = local.member() {
+            let replica = member.replica();
+            if member.host.disk_wait(&replica.status()) > local.config.settings.disk_probe_timeout {
+                trouble = Some("its disk accepts no writes".to_owned());
+            } else if member.is_serving()
+                && replica.readable(ReadLevel::Linearizable, REPORT_TIMEOUT * 3 / 4).await.is_err()
+            {
+                trouble = Some("a replica in sync does not answer, or `apply` hangs".to_owned());
+            }
+        }
+        let report = Self::of(local);
+        Self { trouble: report.trouble.or(trouble), ..report }
+    }
+
+    /// Returns the key by which the best informed of a group's reports is the greatest.
+    pub(super) const fn recency(&self) -> (u64, bool) {
+        (self.epoch, self.is_primary)
+    }
+
+    fn of(local: &LocalNode) -> Self {
+        let node = local.status.borrow().clone();
+        let value = local.newest_value();
+        // Without a majority the replica learns no configuration, just when somebody needs to know
+        // who was in sync.
+        let config = local.shard_config().or_else(|| Some(value.clone()?.config.into()));
         let replica = local.member().map(|member| member.replica().status());
         let replicas = config.iter().flat_map(|config| &config.replicas);
+        let read_replicas = replicas.clone().filter(|it| it.standing == Standing::ReadReplica);
+        let voters = value.iter().flat_map(|value| value.voters.iter());
         let replicas = replicas.filter_map(|it| Some((it.addresses.first()?.clone(), it.in_sync)));
         // The status of the node follows that of its replica a moment later.
         let is_serving = replica.as_ref().is_some_and(|it| it.serving_epoch.is_some());
@@ -55,6 +104,11 @@ impl NodeReport {
             applied: replica.map_or(0, |it| it.applied.0),
             members: if members.is_empty() { local.config.peers.clone() } else { members },
             replicas: replicas.collect(),
+            voters: voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect(),
+            read_replicas: read_replicas.filter_map(|it| it.addresses.first().cloned()).collect(),
+            min_in_sync: config.as_ref().map_or(0, |config| config.promised_copies()),
+            is_forced: config.as_ref().is_some_and(|config| config.min_in_sync.is_waived),
+            is_primary: local.member().is_some_and(|member| member.is_primary()),
             trouble: node
                 .failed
                 .or(node.disk_full)
@@ -65,4 +119,28 @@ impl NodeReport {
             version: Release::own().version,
         }
     }
+}
+
+pub(super) type Reports = BTreeMap<String, Result<NodeReport, String>>;
+
+pub(super) async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Reports {
+    let mut asked = JoinSet::new();
+    for address in addresses {
+        let tls = tls.cloned();
+        asked.spawn(async move {
+            match ask_within(
+                tls.as_ref(),
+                &anybody_at(&address),
+                &NodeRequest::Report,
+                REPORT_TIMEOUT,
+            )
+            .await
+            {
+                Ok(NodeResponse::Report(report)) => (address, Ok(report)),
+                Ok(_) => (address, Err("it sent an unexpected answer".to_owned())),
+                Err(cause) => (address, Err(cause)),
+            }
+        });
+    }
+    asked.join_all().await.into_iter().collect()
 }

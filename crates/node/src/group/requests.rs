@@ -11,6 +11,7 @@ use outrigger_net::transport::ConnectionId;
 use outrigger_replica::config::voters::VoterRequest;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 use super::command_parts::PartialCommands;
 use super::local_node::LocalNode;
@@ -74,6 +75,7 @@ impl NodeRequests {
     /// Answers a candidate. The vote is only locked on other threads, because it waits for the
     /// disk.
     fn vote(&self, request: VoterRequest, reply: Reply<VoterRequest>) {
+        *self.local.asked_at.lock() = Instant::now();
         let (local, caller) = (Arc::clone(&self.local), reply.caller().clone());
         let connection = Arc::clone(&self.primary_connection);
         self.tasks.spawn(async move {
@@ -86,8 +88,10 @@ impl NodeRequests {
             if is_primary && connection.lock().replace(caller.id()) != Some(caller.id()) {
                 // The connection may outlive the node, and must not keep its directory locked.
                 let vote = Arc::clone(&local.vote);
+                let changed = local.member().map(|member| Arc::clone(&member.changed));
                 drop(local);
                 caller.closed().await;
+                changed.iter().for_each(|changed| changed.notify_one());
                 tokio::task::spawn_blocking(move || {
                     // Another connection may have taken its place meanwhile.
                     if let Some(host) = vote.lock().as_mut()
@@ -101,6 +105,10 @@ impl NodeRequests {
     }
 
     fn answer(&self, request: NodeRequest, reply: Reply<NodeRequest>) {
+        // An administrator may reach a node that its group cannot.
+        if request != NodeRequest::Report {
+            *self.local.asked_at.lock() = Instant::now();
+        }
         let not_primary = || NodeResponse::NotWritten("it has no open replica".to_owned());
         let local = Arc::clone(&self.local);
         match request {
@@ -109,7 +117,16 @@ impl NodeRequests {
                 let silent = || NodeResponse::Refused(format!("{address} does not answer"));
                 describe(local.tls(), &address).await.map_or_else(silent, NodeResponse::Description)
             }),
-            NodeRequest::Report => reply.send(&NodeResponse::Report(NodeReport::of(&local))),
+            NodeRequest::Report => self.respond_later(reply, async move {
+                NodeResponse::Report(NodeReport::checked(&local).await)
+            }),
+            NodeRequest::ForcePrimary => {
+                let Some(member) = local.member() else { return reply.send(&not_primary()) };
+                self.respond_later(reply, async move {
+                    let forced = member.force_primary().await.map_err(|denial| denial.text);
+                    forced.map_or_else(NodeResponse::Refused, NodeResponse::Forced)
+                });
+            }
             NodeRequest::Init => self.respond_later(reply, async move {
                 match local.init().await {
                     Ok(()) => NodeResponse::Changed,

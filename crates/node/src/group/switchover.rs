@@ -60,7 +60,7 @@ async fn request(member: &Member) -> NodeResponse {
     NodeResponse::InDoubt("it has not caught up in time, or no majority answers".to_owned())
 }
 
-/// Makes a mirror the primary, if this node is the primary and about to close.
+/// Makes a mirror the primary, if this node is the primary and about to close or be removed.
 pub(super) async fn leave(member: &Member) {
     let status = member.replica().status();
     let (Some(_), Some(config)) = (status.serving_epoch, status.config) else { return };

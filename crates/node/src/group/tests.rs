@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::admin::GroupState;
 use super::identity_tests::copy_directory;
-use super::{Node, NodeConfig, NodeRole, NodeStatus, WriteError};
+use super::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 use crate::state_machine::StateMachine;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -57,9 +57,13 @@ impl Group {
 }
 
 /// Every node of these tests asks for a founding at every start, which must do no harm while a
-/// peer that is not empty answers.
+/// peer that is not empty answers. Only two nodes hold the data, so that it is clear which one takes
+/// over, and a stall of a busy machine causes no takeover.
 pub(super) fn founding_config(dir: PathBuf, address: &str, peers: &[String]) -> NodeConfig {
-    NodeConfig::new(dir, address, peers).with_init(true)
+    NodeConfig::new(dir, address, peers)
+        .with_init(true)
+        .with_replicas(2)
+        .with_takeover(Duration::from_secs(2))
 }
 
 async fn switch_over(address: &str, limit: Duration) -> Result<(), crate::Error> {
@@ -313,7 +317,8 @@ async fn a_group_moves_to_other_nodes_while_it_serves() {
         // A new node needs to know one of the others, and the first one leaves.
         let peers = [group.peers[at - 1].clone(), group.peers[at].clone()];
         let new = group.open_with(at, &peers).await;
-        nodes[1].add_node(&group.peers[at], at < 5).await.unwrap();
+        let kind = if at < 5 { MemberKind::Replica } else { MemberKind::Witness };
+        nodes[1].add_node(&group.peers[at], kind).await.unwrap();
         if at < 5 {
             wait_for_role(&new, NodeRole::Mirror).await;
             wait_for_in_sync(&new, 3).await;
@@ -323,8 +328,6 @@ async fn a_group_moves_to_other_nodes_while_it_serves() {
         nodes[0].remove_node(&group.peers[at - 3]).await.unwrap();
     }
     assert_eq!(nodes[2].write(add("a")).await, Ok(total + 1));
-    let running = nodes[0].remove_node(&group.peers[5]).await;
-    assert!(matches!(running, Err(WriteError::NotWritten { .. })), "{running:?}");
 }
 
 #[tokio::test]
@@ -363,7 +366,7 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
         first.write((name.clone(), 1)).await.unwrap();
     }
     let new = group.open(3).await;
-    second.add_node(&group.peers[3], true).await.unwrap();
+    second.add_node(&group.peers[3], MemberKind::Replica).await.unwrap();
     // It is closed while it fetches the state, and begins again.
     let rebuild = group.dir.path().join("3/rebuild");
     while !rebuild.exists() && new.status().borrow().in_sync < 3 {
@@ -459,7 +462,7 @@ async fn a_node_that_was_killed_while_it_entered_its_group_starts_again() {
         tokio::join!(group.open_with(0, old), group.open_with(1, old), group.open_with(2, old));
     assert_eq!(first.write(add("a")).await, Ok(1));
     let new = group.open(3).await;
-    first.add_node(&group.peers[3], true).await.unwrap();
+    first.add_node(&group.peers[3], MemberKind::Replica).await.unwrap();
     wait_for_in_sync(&new, 3).await;
     new.shutdown().await.unwrap();
     let dir = group.dir.path().join("3");
@@ -562,7 +565,7 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
     let group = Group::new(3);
     let open = |at: usize| {
         let text = format!(
-            "data_dir = {:?}\naddress = {:?}\npeers = {:?}\nsync_level = 'applied'\n\
+            "data_dir = {:?}\naddress = {:?}\npeers = {:?}\nsync_level = 'applied'\nreplicas = 2\n\
              compress = 'on'\nslot_at_limit = 'pause_writes'\nslot_min_free_bytes = 0\n\
              tcp = {{ keepalive = \"7000ms\" }}",
             group.dir.path().join(at.to_string()),

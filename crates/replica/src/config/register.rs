@@ -9,6 +9,7 @@
 //! - The register records only changes that the safety rules allow. The primary changes the in-sync
 //!   set within its epoch (S2, S4) and takes a new epoch (S5). The coordinator promotes (S3). An
 //!   operator changes replicas, addresses and exclusions, and accepts data loss (S10).
+//! - No intact replica leaves an in-sync set that would fall below its floor (S2).
 //! - A recorded configuration contains the durable floor of every replica (S6).
 //!
 //! Kafka's controller and the configuration manager of PacificA have the same role.
@@ -16,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::shard_config::{
-    AcceptedDataLoss, CommitRule, ConfigVersion, ReplicaInfo, ShardConfig,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
 };
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
@@ -122,6 +123,12 @@ pub enum Conflict {
     /// The in-sync set would be empty.
     #[error("the in-sync set cannot be empty")]
     EmptyInSyncSet,
+    /// The in-sync set would fall below its floor (S2).
+    #[error("only {copies} replicas would be in sync, but `min_in_sync` is {required}")]
+    BelowMinInSync { copies: usize, required: usize },
+    /// The floor, or the way in which a replica counts towards it, was changed without the right.
+    #[error("the floor of the in-sync set changes only with the membership")]
+    MinInSyncChanged,
     /// The primary would not be in the in-sync set.
     #[error("the primary must be in the in-sync set")]
     PrimaryNotInSync,
@@ -258,13 +265,14 @@ impl Register {
             current.version == new.version
                 && current.epoch == new.epoch
                 && current.primary == new.primary
-                && current.commit_rule == new.commit_rule
+                && current.min_in_sync.copies == new.min_in_sync.copies
                 && current.accepted_loss == new.accepted_loss
                 && current.replicas.len() == new.replicas.len()
                 && current.replicas.iter().zip(&new.replicas).all(|(current, new)| {
                     current.instance == new.instance
                         && current.in_sync == new.in_sync
                         && current.excluded == new.excluded
+                        && current.standing == new.standing
                         && current.addresses == new.addresses
                 })
         })
@@ -298,7 +306,11 @@ impl Register {
         } else {
             validate_new_epoch(current, new, initiator, rules)?;
         }
-        let new = &self.with_exclusions(current, new);
+        if new.accepted_loss == current.accepted_loss && rules.enforces(Rule::S2MinInSync) {
+            validate_min_in_sync(current, new, initiator)?;
+        }
+        let new = &mut self.with_exclusions(current, new);
+        new.min_in_sync.is_waived &= new.copies() < new.promised_copies();
         if rules.enforces(Rule::S3Member) && !new.is_in_sync(new.primary) {
             return Err(Conflict::PrimaryNotInSync);
         }
@@ -383,6 +395,7 @@ impl Register {
             replica.in_sync = replica.instance == to;
             replica.excluded = replica.instance != to;
         }
+        waive_min_in_sync(&mut new);
         Ok(new)
     }
 
@@ -511,6 +524,49 @@ fn validate_replicas(
     if rest.is_empty() || by_operator { Ok(()) } else { Err(Conflict::ReplicasChanged) }
 }
 
+/// S2: the floor follows the membership, and the in-sync set respects it.
+fn validate_min_in_sync(
+    current: &ShardConfig,
+    new: &ShardConfig,
+    initiator: Initiator,
+) -> Result<(), Conflict> {
+    let by_operator = initiator == Initiator::Operator;
+    let (mut is_allowed, mut damaged) = (by_operator || new.min_in_sync == current.min_in_sync, 0);
+    is_allowed &= new.min_in_sync.is_waived == current.min_in_sync.is_waived;
+    for (old, new) in current.replicas.iter().filter_map(|it| Some((it, new.replica(it.instance)?)))
+    {
+        let is_damaged = (old.standing, new.standing) == (Standing::Full, Standing::Damaged);
+        damaged += usize::from(is_damaged && old.in_sync);
+        is_allowed &= if new.in_sync && !old.in_sync {
+            new.standing == Standing::Full && old.standing != Standing::ReadReplica
+        } else {
+            new.standing == old.standing || is_damaged || by_operator
+        };
+    }
+    if !is_allowed {
+        return Err(Conflict::MinInSyncChanged);
+    }
+    // A damaged replica is no copy any more, so recording that takes none away.
+    if new.missing_copies() > current.missing_copies() + damaged {
+        let (copies, required) = (new.copies(), new.required_copies());
+        return Err(Conflict::BelowMinInSync { copies, required });
+    }
+    Ok(())
+}
+
+/// S10: lets a forced primary commit alone. The others have to join the in-sync set again, so that
+/// the floor returns only when enough of them really follow it.
+pub(super) fn waive_min_in_sync(config: &mut ShardConfig) {
+    let primary = config.primary;
+    for replica in config.replicas.iter_mut().filter(|it| it.instance == primary) {
+        replica.standing = Standing::Full;
+    }
+    if config.promised_copies() > 1 {
+        config.min_in_sync.is_waived = true;
+        config.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == primary);
+    }
+}
+
 fn keeps_in_sync_set(current: &ShardConfig, new: &ShardConfig) -> bool {
     new.replicas.iter().all(|replica| replica.in_sync == current.is_in_sync(replica.instance))
 }
@@ -618,9 +674,10 @@ pub fn first_config(instance: InstanceId, addresses: Vec<String>) -> ShardConfig
             addresses,
             in_sync: true,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         }],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     }
 }

@@ -49,6 +49,9 @@ pub struct BackupGrant {
     pub coordinator_epoch: u64,
     /// Commit LSN of the source.
     pub commit: Lsn,
+    /// End of the log that belongs to the backup. It includes the epoch's first block, so it lies
+    /// after `commit` while that block waits for the floor of the in-sync set.
+    pub log_end: Lsn,
     /// Epochs of the source's log, oldest first.
     pub epochs: Vec<EpochEntry>,
 }
@@ -107,10 +110,19 @@ impl ReplicaCore {
     /// [`BackupRefused`] if this replica does not serve, has no disk space, or if commits wait for
     /// `to`.
     pub fn grant_backup(&self, to: InstanceId) -> Result<BackupGrant, BackupRefused> {
-        let (Some(epoch), Some(config), Some(peers)) =
-            (self.serving_epoch(), self.config(), self.phase.peers())
-        else {
+        let (Some(primary), Some(config)) = (self.phase.primary(), self.config()) else {
             return Err(BackupRefused::NotServing);
+        };
+        let (epoch, peers, durable) = (primary.epoch, &primary.peers, self.log.durable());
+        // The epoch's first commit may have to wait for the very replica that asks.
+        let waits_for_floor = config.required_copies() > 1
+            && (self.commit..=durable).contains(&primary.first_block_end)
+            && self.control_writer.is_persisted(primary.generation)
+            && !self.phase.has_stepped_down();
+        let log_end = match self.serving_epoch() {
+            Some(_) => self.commit,
+            None if waits_for_floor => durable,
+            None => return Err(BackupRefused::NotServing),
         };
         if to == self.instance() {
             return Err(BackupRefused::SameInstance);
@@ -131,6 +143,7 @@ impl ReplicaCore {
             version: config.version,
             coordinator_epoch: self.control.coordinator_epoch,
             commit: self.commit,
+            log_end,
             epochs: self.log.epochs().to_vec(),
         })
     }

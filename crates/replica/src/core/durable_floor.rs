@@ -128,7 +128,7 @@ impl ReplicaCore {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo};
+    use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, Standing};
 
     use super::*;
 
@@ -144,6 +144,7 @@ mod tests {
             addresses: Vec::new(),
             in_sync: true,
             excluded: false,
+            standing: Standing::Full,
             durable,
         };
         ShardConfig {
@@ -151,7 +152,7 @@ mod tests {
             epoch: epoch(3),
             primary: ME,
             replicas: vec![me],
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         }
     }

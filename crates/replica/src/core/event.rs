@@ -10,6 +10,7 @@ use outrigger_wal::format::Block;
 use outrigger_wal::recover::{RecoveredLog, SavedRange};
 use outrigger_wal::{Epoch, Error, InstanceId, Lsn, RunningHash};
 
+use super::fitness::HostFault;
 use super::levels::SyncLevel;
 use super::slots::Limit;
 use super::switchover::SwitchoverRequest;
@@ -28,6 +29,10 @@ pub enum Input {
     Tick,
     /// The failure detector has found that the disk of this mirror fails or hangs.
     MirrorDiskFailed(InstanceId),
+    /// The host has found this fault of the replica, or no longer finds any.
+    HostFault(Option<HostFault>),
+    /// No majority of the voters answers the primary of this epoch, so it steps down.
+    QuorumLost(Epoch),
     /// A dialled connection is established.
     Connected(LinkId),
     /// A message arrived.

@@ -7,6 +7,7 @@ use outrigger_net::shard_config::ShardConfig;
 
 use super::ReplicaCore;
 use super::event::{Action, Event};
+use super::peers::OwnProgress;
 use super::phase::{FollowerState, Phase};
 use crate::rules::Rule;
 
@@ -30,29 +31,35 @@ impl ReplicaCore {
 
     /// S4: lets replicas that have nearly caught up join the in-sync set.
     pub(super) fn poll_joins(&mut self, out: &mut Vec<Action>) {
-        let (end, own) = (self.log.end(), self.history.durable_mark(self.log.durable()));
-        let mut output = self.output(out);
-        if let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) {
-            peers.poll_joins(config, &self.options, self.rules, end, own, &mut output);
+        let (own, mut output) = (self.own_progress(), self.output(out));
+        let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) else { return };
+        peers.poll_joins(config, &self.options, self.rules, own, &mut output);
+        for link in peers.poll_lag(config, &self.options, own, self.now) {
+            self.drop_connection(link, "the replica is too slow to join the in-sync set", out);
         }
     }
 
-    /// S2: removes disconnected replicas from the in-sync set after their grace period.
+    /// S2: removes lost and slow replicas from the in-sync set.
     pub(super) fn poll_exits(&mut self, out: &mut Vec<Action>) {
-        let Some(config) = self.config.clone() else { return };
+        let (own, mut output) = (self.own_progress(), self.output(out));
+        if let (Some(peers), Some(config)) = (self.phase.peers_mut(), &self.config) {
+            peers.poll_exits(config, &self.options, self.rules, own, &mut output);
+        }
+    }
+
+    pub(super) fn own_progress(&self) -> OwnProgress {
+        let (end, durable) = (self.log.end(), self.log.durable());
         let is_complete = match &self.phase {
             // S3: no replica, such as the deposed primary, leaves before the epoch's first block is
             // durable here.
-            Phase::Primary(primary) => self.log.durable() >= primary.first_block_end,
+            Phase::Primary(primary) => durable >= primary.first_block_end,
             _ => {
                 !self.rules.enforces(Rule::S6Floor)
-                    || self.log.end() >= self.recorded_floor(&config)
+                    || self.config.as_ref().is_some_and(|config| end >= self.recorded_floor(config))
             }
         };
-        let (own, mut output) = (self.history.durable_mark(self.log.durable()), self.output(out));
-        if let Some(peers) = self.phase.peers_mut() {
-            peers.poll_exits(&config, &self.options, self.rules, is_complete, own, &mut output);
-        }
+        let (durable, applied) = (self.history.durable_mark(durable), self.apply_queue.applied());
+        OwnProgress { end, durable, applied, is_complete }
     }
 
     /// Acts on a configuration change within this epoch.

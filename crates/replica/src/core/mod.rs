@@ -31,6 +31,7 @@
 //! - `promotion`: how a replica becomes primary, after a restart or a failover
 //! - `follower`: how a mirror follows its primary
 //! - `in_sync_set`: how the in-sync set changes, and how the primary steps down
+//! - `fitness`: when a primary that cannot work steps down
 //! - `switchover`: a planned change of primary (S9); `forced_step_down`: one that may lose commits
 //!   (S10)
 //! - `replication`: reads the blocks that mirrors lack; `commit`: commit LSN, applying, retention
@@ -49,6 +50,7 @@ mod connections;
 mod control_writer;
 mod durable_floor;
 mod event;
+mod fitness;
 mod follower;
 mod forced_step_down;
 mod in_sync_set;
@@ -84,6 +86,7 @@ use outrigger_wal::{Compress, Epoch, InstanceId, LoadHints, Log, Lsn, Micros};
 pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
 pub use commit::PauseAt;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
+pub use fitness::{Fitness, HostFault};
 pub use levels::{Levels, SyncLevel};
 #[cfg(feature = "model")]
 pub use model_check::Timer;
@@ -162,6 +165,9 @@ pub struct ReplicaCore {
 
     /// Why the store is corrupt. While this is set, the replica follows no primary.
     store_corruption: Option<String>,
+    host_fault: Option<HostFault>,
+    /// The last epoch in which this replica stepped down because it could not work.
+    unfit_epoch: Option<Epoch>,
     is_closing: bool,
     counters: Counters,
 }
@@ -237,6 +243,8 @@ impl ReplicaCore {
             config_requested_at: None,
             reported_at: now,
             store_corruption: None,
+            host_fault: None,
+            unfit_epoch: None,
             is_closing: false,
             counters: Counters::default(),
             control,
@@ -268,6 +276,8 @@ impl ReplicaCore {
                 }
             }
             Input::MirrorDiskFailed(mirror) => self.on_mirror_disk_failed(mirror, out),
+            Input::HostFault(fault) => self.host_fault = fault,
+            Input::QuorumLost(epoch) => self.on_quorum_lost(epoch, out),
             Input::Applied(to) => self.apply_queue.on_applied(to),
             Input::AwaitLevel { epoch, level, end } => {
                 if let Some(primary) = self.phase.primary_in(epoch) {
@@ -470,6 +480,7 @@ impl ReplicaCore {
             if !self.phase.has_stepped_down() {
                 self.poll_joins(out);
                 self.poll_exits(out);
+                self.poll_fitness(out);
             }
         }
 
@@ -491,15 +502,19 @@ impl ReplicaCore {
         self.poll_close(out);
     }
 
-    /// Returns whether writes are paused for a replica's slot.
+    /// Returns whether writes are paused for a replica's slot, or for its store.
     ///
     /// A switchover still writes the records it has accepted. A new epoch still writes its first
     /// block: without it nothing is served, and the replica could not take a base backup.
     fn are_writes_paused(&self) -> bool {
-        self.slots.are_writes_paused()
-            && self.phase.primary().is_some_and(|primary| {
-                primary.switchover.is_none() && self.log.durable() >= primary.first_block_end
-            })
+        let (Some(primary), Some(config)) = (self.phase.primary(), &self.config) else {
+            return false;
+        };
+        let applied = self.apply_queue.applied();
+        (self.slots.are_writes_paused()
+            || primary.peers.is_apply_behind(config, &self.options, applied))
+            && primary.switchover.is_none()
+            && self.log.durable() >= primary.first_block_end
     }
 
     /// Drops the slots that exceed their budget.

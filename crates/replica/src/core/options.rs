@@ -56,6 +56,22 @@ pub struct CoreOptions {
     pub slots: SlotBudget,
     /// Maximum stored bytes queued for the store. Default 2 MiB.
     pub apply_bytes: u64,
+    /// How long a mirror may delay commits that enough other replicas hold already, before the
+    /// primary removes it from an in-sync set whose floor is at least 2, in milliseconds. Shorter
+    /// delays add up if each exceeds a tenth of this. Default 100.
+    pub replica_lag_millis: u64,
+    /// How much less than its primary an in-sync mirror may have applied, in bytes of log space.
+    /// Beyond that it leaves the set, or writes wait if the floor forbids that. Default: no limit.
+    pub max_apply_lag_bytes: u64,
+    /// How long a primary may be unable to work while a mirror could take over, before it steps
+    /// down, in milliseconds. Default `None`: a coordinator judges the primary.
+    pub step_down_millis: Option<u64>,
+}
+
+impl CoreOptions {
+    pub(super) const fn replica_lag_micros(&self) -> u64 {
+        self.replica_lag_millis.saturating_mul(1000)
+    }
 }
 
 impl Default for CoreOptions {
@@ -79,6 +95,9 @@ impl Default for CoreOptions {
             max_backup_retain_bytes: 64 << 30,
             slots: SlotBudget::default(),
             apply_bytes: 2 << 20,
+            replica_lag_millis: 100,
+            max_apply_lag_bytes: u64::MAX,
+            step_down_millis: None,
         }
     }
 }

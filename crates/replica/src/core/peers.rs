@@ -7,13 +7,15 @@
 //!   addresses
 //! - `handshake`: messages of the replicas up to the start of streaming, and acknowledgements
 //! - `log_streams`: the blocks sent to them
-//! - `membership`: how replicas join and leave the in-sync set (S2, S4)
+//! - `membership`: how replicas join and leave the in-sync set (S2, S4); `lag`: which of them are
+//!   too slow for it
 //! - `progress`: what the in-sync replicas hold together: commit LSN (S1), sync levels, reads
 //! - `status`: the state of each stream, for administrators
 
 mod address_failover;
 mod connections;
 mod handshake;
+mod lag;
 mod log_streams;
 mod membership;
 #[cfg(feature = "model")]
@@ -31,6 +33,7 @@ use outrigger_wal::{InstanceId, Lsn, Micros};
 
 pub(super) use handshake::MostAdvanced;
 pub(super) use log_streams::SHIP_BYTES;
+pub(super) use membership::OwnProgress;
 pub use status::{StreamState, StreamStatus};
 
 use super::compression_hints::Pace;
@@ -38,6 +41,7 @@ use super::event::{Action, LinkId};
 use super::levels::Levels;
 use super::links::Links;
 use super::output::Output;
+use lag::Lag;
 use membership::{ConfigChange, PendingJoin};
 
 /// The other replicas of the shard.
@@ -85,6 +89,11 @@ pub(super) struct Peer {
     was_silent: bool,
     /// Catch-up progress on earlier connections.
     earlier_streams: CatchUpProgress,
+    lag: Lag,
+    /// It has lost log or needs a base backup, so it leaves the in-sync set even at the floor.
+    is_damaged: bool,
+    /// A restarted primary went on without a valid end of its log, and has yet to check that (S5).
+    is_unchecked: bool,
 }
 
 /// Log sent to a replica on broken connections before it was in sync.
@@ -114,6 +123,8 @@ pub(super) struct ConnectedPeer {
     /// The history of its log, from its `Welcome`.
     history: Option<History>,
     is_start_sent: bool,
+    /// Its applied LSN is unknown until it has acknowledged something.
+    has_acked: bool,
     /// The received and applied LSNs that it was already asked to report.
     requested_levels: Levels,
     supports_read_index: bool,
@@ -205,7 +216,7 @@ impl Peers {
 }
 
 impl Peer {
-    const fn new(now: Micros) -> Self {
+    fn new(now: Micros) -> Self {
         Self {
             connection: PeerConnection::Down(now),
             spare_link: None,
@@ -220,6 +231,9 @@ impl Peer {
             is_deposed: false,
             was_silent: false,
             earlier_streams: CatchUpProgress { from: None, shipped_bytes: 0 },
+            lag: Lag::default(),
+            is_damaged: false,
+            is_unchecked: false,
         }
     }
 
@@ -258,6 +272,11 @@ impl Peer {
     /// Returns whether the log up to `end` is durable and applied at the replica.
     pub(super) fn has_applied(&self, end: Lsn) -> bool {
         self.observed_durable >= end && self.connection().is_some_and(|up| up.applied() >= end)
+    }
+
+    /// Returns how much less than `applied` the replica has applied, as far as it has told.
+    fn apply_lag(&self, applied: Lsn) -> Option<u64> {
+        self.connection().filter(|up| up.has_acked).map(|up| applied.since(up.applied()))
     }
 
     /// Returns whether the replica is joining the in-sync set. Commits already wait for it.

@@ -2,7 +2,8 @@
 //!
 //! A restarted primary first records a new epoch. Then it asks the in-sync replicas where their
 //! logs end, and adopts the most advanced log. A replica that does not answer leaves the in-sync
-//! set (S2). In both cases the disk then drains, and an `EpochBegin` block opens the epoch.
+//! set (S2), or is skipped if the floor keeps it there. In both cases the disk then drains, and an
+//! `EpochBegin` block opens the epoch.
 
 use outrigger_net::handshake::{Verdict, compare};
 use outrigger_net::message::Message;
@@ -10,6 +11,7 @@ use outrigger_wal::{InstanceId, Lsn};
 
 use super::ReplicaCore;
 use super::event::{Action, Event, FailureCause, LinkId};
+use super::fitness::Stalls;
 use super::levels::LevelProgress;
 use super::peers::MostAdvanced;
 use super::phase::{FollowerState, Phase, PrimaryState, Promotion, TailAdoption};
@@ -61,7 +63,9 @@ impl ReplicaCore {
         let own_tail = (self.log.epoch().number, self.log.end());
         let checks_floors = self.rules.enforces(Rule::S6Floor);
         let (Some(peers), Some(config)) = (self.phase.peers(), self.config.clone()) else { return };
-        match peers.most_advanced(&config, own_tail, checks_floors) {
+        let skipped =
+            peers.dispensable(&config, &self.options, self.rules, self.own_progress(), self.now);
+        match peers.most_advanced(&config, own_tail, &skipped, checks_floors) {
             MostAdvanced::Unknown => return,
             MostAdvanced::Peer(from) => {
                 self.begin_tail_adoption(from, out);
@@ -83,7 +87,7 @@ impl ReplicaCore {
         if let Phase::CollectingTails(mut collection) =
             std::mem::replace(&mut self.phase, Phase::Follower(FollowerState::default()))
         {
-            collection.peers.set_collecting(false);
+            collection.peers.finish_collecting(&skipped);
             self.phase = Phase::Promoting(Promotion {
                 epoch: collection.epoch,
                 generation: collection.generation,
@@ -235,6 +239,7 @@ impl ReplicaCore {
             switchover: None,
             levels: LevelProgress::default(),
             read_index: ReadIndex::default(),
+            stalls: Stalls::default(),
         });
     }
 }

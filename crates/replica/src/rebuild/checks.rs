@@ -82,7 +82,8 @@ pub(super) fn check_session(info: &SessionInfo, identity: &Identity) -> Result<(
     let epoch_continues =
         epochs.last().is_some_and(|last| last.epoch == info.epoch && last.start < to);
     let aligned = from.0.checked_rem(segment_bytes) == Some(0);
-    if size && grows && epoch_continues && aligned && from <= at && at <= to {
+    if size && grows && epoch_continues && aligned && from <= at && (at..=to).contains(&info.commit)
+    {
         return Ok(());
     }
     Err(RebuildError::InvalidResponse(format!(

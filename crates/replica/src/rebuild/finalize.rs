@@ -42,7 +42,13 @@ impl Target {
         control.create(&mut staging.staging_dir().blocking())?;
         let found =
             recover_log(staging.staging_dir(), &mut control, info.state_lsn, Rules::all(), None)?;
-        if found.as_ref().is_none_or(|log| log.start != info.log_start || log.end != info.log_end) {
+        // A source that was deposed meanwhile may have replaced the blocks after its commit LSN.
+        let is_expected = found.is_some_and(|log| {
+            let ends_in_epoch = log.epochs.last().is_some_and(|last| last.epoch == info.epoch);
+            (log.start, log.end) == (info.log_start, info.log_end)
+                && (info.commit == info.log_end || ends_in_epoch)
+        });
+        if !is_expected {
             self.count_failed_verification("the fetched log")?;
             LogReceiver::remove_log(staging.staging_dir())?;
             self.phase = Phase::Open;
@@ -169,7 +175,7 @@ impl Target {
                 .max(info.coordinator_epoch),
             version: info.version,
             durable: promise,
-            commit: promise,
+            commit: DurableMark { epoch, lsn: info.commit },
             in_sync: false,
             truncation: None,
             slots: Vec::new(),

@@ -104,6 +104,13 @@ impl ConfigSink {
         }
     }
 
+    /// Makes the primary of this epoch step down, because no majority of the voters answers it.
+    pub fn quorum_lost(&self, epoch: Epoch) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.push(Input::QuorumLost(epoch));
+        }
+    }
+
     /// Returns the replica's status, if the replica still exists.
     #[must_use]
     pub fn status(&self) -> Option<Status> {

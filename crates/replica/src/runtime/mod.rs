@@ -50,7 +50,9 @@ use outrigger_wal::recover::SavedRange;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
 use crate::control::{ControlFile, Identity};
-use crate::core::{BackupGrant, BackupRefused, CoreOptions, Counters, Event, Input, Role};
+use crate::core::{
+    BackupGrant, BackupRefused, CoreOptions, Counters, Event, Fitness, HostFault, Input, Role,
+};
 use crate::store::{StateStore, StoreError};
 
 pub use self::commit::{CommitOutcome, PendingCommit};
@@ -152,6 +154,8 @@ pub struct Status {
     pub history_epoch: u64,
     /// The epoch in which this replica serves, if it does.
     pub serving_epoch: Option<Epoch>,
+    /// What this replica does as primary.
+    pub fitness: Fitness,
     /// The commit LSN, as far as this replica knows it and holds the log durably.
     pub commit: Lsn,
     /// The LSN up to which the store has applied records.
@@ -546,9 +550,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Takes the replica down at once and without any write, as if its store had failed.
-    pub fn fail(&self, reason: String) {
-        self.shared.fail(reason);
+    /// Reports a fault that only the host can see, or its end. A primary steps down for it as
+    /// [`CoreOptions::step_down_millis`] describes.
+    pub fn set_host_fault(&self, fault: Option<HostFault>) {
+        self.shared.push(Input::HostFault(fault));
     }
 
     /// Marks the store as corrupt from now on. [`ReplicaOptions::store_corruption`] describes the

@@ -264,8 +264,10 @@ pub struct SessionInfo {
     /// Start of the log that is sent: the start of the segment with the last byte before the LSN of
     /// the state.
     pub log_start: Lsn,
-    /// End of the log that is sent: a committed block boundary at or after the LSN of the state.
+    /// End of the log that is sent: a block boundary in the source's epoch.
     pub log_end: Lsn,
+    /// How much of that log is committed, which is at least up to the LSN of the state.
+    pub commit: Lsn,
     /// Size of a segment of the log, in bytes.
     pub segment_bytes: u64,
     /// Epoch in which the source serves.

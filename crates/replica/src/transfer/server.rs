@@ -270,7 +270,7 @@ impl TransferServer {
         let (at, ranges) = open_state(source, params.form).map_err(TransferResponse::refused)?;
         // ORDER: after the snapshot, so that the committed log covers it. This also checks the
         // in-sync set once more.
-        let BackupGrant { epoch, version, coordinator_epoch, commit, epochs } =
+        let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs } =
             grant(source, target)?;
         let segment = at.0.saturating_sub(1).checked_div(segment_bytes).unwrap_or_default();
         let from = Lsn(segment.saturating_mul(segment_bytes));
@@ -293,7 +293,8 @@ impl TransferServer {
             session: self.add_session(now, Some(target), ranges, chunk_bytes),
             state_lsn: at,
             log_start: from,
-            log_end: commit,
+            log_end,
+            commit,
             segment_bytes,
             epoch,
             version,

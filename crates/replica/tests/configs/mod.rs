@@ -1,6 +1,6 @@
 //! Sample ids and configurations. The tests of `outrigger-cluster` use them too.
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
 
@@ -20,6 +20,7 @@ pub(crate) fn replica(instance: InstanceId, in_sync: bool, durable: u64) -> Repl
         addresses,
         in_sync,
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark { epoch: 0, lsn: Lsn(durable) },
     }
 }
@@ -31,7 +32,7 @@ pub(crate) fn pair() -> ShardConfig {
         epoch: epoch(1),
         primary: A,
         replicas: vec![replica(A, true, 100), replica(B, true, 90)],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::message::Message;
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::core::{Action, CoreOptions, Event, Input, LinkId, ReplicaCore};
 use outrigger_replica::rules::Rules;
@@ -134,6 +134,7 @@ impl Pair {
             addresses: vec![at.to_string()],
             in_sync: at == A,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         };
         let config = ShardConfig {
@@ -141,7 +142,7 @@ impl Pair {
             epoch: Epoch::NONE,
             primary: instance(A),
             replicas: vec![replica(A), replica(B)],
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
         let mut pair = Self {

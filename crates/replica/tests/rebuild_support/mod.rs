@@ -169,6 +169,7 @@ impl TransferSource for Primary {
             version: self.version,
             coordinator_epoch: 1,
             commit: self.log.commit(),
+            log_end: self.log.commit(),
             epochs: self.log.epochs().to_vec(),
         })
     }

@@ -5,7 +5,7 @@
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
@@ -50,9 +50,10 @@ impl Register {
                 addresses: vec![replica.local_addr().to_string()],
                 in_sync: true,
                 excluded: false,
+                standing: Standing::Full,
                 durable: DurableMark::NONE,
             }],
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         });
         self.push();

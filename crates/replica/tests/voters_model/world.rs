@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::voters::{
     Acceptor, Action, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
@@ -152,13 +152,14 @@ fn first() -> ShardConfig {
         in_sync: true,
         durable: DurableMark::NONE,
         excluded: false,
+        standing: Standing::Full,
     };
     ShardConfig {
         version: ConfigVersion(1),
         epoch: Epoch::NONE,
         primary: NODES[0],
         replicas: NODES.map(replica).to_vec(),
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     }
 }

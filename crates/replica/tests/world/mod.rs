@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role as PeerRole};
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::core::{Action, CoreOptions, Input, LinkId, ReplicaCore, Role};
 use outrigger_replica::rules::Rules;
@@ -102,6 +102,7 @@ impl World {
             addresses: addresses.iter().map(|at| (*at).to_owned()).collect(),
             in_sync: instance == ME,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         };
         let config = ShardConfig {
@@ -109,7 +110,7 @@ impl World {
             epoch: Epoch::NONE,
             primary: ME,
             replicas: vec![replica(ME), replica(PEER)],
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
         self.give(Input::Config { config, coordinator_epoch: 1 });

@@ -1,8 +1,8 @@
 //! `outrigger group`: commands for a group of nodes, which has no coordinator.
 
 use clap::{Args, Subcommand};
-use outrigger_node::group::NodeRole;
 use outrigger_node::group::admin::{GroupState, NodeReport};
+use outrigger_node::group::{MemberKind, NodeRole};
 use outrigger_node::process;
 use outrigger_wal::Lsn;
 
@@ -55,8 +55,19 @@ enum Verb {
         /// It only votes, and holds no data
         #[arg(long)]
         witness: bool,
+        /// It holds the data, but neither votes nor delays commits
+        #[arg(long, conflicts_with = "witness")]
+        read_replica: bool,
     },
-    /// Remove a node that was shut down
+    /// Make a node the primary after a majority was lost for good; the writes that it lacks are lost
+    ForcePrimary {
+        /// Its address
+        address: String,
+        /// Confirm that no other node serves, and that acknowledged writes may be lost
+        #[arg(long)]
+        accept_data_loss: bool,
+    },
+    /// Remove a node, whether it runs or not; a primary switches over first
     RemoveNode {
         /// Its address
         address: String,
@@ -81,12 +92,32 @@ impl Group {
                 }
             }
             Verb::Switchover { to } => {
-                let to = to.map_or_else(|| mirror_in_sync(&state), Ok)?;
+                let to = to.or(state.mirror_in_sync().map(str::to_owned));
+                let to = to.ok_or_else(|| {
+                    Error::refused("no mirror is in sync; see `outrigger group state`")
+                })?;
                 runtime.block_on(state.switch_over(&to, limit))?;
                 format!("{to} is the primary")
             }
-            Verb::AddNode { address, witness } => {
-                runtime.block_on(state.add_node(address.clone(), !witness, limit))?;
+            Verb::ForcePrimary { address, accept_data_loss: false } => {
+                if !self.json {
+                    print_state(&state, false)?;
+                }
+                return Err(Error::refused(format!(
+                    "the writes that {address} lacks would be lost; make sure that the nodes which \
+                     do not answer stay down, then repeat this with --accept-data-loss"
+                )));
+            }
+            Verb::ForcePrimary { address, .. } => {
+                format!("{address}: {}", runtime.block_on(state.force_primary(&address, limit))?)
+            }
+            Verb::AddNode { address, witness, read_replica } => {
+                let kind = match (witness, read_replica) {
+                    (true, _) => MemberKind::Witness,
+                    (_, true) => MemberKind::ReadReplica,
+                    _ => MemberKind::Replica,
+                };
+                runtime.block_on(state.add_node(address.clone(), kind, limit))?;
                 format!("{address} is a member; `outrigger group state` shows when it is ready")
             }
             Verb::RemoveNode { address } => {
@@ -99,15 +130,6 @@ impl Group {
     }
 }
 
-fn mirror_in_sync(state: &GroupState) -> Result<String, Error> {
-    let mirrors = state.reports().filter(|node| node.role == NodeRole::Mirror);
-    let mut addresses = mirrors.map(|node| &node.address);
-    addresses
-        .find(|at| state.newest.replicas.get(*at) == Some(&true))
-        .cloned()
-        .ok_or_else(|| Error::refused("no mirror is in sync; see `outrigger group state`"))
-}
-
 fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
     let (mut rows, mut warnings) = (Vec::new(), Vec::new());
     for (address, report) in &state.nodes {
@@ -115,7 +137,7 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
         rows.push(row(state, address, report.as_ref().ok()).bad_if(problem.is_some()));
         warnings.extend(problem.map(|problem| format!("{address} {problem}")));
     }
-    let members = &state.newest.members;
+    let (members, floor) = (&state.newest.voters, state.newest.min_in_sync);
     let voting = state.reports().filter(|node| members.contains(&node.address)).count();
     let reports = members.iter().filter_map(|address| state.nodes.get(address)?.as_ref().ok());
     let emptied = reports.filter(|node| node.group().is_none()).count();
@@ -125,22 +147,35 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
     } else if emptied * 2 >= members.len() {
         warnings.push(format!(
             "{emptied} of {} members have lost their files, so no primary can start; mount their \
-             disks, or call `Node::force_primary` on a node that has the data",
+             disks, or run `outrigger group force-primary` for a node that has the data",
             members.len()
         ));
     } else if voting <= members.len() / 2 {
         warnings.push(format!(
             "{voting} of {} nodes answer, so nothing fails over and writes may wait; start the \
-             others",
+             others, or run `outrigger group force-primary` if they are lost for good",
             members.len()
         ));
-    } else if state.primary().is_none() {
-        warnings.push("no node is the primary; start a node that was in sync".to_owned());
+    } else if !state.newest.is_primary {
+        let advice = "start a node that was in sync, or run `outrigger group force-primary`";
+        warnings.push(format!("no node is the primary; {advice}"));
+    }
+    let is_copy = |node: &&NodeReport| state.newest.replicas.get(&node.address) == Some(&true);
+    let copies = state.reports().filter(is_copy).count();
+    if state.newest.is_forced {
+        warnings.push(format!(
+            "the primary was forced, so writes need only one disk until {floor} replicas are in sync"
+        ));
+    } else if copies < floor {
+        warnings.push(format!(
+            "writes wait, because they need {floor} replicas in sync and have {copies}"
+        ));
     }
     let mut page = Page::default();
     page.rows("nodes", "", COLUMNS, rows);
     if let Some(group) = state.newest.group() {
         page.remark("notes", format!("the id of this group is {group}"));
+        page.remark("notes", format!("its `min_in_sync` is {floor}"));
     }
     for warning in &warnings {
         page.remark("warnings", warning);
@@ -177,7 +212,10 @@ fn problem(
             Some(format!("is no member; add it with `outrigger group add-node {address}`"))
         }
         Ok(node) if node.role == NodeRole::Starting => Some("is starting; wait for it".to_owned()),
-        Ok(_) if state.newest.replicas.get(address) == Some(&false) => {
+        Ok(_)
+            if state.newest.replicas.get(address) == Some(&false)
+                && !state.newest.read_replicas.contains(address) =>
+        {
             Some("is not in sync, so it cannot take over; it catches up by itself".to_owned())
         }
         Ok(node) => node.snapshot_refused.as_ref().map(|it| format!("recycles no log: {it}")),
@@ -194,6 +232,8 @@ fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
         _ if is_stranger(state, node) => "other group",
         NodeRole::Primary => "primary",
         NodeRole::Mirror => "mirror",
+        NodeRole::Learner if state.newest.read_replicas.contains(&node.address) => "read replica",
+        NodeRole::Learner => "learner",
         NodeRole::Witness => "witness",
         _ => "starting",
     });

@@ -217,6 +217,7 @@ impl ClusterSim {
                 }
                 self.deliver(node, Input::Config { config, coordinator_epoch });
             }
+            voters::Action::StepDown(epoch) => self.deliver(node, Input::QuorumLost(epoch)),
             voters::Action::Activated { outcome, text, .. } => {
                 self.trace(|| format!("n{node} is activated: {text}"));
                 self.on_activated(node, outcome);

@@ -121,7 +121,7 @@ impl ControlPlane for Cluster {
     }
 
     fn must_progress(world: &ClusterSim, shard: usize) -> bool {
-        world.has_live_replica(&world.shards[shard].config)
+        world.has_live_replicas(&world.shards[shard].config)
             && world.can_have_coordinator()
             && !world.is_start_impossible()
     }

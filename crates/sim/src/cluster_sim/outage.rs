@@ -47,7 +47,7 @@ impl ClusterSim {
     pub(super) fn is_start_impossible(&self) -> bool {
         let catalog = self.serving_coordinator().and_then(|node| self.nodes[node].store.catalog());
         catalog.is_some_and(|catalog| catalog.read(|state| !state.run_state.is_running()))
-            && self.shards.iter().any(|shard| !self.has_live_replica(&shard.config))
+            && self.shards.iter().any(|shard| !self.has_live_replicas(&shard.config))
     }
 
     /// Returns whether every value that may count has a majority of live voters, and a live replica
@@ -65,7 +65,7 @@ impl ClusterSim {
             && values.peek().is_some()
             && values.all(|value| {
                 value.config.accepted_loss.is_none()
-                    && self.has_live_replica(&value.config)
+                    && self.has_live_replicas(&value.config)
                     && value.voters.is_quorum(|id| votes.iter().any(|vote| vote.id() == id), rules)
             })
     }

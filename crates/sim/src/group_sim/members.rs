@@ -1,9 +1,11 @@
 //! Changes of a group's members. The administrator begins one at a time, and every node that serves
 //! as primary continues it with the production decisions.
 
+use outrigger_net::shard_config::Standing;
 use outrigger_replica::config::register::Initiator;
-use outrigger_replica::config::voters::membership::{self, MemberStep, NodeIdentity};
+use outrigger_replica::config::voters::membership::{self, MemberKind, MemberStep, NodeIdentity};
 use outrigger_replica::config::voters::{Acceptor, Input, RegisterValue, VoterId};
+use outrigger_replica::core::Role;
 
 use super::{GroupSim, first_address};
 use crate::world::{CLUSTER, NodeState, instance};
@@ -12,7 +14,7 @@ use crate::world::{CLUSTER, NodeState, instance};
 pub(super) enum MemberChange {
     Add {
         node: usize,
-        holds_data: bool,
+        kind: MemberKind,
     },
     /// This empty node has the address of one that lost its files.
     Replace {
@@ -22,7 +24,7 @@ pub(super) enum MemberChange {
     Move {
         node: usize,
     },
-    /// This node is gone.
+    /// This node is gone, or still runs.
     Remove {
         node: usize,
     },
@@ -37,7 +39,7 @@ impl GroupSim {
             self.control.change = change;
         }
         for node in 0..self.control.nodes.len() {
-            if self.is_serving(node) {
+            if self.core(node).is_some_and(|core| core.role() == Role::Primary) {
                 self.continue_member_change(node);
             }
         }
@@ -47,19 +49,24 @@ impl GroupSim {
         let present: Vec<_> = self.present_nodes().collect();
         let node = *self.faults.pick(&present)?;
         let has_spare = self.control.nodes.len() < self.nodes.len();
+        let voters = self.newest_value(self.present_nodes())?.voters.len();
         let is_redundant = self.shards[0].config.in_sync_set().any(|other| other != instance(node));
         match self.faults.below(4) {
             0 if has_spare => {
                 let node = self.start_empty_node(first_address(self.control.nodes.len()))?;
-                Some(MemberChange::Add { node, holds_data: self.faults.chance(600) })
+                let other = [MemberKind::Witness, MemberKind::ReadReplica][self.faults.index(2)];
+                let kind = if self.faults.chance(500) { MemberKind::Replica } else { other };
+                Some(MemberChange::Add { node, kind })
             }
             1 if has_spare && is_redundant => {
                 self.lose_node(node);
                 let node = self.start_empty_node(self.control.nodes[node].address.clone())?;
                 Some(MemberChange::Replace { node })
             }
-            2 if present.len() > 3 && is_redundant => {
-                self.lose_node(node);
+            2 if voters > 3 && is_redundant => {
+                if self.faults.chance(500) {
+                    self.lose_node(node);
+                }
                 Some(MemberChange::Remove { node })
             }
             3 => {
@@ -100,16 +107,23 @@ impl GroupSim {
             }
             let (address, voter) = (nodes[node].address.clone(), nodes[node].acceptor().id());
             let identity = NodeIdentity { address, instance: instance(node), voter };
-            membership::admit(&value, &identity, added)
+            let is_learner = value.config.standing(identity.instance) == Some(Standing::Learner);
+            match membership::admit(&value, &identity, added) {
+                MemberStep::Done if is_learner => MemberStep::Wait("it asks until it has a vote"),
+                step => step,
+            }
         };
         let (step, count) = match change {
-            MemberChange::Add { node, holds_data } => {
-                (admit(node, Some(holds_data)), &mut stats.added_nodes)
-            }
+            MemberChange::Add { node, kind } => (admit(node, Some(kind)), &mut stats.added_nodes),
             MemberChange::Replace { node } => (admit(node, None), &mut stats.replaced_nodes),
             MemberChange::Move { node } => (admit(node, None), &mut stats.moved_nodes),
             MemberChange::Remove { node } => {
-                (membership::remove(&value, &nodes[node].address), &mut stats.removed_nodes)
+                let answers =
+                    |voter: VoterId| !dead.iter().any(|at| nodes[*at].acceptor().id() == voter);
+                (
+                    membership::remove(&value, &nodes[node].address, answers),
+                    &mut stats.removed_nodes,
+                )
             }
         };
         match step {
@@ -117,6 +131,12 @@ impl GroupSim {
             MemberStep::Done if value.config == self.shards[0].config => {
                 *count += 1;
                 self.control.change = None;
+                if let MemberChange::Remove { node } = change {
+                    self.lose_node(node);
+                }
+            }
+            MemberStep::SwitchOver => {
+                self.request_random_switchover(value.config.epoch.number);
             }
             MemberStep::Voters(change) => self.step_quorum(primary, Input::ChangeVoters(change)),
             MemberStep::Replicas(new) => {

@@ -4,10 +4,11 @@
 //! Each node has the production voter and quorum client, driven as `Node` drives them. A run starts
 //! with a formed group, so the formation itself is not simulated.
 
+mod lasting_faults;
 mod members;
 mod rollback;
 
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::shard_config::{Copies, MinInSync, ShardConfig, Standing};
 use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::config::voters::{
     Acceptor, Action, Event, Input, QuorumClient, QuorumOptions, RegisterValue, Voter, VoterFile,
@@ -51,10 +52,16 @@ impl GroupPlan {
         world.faults = Faults { partition, split: partition, bit_flip: 0, ..world.faults };
         world.retain_whole_log();
         world.core.startup_grace_millis = world.core.replica_grace_millis;
+        let nodes = [3, 3, 3, 4, 5][rng.index(5)];
+        let takeover_millis: u32 = [150, 300, 1_000][rng.index(3)];
+        world.core.step_down_millis = Some(takeover_millis.into());
+        if rng.fork("floor").chance(600) {
+            (world.replicas, world.min_in_sync) = (nodes, MinInSync::new(Copies::Majority));
+        }
         Self {
             world,
-            nodes: [3, 3, 3, 4, 5][rng.index(5)],
-            takeover_millis: [150, 300, 1_000][rng.index(3)],
+            nodes,
+            takeover_millis,
             change_per_mille: [0, 30, 100, 400][rng.index(4)],
             has_rollback: rng.chance(200),
         }
@@ -74,6 +81,9 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
     world.survive_dead_nodes(primary, GroupSim::has_live_majority);
     world.heal();
     world.converge();
+    if world.violation.is_none() && Group::must_converge(&world) && !has_rollback {
+        world.survive_lasting_fault();
+    }
     if has_rollback && world.violation.is_none() && Group::must_converge(&world) {
         world.survive_rollback();
     }
@@ -127,12 +137,13 @@ impl ControlPlane for Group {
     }
 
     fn may_lag(world: &GroupSim, node: usize) -> bool {
-        let holds_data = world.shards[0].config.replica(instance(node)).is_some();
-        !holds_data || world.nodes[node].state == NodeState::Corrupt
+        let standing = world.shards[0].config.standing(instance(node));
+        standing.is_none_or(|it| it == Standing::ReadReplica)
+            || world.nodes[node].state == NodeState::Corrupt
     }
 
     fn must_progress(world: &GroupSim, _shard: usize) -> bool {
-        world.has_live_replica(world.newest_config())
+        world.has_live_replicas(world.newest_config())
     }
 
     fn can_record(world: &GroupSim, primary: usize) -> bool {
@@ -145,7 +156,12 @@ impl ControlPlane for Group {
         let running = world.present_nodes().filter(|other| world.is_up(*other));
         let Some(known) = world.newest_value(running) else { return };
         let takeover_millis = Some(world.control.takeover_millis);
-        let options = QuorumOptions { watch_millis: 100, takeover_millis, ..Default::default() };
+        let options = QuorumOptions {
+            watch_millis: 100,
+            takeover_millis,
+            is_group: true,
+            ..Default::default()
+        };
         let now = world.nodes[node].clock.node_now(world.now);
         let quorum =
             QuorumClient::new(CLUSTER, instance(node), &known.voters, options, rules, seed, now);
@@ -195,6 +211,7 @@ impl GroupSim {
     fn new(plan: GroupPlan) -> Self {
         let GroupPlan { world, nodes, takeover_millis, change_per_mille, .. } = plan;
         let mut config = first_config(world.replicas, |node| vec![first_address(node)]);
+        config.min_in_sync = world.min_in_sync;
         config.replicas.iter_mut().skip(1).for_each(|replica| replica.in_sync = false);
         let all_nodes = if change_per_mille > 0 { nodes + SPARE_NODES } else { nodes };
         let group = Group { nodes: Vec::new(), change: None, takeover_millis, change_per_mille };
@@ -251,6 +268,7 @@ impl GroupSim {
             match action {
                 Action::Send(request) => self.route_to_voter(node, &request),
                 Action::Recorded { config } => self.on_recorded(node, config),
+                Action::StepDown(epoch) => self.deliver(node, replica::Input::QuorumLost(epoch)),
                 Action::Event(event) => {
                     self.stats.takeovers +=
                         u64::from(matches!(event, Event::TakeoverStarted { .. }));

@@ -85,7 +85,8 @@ impl World {
         let packet = Arc::new(Packet { envelope, message, body, fingerprint: print });
         let conn = &mut self.conns[at];
         if conn.is_cut || !conn.ends[1 - side].is_open {
-            self.on_undelivered(node, &packet);
+            let to = conn.ends[1 - side].node;
+            self.on_undelivered(node, to, &packet);
             return;
         }
         // A repeated commit LSN adds no information, so it adds no state either.
@@ -99,10 +100,9 @@ impl World {
     }
 
     /// Handles a message that does not arrive. An acknowledgement can arrive later.
-    pub(super) fn on_undelivered(&mut self, from: usize, packet: &Arc<Packet>) {
+    pub(super) fn on_undelivered(&mut self, from: usize, to: usize, packet: &Arc<Packet>) {
         if matches!(packet.message, Message::Ack { .. }) {
-            self.stale_message =
-                Some(StaleMessage { from, to: 1 - from, packet: Arc::clone(packet) });
+            self.stale_message = Some(StaleMessage { from, to, packet: Arc::clone(packet) });
         }
     }
 
@@ -115,7 +115,7 @@ impl World {
     pub(super) fn close_side(&mut self, at: usize, side: usize) {
         let conn = &mut self.conns[at];
         conn.ends[side].is_open = false;
-        let from = conn.ends[1 - side].node;
+        let (from, to) = (conn.ends[1 - side].node, conn.ends[side].node);
         let lost = std::mem::take(&mut conn.in_flight[1 - side]);
         let other_is_open = conn.ends[1 - side].is_open;
         if other_is_open && !conn.is_cut {
@@ -126,7 +126,7 @@ impl World {
         }
         for item in lost {
             if let Item::Frame(packet) = item {
-                self.on_undelivered(from, &packet);
+                self.on_undelivered(from, to, &packet);
             }
         }
     }
@@ -137,13 +137,13 @@ impl World {
         for (side, lose) in lose.into_iter().enumerate() {
             let conn = &mut self.conns[at];
             conn.is_cut = true;
-            let from = conn.ends[side].node;
+            let (from, to) = (conn.ends[side].node, conn.ends[1 - side].node);
             let lost =
                 if lose { std::mem::take(&mut conn.in_flight[side]) } else { VecDeque::new() };
             conn.in_flight[side].push_back(Item::Closed);
             for item in lost {
                 if let Item::Frame(packet) = item {
-                    self.on_undelivered(from, &packet);
+                    self.on_undelivered(from, to, &packet);
                 }
             }
         }

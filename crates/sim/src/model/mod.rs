@@ -2,7 +2,7 @@
 //!
 //! The model runs `ReplicaCore::step` with everything below it (log, sender, receiver, handshake).
 //! It also runs the recovery of log and control file, and the `Register` of the configuration
-//! store. It has two replicas, the connections between them, and the coordinator.
+//! store. It has two or three replicas, the connections between them, and the coordinator.
 //! docs/failover-tests.md lists the abstractions and what each exploration covers.
 
 mod connections;
@@ -55,6 +55,10 @@ pub enum StartState {
     Cold,
     /// The first replica serves as primary, and the second one is its mirror.
     Serving,
+    /// The same with two mirrors, and a floor of 2.
+    ThreeServing,
+    /// The same after the last mirror has crashed and left, so that the set is at its floor.
+    AtFloor,
 }
 
 /// The result of an exploration.
@@ -87,10 +91,14 @@ pub fn explore(
     steps: usize,
 ) -> Exploration {
     let coverage = Arc::new(Coverage::default());
-    let mut world = World::cold(rules, false, Arc::clone(&coverage));
-    if begin == StartState::Serving {
-        world.start(0);
-        world.start(1);
+    let nodes = if matches!(begin, StartState::Cold | StartState::Serving) { 2 } else { 3 };
+    let mut world = World::cold(rules, nodes, Arc::clone(&coverage));
+    if begin != StartState::Cold {
+        (0..nodes).for_each(|node| world.start(node));
+        world.settle();
+    }
+    if begin == StartState::AtFloor {
+        world.crash(2, true, true);
         world.settle();
     }
     world.begin_exploration(down, &bounds);

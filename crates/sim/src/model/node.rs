@@ -26,7 +26,7 @@ const LOG: LogId = LogId(0x106);
 const SEGMENT_BYTES: u64 = 1 << 20;
 /// The constant time of the model.
 pub(super) const NOW: Micros = Micros(1 << 40);
-const INSTANCES: [InstanceId; 2] = [InstanceId(1), InstanceId(2)];
+const INSTANCES: [InstanceId; 3] = [InstanceId(1), InstanceId(2), InstanceId(3)];
 
 pub(super) fn instance(node: usize) -> InstanceId {
     INSTANCES.get(node).copied().unwrap_or_default()
@@ -81,8 +81,8 @@ pub(super) struct Node {
     pub(super) pending: VecDeque<Pending>,
     /// The number of process starts.
     pub(super) starts: u64,
-    /// The connection that the replica is dialling.
-    pub(super) dialling: Option<LinkId>,
+    /// The connections that the replica is dialling, by the node at their other end.
+    pub(super) dialling: [Option<LinkId>; INSTANCES.len()],
     last_incoming_link: u64,
     /// The fingerprint of all fields above.
     pub(super) fingerprint: u64,
@@ -117,7 +117,7 @@ impl Node {
             durable: DurableState { control, control_fingerprint: 0, blocks: Vec::new() },
             pending: VecDeque::new(),
             starts: 0,
-            dialling: None,
+            dialling: Default::default(),
             last_incoming_link: 0,
             fingerprint: 0,
         }
@@ -200,7 +200,7 @@ impl Node {
             }
         }
         self.core = None;
-        self.dialling = None;
+        self.dialling = Default::default();
     }
 
     /// Returns whether blocks and whether a control file are in flight.
@@ -269,11 +269,10 @@ impl Node {
     pub(super) fn update_fingerprint(&mut self) {
         let mut hasher = DefaultHasher::new();
         self.starts.hash(&mut hasher);
-        let dials = self
-            .dialling
-            .filter(|link| self.core.as_ref().is_some_and(|core| core.link_kind(*link) == 1));
-        self.dialling = dials;
-        dials.is_some().hash(&mut hasher);
+        for dial in &mut self.dialling {
+            dial.take_if(|link| self.core.as_ref().is_none_or(|core| core.link_kind(*link) != 1));
+            dial.is_some().hash(&mut hasher);
+        }
         for pending in &self.pending {
             match pending {
                 Pending::Blocks(_, blocks) => {

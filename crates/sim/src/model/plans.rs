@@ -40,7 +40,7 @@ const fn plan(name: &'static str, bounds: Bounds, steps: usize) -> Plan {
 }
 
 /// The explorations with all rules.
-pub const PLANS: [Plan; 9] = [
+pub const PLANS: [Plan; 11] = [
     plan(
         "every order, to a limited depth",
         Bounds { delays: None, crashes: 1, failovers: 1, ..NONE },
@@ -90,7 +90,21 @@ pub const PLANS: [Plan; 9] = [
         bounds: Bounds { crashes: 1, failovers: 1, ..NONE },
         steps: 400_000,
     },
+    Plan {
+        name: "three replicas: two crashes and a failover",
+        start: StartState::ThreeServing,
+        bounds: Bounds { versions: 6, crashes: 2, failovers: 1, ..NONE },
+        steps: 600_000,
+    },
+    AT_FLOOR,
 ];
+
+const AT_FLOOR: Plan = Plan {
+    name: "three replicas: two crashes and a failover at the floor",
+    start: StartState::AtFloor,
+    bounds: Bounds { versions: 7, crashes: 2, failovers: 1, ..NONE },
+    steps: 600_000,
+};
 
 /// Returns one of the 64 combinations of blocked directions. Each bit of `down` blocks one
 /// direction.
@@ -108,6 +122,7 @@ pub const fn without_rule(rule: Rule) -> Option<Plan> {
     let bounds = match rule {
         // Their absence is visible only if events can happen in any order.
         Rule::S0Epoch | Rule::S2Shrink => Bounds { delays: None, crashes: 1, failovers: 1, ..NONE },
+        Rule::S2MinInSync => return Some(AT_FLOOR),
         Rule::S5Epoch => Bounds { crashes: 1, failovers: 1, ..NONE },
         Rule::S1Session => Bounds { versions: 6, cuts: 1, failovers: 2, stale_messages: 1, ..NONE },
         Rule::S1Durable => Bounds { delays: Some(1), crashes: 1, failovers: 1, ..NONE },

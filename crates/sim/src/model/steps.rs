@@ -52,10 +52,10 @@ pub enum Step {
     DeliverStale,
     /// Cuts a connection. The flags tell from which sides the messages in flight are lost.
     Cut(usize, [bool; 2]),
-    /// Completes a connection that a replica is dialling.
-    Connect(usize),
-    /// Fails a connection that a replica is dialling.
-    Unreachable(usize),
+    /// Completes a connection that a replica is dialling to another.
+    Connect(usize, usize),
+    /// Fails a connection that a replica is dialling to another.
+    Unreachable(usize, usize),
     /// Completes the oldest operation of a disk.
     CompleteDiskOp(usize),
     /// Delivers a proposed configuration to the configuration store.
@@ -85,33 +85,31 @@ pub enum Step {
     /// Rolls a disk back.
     RollBack(usize),
     /// Delays a channel.
-    Delay(u8),
+    Delay(u16),
     /// Ends the delay of a channel.
-    EndDelay(u8),
+    EndDelay(u16),
 }
 
-/// The bit in `links_down` of a direction between the first primary, its mirror and the
-/// coordinator.
-const fn link_bit(from: usize, to: usize) -> u8 {
-    match (from, to) {
-        (0, 1) => 1,
-        (1, 0) => 2,
-        (0, _) => 4,
-        (_, 0) => 8,
-        (1, _) => 16,
-        _ => 32,
-    }
+/// The bit of a direction between the replicas and the coordinator, or of a disk if `from` is `to`.
+/// The lowest six, between the first two replicas and the coordinator, are those of `links_down`.
+const fn link_bit(from: usize, to: usize) -> u16 {
+    const POSITIONS: [[u8; 4]; 4] = [[6, 0, 8, 2], [1, 7, 9, 4], [10, 11, 12, 13], [3, 5, 14, 15]];
+    1 << POSITIONS[from][to]
 }
-const COORDINATOR: usize = 2;
+const COORDINATOR: usize = 3;
 
 impl World {
     fn passes(&self, from: usize, to: usize) -> bool {
-        self.links_down & link_bit(from, to) == 0
+        u16::from(self.links_down) & link_bit(from, to) == 0
+    }
+
+    const fn next_node(&self, node: usize) -> usize {
+        (node + 1) % self.nodes.len()
     }
 
     /// Returns the channel on which a step depends. A delayed channel blocks the step.
-    fn channel_of(&self, step: &Step) -> Option<u8> {
-        let from_replica = |node: usize| if node == 0 { 4 } else { 16 };
+    fn channel_of(&self, step: &Step) -> Option<u16> {
+        let from_replica = |node: usize| link_bit(node, COORDINATOR);
         match *step {
             Step::Deliver(at, side) => {
                 let conn = self.conns.get(at)?;
@@ -126,8 +124,8 @@ impl World {
                 self.step_downs.get(at).map(|(sender, _)| from_replica(*sender))
             }
             Step::SendConfig(node) => Some(link_bit(COORDINATOR, node)),
-            Step::Connect(node) => Some(link_bit(node, 1 - node)),
-            Step::CompleteDiskOp(node) => Some(if node == 0 { 64 } else { 128 }),
+            Step::Connect(node, to) => Some(link_bit(node, to)),
+            Step::CompleteDiskOp(node) => Some(link_bit(node, node)),
             _ => None,
         }
     }
@@ -140,7 +138,7 @@ impl World {
         self.all_steps(bounds, steps);
         let Some(holds) = bounds.delays else { return };
         let mut has_progress = false;
-        let mut channels = 0u8;
+        let mut channels = 0;
         let mut selected = Vec::with_capacity(steps.len());
         for step in steps.drain(..) {
             let Some(channel) = self.channel_of(&step) else {
@@ -154,7 +152,7 @@ impl World {
                 }
             }
         }
-        for channel in (0..8).map(|at| 1u8 << at) {
+        for channel in (0..u16::BITS).map(|at| 1 << at) {
             if self.delayed & channel != 0 {
                 selected.push(Step::EndDelay(channel));
             } else if channels & channel != 0 && self.used.delays < holds {
@@ -218,7 +216,7 @@ impl World {
         if spent.coordinators < bounds.coordinators {
             steps.push(Step::ReplaceCoordinator);
         }
-        for node in 0..2 {
+        for node in 0..self.nodes.len() {
             self.node_steps(node, bounds, steps);
         }
     }
@@ -242,13 +240,12 @@ impl World {
         if !self.nodes[node].pending.is_empty() {
             steps.push(Step::CompleteDiskOp(node));
         }
-        if self.nodes[node].dialling.is_some() {
-            let other = self.core(1 - node).is_some();
-            if other && self.passes(0, 1) && self.passes(1, 0) {
-                steps.push(Step::Connect(node));
+        for to in (0..self.nodes.len()).filter(|to| self.nodes[node].dialling[*to].is_some()) {
+            if self.core(to).is_some() && self.passes(node, to) && self.passes(to, node) {
+                steps.push(Step::Connect(node, to));
             }
             if core.is_dialling_deposed_replica() {
-                steps.push(Step::Unreachable(node));
+                steps.push(Step::Unreachable(node, to));
             }
         }
         if self.passes(COORDINATOR, node) {
@@ -298,10 +295,10 @@ impl World {
     /// another replica holds it too.
     fn may_roll_back(&self, node: usize) -> bool {
         let end = self.nodes[node].durable_end();
-        let other = &self.nodes[1 - node];
+        let other = &self.nodes[self.next_node(node)];
         let top = self.committed.last().copied().unwrap_or_default();
         self.config_store.register.durable_floor(instance(node)).lsn >= end
-            && self.config().is_in_sync(instance(1 - node))
+            && self.config().is_in_sync(instance(self.next_node(node)))
             && other.hash_at(top.0) == Some(top.1)
             && self.snapshot.is_some()
     }
@@ -327,9 +324,9 @@ impl World {
                 self.used.cuts += u8::from(self.links_down & 3 == 0);
                 self.cut_connection(at, lose);
             }
-            Step::Connect(node) => return self.connect(node),
-            Step::Unreachable(node) => {
-                let Some(link) = self.node(node).dialling.take() else { return false };
+            Step::Connect(node, to) => return self.connect(node, to),
+            Step::Unreachable(node, other) => {
+                let Some(link) = self.node(node).dialling[other].take() else { return false };
                 self.step(node, Input::Closed(link));
             }
             Step::CompleteDiskOp(node) => self.complete_oldest_disk_op(node),
@@ -420,9 +417,8 @@ impl World {
         true
     }
 
-    fn connect(&mut self, node: usize) -> bool {
-        let Some(link) = self.node(node).dialling.take() else { return false };
-        let other = 1 - node;
+    fn connect(&mut self, node: usize, other: usize) -> bool {
+        let Some(link) = self.node(node).dialling[other].take() else { return false };
         let incoming = self.node(other).incoming_link();
         let ends = [(node, link), (other, incoming)];
         self.conns.push(Conn {
@@ -439,7 +435,7 @@ impl World {
         let config = self.config();
         let Some(primary) = node_of(config.primary) else { return false };
         let asked = SwitchoverRequest {
-            to: instance(1 - primary),
+            to: instance(self.next_node(primary)),
             max_pause_millis: 1_000,
             epoch: config.epoch,
             version: config.version,
@@ -457,7 +453,9 @@ impl World {
             return false;
         };
         let nonce = 0xD0_0000 + u128::from(seen.0);
-        let Ok(new) = self.config_store.register.switchover(instance(1 - primary), nonce) else {
+        let Ok(new) =
+            self.config_store.register.switchover(instance(self.next_node(primary)), nonce)
+        else {
             return false;
         };
         self.swap(seen, &new, Initiator::Coordinator);
@@ -465,7 +463,7 @@ impl World {
         true
     }
 
-    fn crash(&mut self, node: usize, blocks: bool, slot: bool) {
+    pub(super) fn crash(&mut self, node: usize, blocks: bool, slot: bool) {
         self.node(node).crash(blocks, slot);
         while let Some((at, side)) = self.conns.iter().enumerate().find_map(|(at, conn)| {
             let side = conn.ends.iter().position(|end| end.node == node && end.is_open);
@@ -498,7 +496,9 @@ impl World {
         for _ in 0..1_000 {
             let mut steps = Vec::new();
             self.steps(&bounds, &mut steps);
-            let quiet = |step: &Step| matches!(step, Step::Timer(..) | Step::Unreachable(_));
+            let quiet = |step: &Step| {
+                matches!(step, Step::Timer(..) | Step::Unreachable(..) | Step::Start(_))
+            };
             let next =
                 steps.into_iter().filter(|step| !quiet(step)).find_map(|step| self.after(step));
             match next {

@@ -1,4 +1,4 @@
-//! The state of the model: two replicas, the configuration store, and the events so far.
+//! The state of the model: the replicas, the configuration store, and the events so far.
 //!
 //! `steps` decides what can happen next, `node` simulates the disk, `connections` the network.
 
@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_net::message::SessionId;
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{
+    ConfigVersion, Copies, MinInSync, ReplicaInfo, ShardConfig, Standing,
+};
 use outrigger_replica::config::register::{DurableReport, Initiator, Register};
 use outrigger_replica::core::{Action, Event, Input, ReplicaCore, Role};
 use outrigger_replica::rules::Rules;
@@ -93,7 +95,7 @@ pub struct World {
     pub(super) rules: Rules,
     pub(super) separate_disk_steps: bool,
     pub(super) coverage: Arc<Coverage>,
-    pub(super) nodes: [Arc<Node>; 2],
+    pub(super) nodes: Vec<Arc<Node>>,
     pub(super) conns: Vec<Conn>,
     pub(super) config_store: Arc<ConfigStore>,
     /// Proposed configurations that the store has not received yet.
@@ -106,9 +108,9 @@ pub struct World {
     /// Blocked directions, one bit each; see `steps`.
     pub(super) links_down: u8,
     /// Delayed channels and disks, one bit each.
-    pub(super) delayed: u8,
+    pub(super) delayed: u16,
     /// The disks to which a rollback returns.
-    pub(super) snapshot: Option<Arc<[super::node::DurableState; 2]>>,
+    pub(super) snapshot: Option<Arc<[super::node::DurableState]>>,
     /// The boundaries of all committed blocks, with their running hashes.
     pub(super) committed: Arc<Vec<(Lsn, RunningHash)>>,
     /// Epochs that ended with a step-down. Nothing may be served in them.
@@ -136,7 +138,8 @@ impl fmt::Debug for World {
             }
         }
         let config = self.config();
-        let in_sync: Vec<_> = (0..2).filter(|at| config.is_in_sync(instance(*at))).collect();
+        let in_sync: Vec<_> =
+            (0..self.nodes.len()).filter(|at| config.is_in_sync(instance(*at))).collect();
         write!(
             f,
             "recorded v{} e{} primary {:?} in sync {in_sync:?}; {} connections, {:?}",
@@ -166,14 +169,16 @@ impl PartialEq for World {
 }
 
 impl World {
-    /// Creates a new shard: empty logs, both replicas in sync, no process running.
+    /// Creates a new shard: empty logs, all replicas in sync, no process running. The floor is 1
+    /// for two replicas, and 2 for three.
     #[must_use]
-    pub fn cold(rules: Rules, slow: bool, coverage: Arc<Coverage>) -> Self {
-        let replicas = (0..2).map(|node| ReplicaInfo {
+    pub fn cold(rules: Rules, nodes: usize, coverage: Arc<Coverage>) -> Self {
+        let replicas = (0..nodes).map(|node| ReplicaInfo {
             instance: instance(node),
             addresses: Vec::new(),
             in_sync: true,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         });
         let config = ShardConfig {
@@ -181,7 +186,7 @@ impl World {
             epoch: Epoch::NONE,
             primary: instance(0),
             replicas: replicas.collect(),
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::new(Copies::MajorityUnlessPair),
             accepted_loss: None,
         };
         let mut register = Register::default();
@@ -190,9 +195,9 @@ impl World {
             ConfigStore { register, history: vec![(1, config)], coordinator_epoch: 1 };
         let mut world = Self {
             rules,
-            separate_disk_steps: slow,
+            separate_disk_steps: false,
             coverage,
-            nodes: [0, 1].map(|node| Arc::new(Node::new(node))),
+            nodes: (0..nodes).map(|node| Arc::new(Node::new(node))).collect(),
             conns: Vec::new(),
             config_store: Arc::new(config_store),
             config_requests: Vec::new(),
@@ -217,8 +222,8 @@ impl World {
     pub(super) fn begin_exploration(&mut self, down: u8, bounds: &super::Bounds) {
         self.links_down = down;
         self.separate_disk_steps = bounds.separate_disk_steps;
-        let stored = [0, 1].map(|node: usize| self.nodes[node].durable.clone());
-        self.snapshot = (bounds.rollbacks > 0).then(|| Arc::new(stored));
+        let stored = self.nodes.iter().map(|node| node.durable.clone());
+        self.snapshot = (bounds.rollbacks > 0).then(|| stored.collect());
         self.stale_message = None;
         self.update_fingerprint();
     }
@@ -299,7 +304,11 @@ impl World {
     fn perform(&mut self, node: usize, action: Action, events: &mut VecDeque<Input>) {
         match action {
             Action::Io(op, io) => self.submit_disk_op(node, op, io, events),
-            Action::Dial { link, .. } => self.node(node).dialling = Some(link),
+            Action::Dial { link, peer, .. } => {
+                if let Some(peer) = node_of(peer) {
+                    self.node(node).dialling[peer] = Some(link);
+                }
+            }
             Action::Hangup(link) => self.close_link(node, link),
             Action::Send { link, envelope, message, body } => {
                 self.send(node, link, envelope, message, &body);
@@ -457,8 +466,9 @@ impl World {
         if let Some(epoch) = serving.filter(|epoch| self.ended_epochs.contains(epoch)) {
             self.record_violation(format!("n{node} serves in epoch {epoch} after a step-down"));
         }
-        let other = self.core(1 - node).and_then(ReplicaCore::committing_epoch);
-        if commits_in.is_some() && commits_in.map(|at| at.number) == other.map(|at| at.number) {
+        let committing = self.nodes.iter().filter_map(|it| it.core.as_ref()?.committing_epoch());
+        if committing.filter(|at| commits_in.is_some_and(|own| own.number == at.number)).count() > 1
+        {
             self.record_violation("two replicas commit as primary in one epoch");
         }
         if commit > before {
@@ -490,6 +500,12 @@ impl World {
             ));
             return;
         }
+        let hash = self.nodes[node].hash_at(commit);
+        let holds = |it: &&Arc<Node>| it.durable_end() >= commit && it.hash_at(commit) == hash;
+        let copies = self.nodes.iter().filter(holds).count();
+        if copies + usize::from(self.used.rollbacks) < self.config().required_copies() {
+            self.record_violation(format!("n{node} commits {commit} on {copies} disks"));
+        }
         count(&self.coverage.commits);
         let blocks = &self.nodes[node].durable.blocks;
         let more = blocks.iter().filter(|block| block.end() > top.0 && block.end() <= commit);
@@ -500,7 +516,7 @@ impl World {
     /// Updates the fingerprint of everything that determines the future, and nothing else.
     pub(super) fn update_fingerprint(&mut self) {
         let mut hasher = DefaultHasher::new();
-        for at in 0..2 {
+        for at in 0..self.nodes.len() {
             let Some(node) = self.nodes.get_mut(at) else { continue };
             // A shared node is unchanged, so its fingerprint is still valid.
             if let Some(node) = Arc::get_mut(node) {

@@ -12,6 +12,7 @@ mod script;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::{Action, SwitchoverRequest};
 use outrigger_wal::{Lsn, Micros};
 
@@ -92,6 +93,7 @@ impl ShardSim {
         let config = first_config(replicas, |node| {
             networks.clone().map(|network| format!("node-{node}.{network}:1")).collect()
         });
+        let config = ShardConfig { min_in_sync: plan.min_in_sync, ..config };
         let control = ScriptedCoordinator {
             store: ConfigStore::new(config.clone(), plan.rules),
             is_down: false,

@@ -77,7 +77,7 @@ pub(crate) trait ControlPlane: Sized + 'static {
 
     /// Returns whether enough is left of a shard that it must commit while the dead stay dead.
     fn must_progress(world: &World<Self>, shard: usize) -> bool {
-        world.has_live_replica(&world.shards[shard].config)
+        world.has_live_replicas(&world.shards[shard].config)
     }
 
     /// Returns whether enough is left after all faults that the world must converge.

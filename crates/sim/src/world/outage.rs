@@ -103,14 +103,19 @@ impl<C: ControlPlane> World<C> {
         (!C::can_record(self, primary)).then_some("the primary cannot record changes in its epoch")
     }
 
-    /// Returns whether the in-sync set has a replica that can start and holds all commits.
-    pub(crate) fn has_live_replica(&self, config: &ShardConfig) -> bool {
-        config.in_sync_set().filter_map(|instance| self.node_of(instance)).any(|number| {
+    /// Returns whether enough replicas can start for the floor of the in-sync set, one of them in
+    /// that set. With a floor that is a majority, the first implies the second.
+    pub(crate) fn has_live_replicas(&self, config: &ShardConfig) -> bool {
+        let is_intact = |number: usize| {
             let node = &self.nodes[number];
             matches!(node.state, NodeState::Up | NodeState::Down)
                 && node.shadow.corrupt_block.is_none()
                 && node.shadow.rolled_back_from == Lsn::ZERO
                 && !self.dead.contains(&number)
-        })
+        };
+        let live =
+            config.replicas.iter().filter(|it| self.node_of(it.instance).is_some_and(is_intact));
+        live.clone().any(|replica| replica.in_sync)
+            && live.filter(|it| !it.standing.is_learner()).count() >= config.required_copies()
     }
 }

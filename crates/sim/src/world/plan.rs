@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use outrigger_net::shard_config::{Copies, MinInSync};
 use outrigger_replica::core::CoreOptions;
 use outrigger_replica::rules::Rules;
 
@@ -81,6 +82,8 @@ pub struct Plan {
     pub seed: u64,
     /// The number of replicas of a shard.
     pub replicas: usize,
+    /// The floor of its in-sync set.
+    pub min_in_sync: MinInSync,
     /// The number of addresses of each replica. A stalled connection is replaced by one to another
     /// address.
     pub networks: usize,
@@ -125,6 +128,7 @@ impl Plan {
         Self {
             seed,
             replicas,
+            min_in_sync: MinInSync::ONE,
             networks: 1,
             fault_micros: 0,
             tick_micros: 50_000,
@@ -212,6 +216,9 @@ impl Plan {
             plan.core.log.max_write_bytes = u64::from(plan.core.log.target_block_bytes);
         }
         plan.networks = 1 + rng.index(2);
+        if plan.replicas == 3 && rng.chance(500) {
+            plan.min_in_sync = MinInSync::new(Copies::Majority);
+        }
         plan
     }
 

@@ -175,6 +175,7 @@ impl<C: ControlPlane> World<C> {
         let Some(core) = self.core(node) else { return };
         let (commit, serving) = (core.commit(), core.serving_epoch());
         let primary_epoch = (core.role() == Role::Primary).then(|| core.epoch());
+        let floor = core.config().map_or(1, |config| config.required_copies());
         self.check(node, |checker, _| checker.check_serving_epoch(node, serving));
         let shadow = &mut self.nodes[node].shadow;
         let before = std::mem::replace(&mut shadow.commit, commit);
@@ -188,7 +189,9 @@ impl<C: ControlPlane> World<C> {
                 self.shard_of(node).nodes.clone().filter(|it| self.is_in_sync(*it)).collect();
             let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();
             let checker = &mut self.shards[self.nodes[node].shard].checker;
-            let verdict = checker.check_commit(node, commit, primary_epoch, &shadows, &in_sync);
+            let verdict = checker.check_copies(node, commit, &shadows, floor);
+            let verdict =
+                verdict.and(checker.check_commit(node, commit, primary_epoch, &shadows, &in_sync));
             self.record_verdict(verdict);
         }
     }

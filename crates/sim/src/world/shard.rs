@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_replica::control::Identity;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
@@ -46,6 +46,7 @@ pub(crate) fn first_config(
         addresses: addresses(node),
         in_sync: true,
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark::NONE,
     });
     ShardConfig {
@@ -53,7 +54,7 @@ pub(crate) fn first_config(
         epoch: Epoch::NONE,
         primary: instance(0),
         replicas: replicas.collect(),
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     }
 }

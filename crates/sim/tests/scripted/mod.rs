@@ -24,6 +24,11 @@ pub(crate) fn in_sync_replicas(seed: u64, replicas: usize) -> ShardSim {
 pub(crate) fn replicas_with_rules(rules: Rules, seed: u64, replicas: usize) -> ShardSim {
     let mut plan = Plan::quiet(seed, replicas);
     plan.rules = rules;
+    serving(plan)
+}
+
+/// Starts the replicas of a plan, and returns when node 0 serves.
+pub(crate) fn serving(mut plan: Plan) -> ShardSim {
     plan.clients = 1;
     let mut cluster = ShardSim::new(plan);
     cluster.start();

@@ -30,6 +30,9 @@ pub struct QuorumOptions {
     /// the voters does not hear the primary either; default `None`: only an operator activates a
     /// replica.
     pub takeover_millis: Option<u32>,
+    /// Whether a primary that cannot work gives way, and mirrors take over in the order of their
+    /// progress, as the nodes of a group do. It needs `takeover_millis`; default `false`.
+    pub is_group: bool,
 }
 
 impl Default for QuorumOptions {
@@ -41,6 +44,7 @@ impl Default for QuorumOptions {
             back_off_millis: 50,
             max_attempts: 5,
             takeover_millis: None,
+            is_group: false,
         }
     }
 }
@@ -96,6 +100,9 @@ pub enum Action {
         /// The recorded configuration; its epoch is the coordinator's.
         config: ShardConfig,
     },
+    /// Tell the process's own replica to step down in this epoch, if it has not done so, and close
+    /// the connections to the voters, so that they need not wait for a silence.
+    StepDown(Epoch),
     /// The activation is recorded.
     Activated {
         /// Id of the request.

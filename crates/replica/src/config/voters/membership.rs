@@ -4,7 +4,7 @@
 //! The primary repeats the decision until nothing is left to change. So an interrupted change is
 //! finished by repeating the request, also on another primary. One voter changes at a time.
 
-use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{Copies, ReplicaInfo, ShardConfig, Standing};
 use outrigger_wal::InstanceId;
 use outrigger_wal::recover::DurableMark;
 
@@ -32,90 +32,163 @@ pub enum MemberStep {
     Voters(VoterChange),
     /// Propose this configuration.
     Replicas(ShardConfig),
+    /// Make a mirror the primary, which then continues.
+    SwitchOver,
     /// The change is impossible, for this reason.
     Refuse(&'static str),
 }
 
-/// Decides the next step to make a node a member. `added` says whether a new node holds the data;
-/// without it, only a node that replaces a member, or is one, is accepted.
-pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<bool>) -> MemberStep {
+/// What a node does in its group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub enum MemberKind {
+    /// It holds the data and votes. Until it has caught up it is a learner, which neither votes nor
+    /// delays commits.
+    Replica,
+    /// It holds the data and stays a learner, so it serves reads but never takes over.
+    ReadReplica,
+    /// It only votes. In a group with two replicas, that lets one of them commit alone.
+    Witness,
+}
+
+/// Decides the next step to make a node a member. Without `added`, only a node that replaces a
+/// member, or is one, is accepted. A learner gets its vote when it asks again after it was in sync.
+pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKind>) -> MemberStep {
     let RegisterValue { config, voters } = value;
     if voters.is_changing() {
         return MemberStep::Wait("another change of the voters is pending");
     }
     let is_here = |addresses: &[String]| addresses.contains(&node.address);
     let addresses = vec![node.address.clone()];
-    let replaced = voters.iter().find(|(voter, at)| is_here(at) && *voter != node.voter);
-    let replaced = replaced.map(|(voter, _)| voter);
-    let add = Some((node.voter, addresses.clone()));
-    match (voters.addresses(node.voter), replaced) {
-        (Some(at), None) if at == addresses => {}
-        (Some(_), None) => {
-            return MemberStep::Voters(VoterChange { remove: Some(node.voter), add });
-        }
-        // Only a new node proves that the old one at its address is gone. Two members may merely
-        // have each other's disks.
-        (Some(_), Some(_)) => {
-            return MemberStep::Refuse(
-                "another member has this address; move this node to a free one first",
-            );
-        }
-        (None, None) if added.is_none() => {
+    let is_replaced = |it: &ReplicaInfo| is_here(&it.addresses) && it.instance != node.instance;
+    let (own, replaced) =
+        (config.replica(node.instance), config.replicas.iter().find(|it| is_replaced(it)));
+    let standing = own.or(replaced).map(|replica| replica.standing);
+    let old_vote = voters.iter().find(|(voter, at)| is_here(at) && *voter != node.voter);
+    let (vote, old_vote) = (voters.addresses(node.voter), old_vote.map(|(voter, _)| voter));
+    let has_vote = vote.is_some() || old_vote.is_some();
+    // Only a new node proves that the old one at its address is gone. Two members may merely have
+    // each other's disks.
+    let is_member = own.is_some() || (vote.is_some() && vote != Some(&addresses));
+    if (vote.is_some() && old_vote.is_some()) || (is_member && replaced.is_some()) {
+        return MemberStep::Refuse(
+            "another member has this address; move this node to a free one first",
+        );
+    }
+    let standing = match (added, standing) {
+        (None, None) if !has_vote => {
             return MemberStep::Refuse("it is no member of the group; add it first");
         }
-        (None, remove) => return MemberStep::Voters(VoterChange { remove, add }),
+        (Some(MemberKind::Witness), Some(_)) => {
+            return MemberStep::Refuse("it holds the data; remove it before it becomes a witness");
+        }
+        (Some(MemberKind::ReadReplica), _) if has_vote || config.is_in_sync(node.instance) => {
+            return MemberStep::Refuse("it votes; remove it before it becomes a read replica");
+        }
+        (Some(MemberKind::ReadReplica), _) => Some(Standing::ReadReplica),
+        (Some(MemberKind::Replica), None | Some(Standing::ReadReplica)) => Some(Standing::Learner),
+        _ => standing,
+    };
+    if vote != Some(&addresses) && (has_vote || !standing.is_some_and(Standing::is_learner)) {
+        let remove = vote.map(|_| node.voter).or(old_vote);
+        return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
     }
-    let is_replaced =
-        |replica: &ReplicaInfo| is_here(&replica.addresses) && replica.instance != node.instance;
-    let replaced = config.replicas.iter().find(|replica| is_replaced(replica));
-    if replaced.is_some_and(|replica| replica.in_sync) {
-        return MemberStep::Wait("the replica that it replaces still counts as in sync");
+    if let Some(replaced) = replaced.filter(|replica| replica.in_sync) {
+        if replaced.standing != Standing::Full || replaced.instance == config.primary {
+            return MemberStep::Wait("the replica that it replaces still counts as in sync");
+        }
+        return propose(config, with_standing(config, replaced.instance, Standing::Damaged));
     }
-    let own = config.replica(node.instance);
-    let holds_data = replaced.is_some() || own.is_some() || added == Some(true);
-    if !holds_data || (replaced.is_none() && own.is_some_and(|own| own.addresses == addresses)) {
-        return MemberStep::Done;
-    }
-    let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
+    let mut new = config.clone();
     new.replicas.retain(|replica| !is_replaced(replica));
-    match new.replicas.iter_mut().find(|replica| replica.instance == node.instance) {
-        Some(own) => own.addresses = addresses,
-        None => new.replicas.push(ReplicaInfo {
+    match (standing, new.replicas.iter_mut().find(|replica| replica.instance == node.instance)) {
+        (Some(standing), Some(own)) => (own.addresses, own.standing) = (addresses, standing),
+        (Some(standing), None) => new.replicas.push(ReplicaInfo {
             instance: node.instance,
             addresses,
             in_sync: false,
             excluded: false,
+            standing,
             durable: DurableMark::NONE,
         }),
+        (None, _) if added.is_some() && new.min_in_sync.copies == Copies::Majority => {
+            new.min_in_sync.copies = Copies::MajorityUnlessPair;
+        }
+        (None, _) => {}
     }
-    MemberStep::Replicas(new)
+    propose(config, new)
 }
 
-/// Decides the next step to remove the node at this address.
-pub fn remove(value: &RegisterValue, address: &str) -> MemberStep {
+/// Decides the next step to remove the node at this address, whether it runs or not. It becomes a
+/// read replica first, so that it leaves the in-sync set and does not return. `answers` tells
+/// whether a voter can be reached, because the others must be able to go on.
+pub fn remove(
+    value: &RegisterValue,
+    address: &str,
+    answers: impl Fn(VoterId) -> bool,
+) -> MemberStep {
     let RegisterValue { config, voters } = value;
     if voters.is_changing() {
         return MemberStep::Wait("another change of the voters is pending");
     }
     let is_here = |addresses: &[String]| addresses.iter().any(|at| at == address);
-    if let Some(replica) = config.replicas.iter().find(|replica| is_here(&replica.addresses)) {
-        if replica.in_sync || replica.instance == config.primary {
-            return MemberStep::Wait("its replica is in sync; shut the node down first");
+    let replica = config.replicas.iter().find(|replica| is_here(&replica.addresses));
+    let vote = voters.iter().find(|(_, addresses)| is_here(addresses)).map(|(voter, _)| voter);
+    let staying: Vec<_> = voters.iter().filter(|(voter, _)| Some(*voter) != vote).collect();
+    if staying.is_empty() {
+        return MemberStep::Refuse("it is the last voter");
+    }
+    // A lost voter may always go, because after a forced start that is the way back to a majority.
+    let answering = staying.iter().filter(|(voter, _)| answers(*voter)).count();
+    if vote.is_some_and(&answers) && answering * 2 <= staying.len() {
+        return MemberStep::Refuse(
+            "no majority of the other nodes answers; start them, or remove the lost ones first",
+        );
+    }
+    let mut new = match replica {
+        Some(replica) if replica.instance == config.primary => return MemberStep::SwitchOver,
+        Some(replica) => with_standing(config, replica.instance, Standing::ReadReplica),
+        None => config.clone(),
+    };
+    let holds_data = |at: &[String]| config.replicas.iter().any(|replica| replica.addresses == at);
+    if new.min_in_sync.copies == Copies::MajorityUnlessPair
+        && staying.iter().all(|(_, at)| holds_data(at))
+    {
+        new.min_in_sync.copies = Copies::Majority;
+    }
+    if new.missing_copies() > config.missing_copies() {
+        return MemberStep::Wait("too few of the other replicas are in sync");
+    }
+    if new == *config {
+        if replica.is_some_and(|replica| replica.in_sync) {
+            return MemberStep::Wait("its replica is still in sync");
         }
-        let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
-        new.replicas.retain(|other| other.instance != replica.instance);
-        return MemberStep::Replicas(new);
+        if vote.is_some() {
+            return MemberStep::Voters(VoterChange { remove: vote, add: None });
+        }
+        new.replicas.retain(|replica| !is_here(&replica.addresses));
     }
-    match voters.iter().find(|(_, addresses)| is_here(addresses)) {
-        Some(_) if voters.len() == 1 => MemberStep::Refuse("it is the last voter"),
-        Some((voter, _)) => MemberStep::Voters(VoterChange { remove: Some(voter), add: None }),
-        None => MemberStep::Done,
+    propose(config, new)
+}
+
+fn with_standing(config: &ShardConfig, instance: InstanceId, standing: Standing) -> ShardConfig {
+    let mut new = config.clone();
+    for replica in new.replicas.iter_mut().filter(|replica| replica.instance == instance) {
+        replica.standing = standing;
     }
+    new
+}
+
+fn propose(current: &ShardConfig, new: ShardConfig) -> MemberStep {
+    if new == *current {
+        return MemberStep::Done;
+    }
+    MemberStep::Replicas(ShardConfig { version: current.version.next(), ..new })
 }
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::shard_config::{CommitRule, ConfigVersion};
+    use outrigger_net::shard_config::{ConfigVersion, MinInSync};
     use outrigger_wal::Epoch;
 
     use super::*;
@@ -128,6 +201,7 @@ mod tests {
             addresses: vec![address.to_owned()],
             in_sync: true,
             excluded: false,
+            standing: Standing::Full,
             durable: DurableMark::NONE,
         };
         let config = ShardConfig {
@@ -135,7 +209,7 @@ mod tests {
             epoch: Epoch::NONE,
             primary: InstanceId(1),
             replicas: [(1, "a"), (2, "b")].map(replica).to_vec(),
-            commit_rule: CommitRule::AllInSync,
+            min_in_sync: MinInSync::ONE,
             accepted_loss: None,
         };
         RegisterValue {
@@ -158,6 +232,7 @@ mod tests {
             match decide(&value) {
                 MemberStep::Done => return Ok(value),
                 MemberStep::Refuse(text) => return Err(text),
+                MemberStep::SwitchOver => value.config.primary = InstanceId(2),
                 MemberStep::Wait(_) => value.config.replicas[1].in_sync = false,
                 MemberStep::Replicas(config) => value.config = config,
                 MemberStep::Voters(change) => {
@@ -200,19 +275,32 @@ mod tests {
     fn a_stranger_is_refused_until_somebody_adds_it() {
         let stranger = node("d", 9, 99);
         assert!(matches!(admit(&group(), &stranger, None), MemberStep::Refuse(_)));
-        for holds_data in [false, true] {
-            let value = carry_out(group(), |value| admit(value, &stranger, Some(holds_data)));
-            let value = value.unwrap();
-            assert_eq!(value.voters.len(), 4);
-            assert_eq!(value.config.replica(InstanceId(9)).is_some(), holds_data);
+        for kind in [MemberKind::Replica, MemberKind::ReadReplica, MemberKind::Witness] {
+            let value = carry_out(group(), |value| admit(value, &stranger, Some(kind))).unwrap();
+            let is_witness = kind == MemberKind::Witness;
+            assert_eq!(value.voters.len(), 3 + usize::from(is_witness));
+            assert_eq!(value.config.replica(InstanceId(9)).is_none(), is_witness);
         }
     }
 
     #[test]
-    fn a_node_that_was_shut_down_is_removed() {
-        let value = carry_out(group(), |value| remove(value, "b")).unwrap();
+    fn a_learner_votes_and_raises_the_floor_only_after_it_has_caught_up() {
+        let (mut value, new) = (group(), node("d", 9, 99));
+        value.config.min_in_sync.copies = Copies::MajorityUnlessPair;
+        value = carry_out(value, |value| admit(value, &new, Some(MemberKind::Replica))).unwrap();
+        assert_eq!(admit(&value, &new, None), MemberStep::Done);
+        assert_eq!((value.voters.len(), value.config.required_copies()), (3, 1));
+        value.config.replicas[2].standing = Standing::Full;
+        value = carry_out(value, |value| admit(value, &new, None)).unwrap();
+        assert_eq!((value.voters.len(), value.config.required_copies()), (4, 2));
+    }
+
+    #[test]
+    fn a_node_is_removed_unless_the_others_could_not_go_on() {
+        let value = carry_out(group(), |value| remove(value, "b", |_| true)).unwrap();
         assert_eq!(voters(&value), [(0, "a".into()), (2, "c".into())]);
         assert_eq!(value.config.replicas.len(), 1);
-        assert!(matches!(remove(&group(), "a"), MemberStep::Wait(_)), "the primary is running");
+        assert_eq!(remove(&group(), "a", |_| true), MemberStep::SwitchOver);
+        assert!(matches!(remove(&group(), "b", |voter| voter.0 < 2), MemberStep::Refuse(_)));
     }
 }

@@ -17,6 +17,7 @@ mod position;
 mod proposer;
 mod quorum_client;
 mod round;
+mod succession;
 mod text;
 mod value;
 mod voter;

@@ -9,11 +9,11 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
-use crate::core::ReplicaCore;
+use crate::core::{Fitness, ReplicaCore};
 use crate::runtime::Status;
 
 /// How far the log of a process's own replica has come.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct ReplicaPosition {
     /// Number of the epoch whose history the log follows.
     pub epoch: u64,
@@ -22,14 +22,12 @@ pub struct ReplicaPosition {
     /// The commit LSN with its epoch while the replica serves as primary, otherwise
     /// [`DurableMark::NONE`].
     pub commit: DurableMark,
+    /// The committed log that it has yet to apply.
+    pub unapplied_bytes: u64,
+    pub fitness: Fitness,
 }
 
 impl ReplicaPosition {
-    fn new(epoch: u64, end: Lsn, serving: Option<Epoch>, commit: Lsn) -> Self {
-        let commit = serving.map(|serving| DurableMark { epoch: serving.number, lsn: commit });
-        Self { epoch, end, commit: commit.unwrap_or(DurableMark::NONE) }
-    }
-
     /// Returns a mark that the log of the replica `me` should reach, but does not: the commit LSN
     /// that the voters know, or its durable floor in `config`.
     pub(super) fn missing(
@@ -53,14 +51,30 @@ impl ReplicaPosition {
 
 impl From<&ReplicaCore> for ReplicaPosition {
     fn from(core: &ReplicaCore) -> Self {
-        Self::new(core.history_epoch(), core.log().end(), core.serving_epoch(), core.commit())
+        Self {
+            epoch: core.history_epoch(),
+            end: core.log().end(),
+            commit: served_commit(core.serving_epoch(), core.commit()),
+            unapplied_bytes: core.commit().since(core.applied()),
+            fitness: core.fitness(),
+        }
     }
 }
 
 impl From<&Status> for ReplicaPosition {
     fn from(status: &Status) -> Self {
-        Self::new(status.history_epoch, status.end, status.serving_epoch, status.commit)
+        Self {
+            epoch: status.history_epoch,
+            end: status.end,
+            commit: served_commit(status.serving_epoch, status.commit),
+            unapplied_bytes: status.commit.since(status.applied),
+            fitness: status.fitness,
+        }
     }
+}
+
+fn served_commit(serving: Option<Epoch>, lsn: Lsn) -> DurableMark {
+    serving.map_or(DurableMark::NONE, |epoch| DurableMark { epoch: epoch.number, lsn })
 }
 
 /// Returns the commit LSN, unless an administrator has accepted a loss since.

@@ -21,7 +21,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{
+    AcceptedDataLoss, ConfigVersion, ReplicaInfo, ShardConfig, Standing,
+};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
@@ -34,7 +36,7 @@ use super::outcome::{
 use super::position::{ReplicaPosition, raise_floors};
 use super::round::{Purpose, Stage, newest};
 use super::value::RegisterValue;
-use crate::config::register::{Conflict, Initiator, Register};
+use crate::config::register::{Conflict, Initiator, Register, waive_min_in_sync};
 use crate::rules::{Rule, Rules};
 
 /// Distance that a forced round keeps from every epoch and version it has seen, so that values of
@@ -146,8 +148,14 @@ impl PaxosProposer {
         self.highest_epoch = self.highest_epoch.max(highest_epoch);
         let instance = self.identity.instance;
         let durable = DurableMark::NONE;
-        self.sole_replica =
-            Some(ReplicaInfo { instance, addresses, in_sync: true, excluded: false, durable });
+        self.sole_replica = Some(ReplicaInfo {
+            instance,
+            addresses,
+            in_sync: true,
+            excluded: false,
+            standing: Standing::Full,
+            durable,
+        });
         self.begin(Purpose::Replace { nonce, force, last_seen }, out);
     }
 
@@ -239,15 +247,15 @@ impl PaxosProposer {
     }
 
     /// Asks all voters whether one has promised a higher epoch than the recorded one, and tells
-    /// them the commit LSN.
-    pub fn watch(&mut self, out: &mut Vec<ProposerAction>) {
+    /// them the commit LSN. `is_at_work` says whether the candidate's replica acts as the primary.
+    pub fn watch(&mut self, is_at_work: bool, out: &mut Vec<ProposerAction>) {
         let Some(recorded) = self.recorded() else { return };
         // The voters must not hear a primary that cannot serve, so that another replica takes over.
         let request = match self.rolled_back(recorded) {
-            Some(_) => PaxosRequest::Read,
-            None => PaxosRequest::Watch {
+            None if is_at_work => PaxosRequest::Watch {
                 commit: self.position.map_or(DurableMark::NONE, |position| position.commit),
             },
+            _ => PaxosRequest::Read,
         };
         // A pending change continues under its own request id.
         let op = self.next_op();
@@ -457,6 +465,7 @@ impl PaxosProposer {
             let end = self.position.map_or(Lsn(u64::MAX), |position| position.end);
             config.accepted_loss =
                 Some(AcceptedDataLoss { instance: me, epoch: epoch.number, end });
+            waive_min_in_sync(&mut config);
         }
         raise_floors(&mut config, self.commit);
         // A primary is in sync by definition; only a forced one was not before.

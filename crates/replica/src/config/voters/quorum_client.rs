@@ -12,7 +12,7 @@
 //!   promoted in an epoch that the proposer does not hold, and a proposer that has lost its epoch
 //!   keeps asking until it has a new one or knows its successor.
 //! - An activation needs at least one voter, even with force.
-//! - Time decides only when to retry and when to report a timeout.
+//! - Time decides only when to retry, when to report a timeout, and when to give way.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,9 +29,11 @@ use super::outcome::{
 };
 use super::position::ReplicaPosition;
 use super::proposer::PaxosProposer;
+use super::succession::{Succession, takeover_delay};
 use super::text;
 use crate::config::register::{DurableReport, Initiator, Register};
 use crate::config::{Denial, DenialReason};
+use crate::core::Fitness;
 use crate::rules::{Rule, Rules};
 
 /// Current goal of the client.
@@ -71,6 +73,7 @@ enum Hearing {
 const MAX_TIMEOUT_FACTOR: u64 = 8;
 /// Longest pause between two polls of the voters, before its random part.
 const MAX_POLL_PAUSE_MILLIS: u64 = 100;
+const MIN_POLL_PAUSE_MICROS: u64 = 5_000;
 /// Id of an activation that no operator has requested.
 const TAKEOVER_OP: u64 = u64::MAX;
 
@@ -105,6 +108,8 @@ pub struct QuorumClient {
     heard: BTreeMap<VoterId, Hearing>,
     /// When the voters may be polled again.
     next_poll: Micros,
+    /// Only in a group.
+    succession: Option<Succession>,
 }
 
 impl QuorumClient {
@@ -143,6 +148,7 @@ impl QuorumClient {
             primary_silence: None,
             heard: BTreeMap::new(),
             next_poll: now,
+            succession: options.is_group.then(Succession::default),
         }
     }
 
@@ -174,6 +180,9 @@ impl QuorumClient {
             }
             Input::Reply(reply) => {
                 self.unreachable.remove(&reply.voter);
+                if let Some(succession) = &mut self.succession {
+                    succession.on_answer(reply.voter, self.now);
+                }
                 if let PaxosReply::Current { promised, .. } = &reply.reply
                     && self.options.takeover_millis.is_some()
                     && self.proposer.awaits(reply.op)
@@ -200,6 +209,7 @@ impl QuorumClient {
                 self.perform(act, &mut proposer_actions, out);
             }
         }
+        self.consider_step_down(out);
     }
 
     /// Returns when the next [`Input::Tick`] is due.
@@ -406,6 +416,9 @@ impl QuorumClient {
             let text = text::activated(&config, outcome);
             out.push(Action::Activated { op, config: config.clone(), outcome, text });
         }
+        if let Some(succession) = self.succession.as_mut().filter(|_| self.goal != Goal::Idle) {
+            succession.elected_at = self.now;
+        }
         self.goal = Goal::Idle;
         self.retry_at = None;
         self.watched_at = self.now;
@@ -458,7 +471,9 @@ impl QuorumClient {
         } else if newest.primary != me {
             out.push(Action::Event(Event::Undecided));
         }
-        if newest.primary == me && !is_restart && goal != Goal::ReadAfterRefusal {
+        let may_start = goal != Goal::ReadAfterRefusal
+            && !self.succession.as_ref().is_some_and(|it| it.is_holding_off(self.now));
+        if newest.primary == me && !is_restart && may_start {
             // The value lacks a majority, or got one after its round was given up. A new epoch has
             // it accepted again, and lets this proposer record the changes that follow.
             let epoch = Epoch { number: 0, nonce: self.next_random() };
@@ -556,13 +571,17 @@ impl QuorumClient {
             && self.has_elapsed(self.requested_at, self.options.resend_millis)
         {
             self.requested_at = self.now;
+            // While a value is undecided, a read would wait for the voter of a silent primary.
+            if self.options.is_group && matches!(self.goal, Goal::Read | Goal::PollSilence) {
+                self.proposer.stop_waiting(proposer_actions);
+            }
             self.proposer.resend(proposer_actions);
         }
         if self.proposer.recorded().is_some()
             && self.has_elapsed(self.watched_at, self.options.watch_millis)
         {
             self.watched_at = self.now;
-            self.proposer.watch(proposer_actions);
+            self.proposer.watch(self.is_at_work(), proposer_actions);
         }
         if self.goal != Goal::Idle && self.has_elapsed(self.goal_since, self.timeout_millis()) {
             self.on_quorum_timeout(proposer_actions, out);
@@ -619,17 +638,70 @@ impl QuorumClient {
         }
     }
 
+    /// Returns whether the replica acts as primary in the recorded epoch, or still has time to
+    /// begin. One whose disk hangs never does, and must not keep the others from taking over.
+    fn is_at_work(&self) -> bool {
+        let (Some(succession), Some(position)) = (&self.succession, self.proposer.position())
+        else {
+            return true;
+        };
+        matches!(position.fitness, Fitness::Working(_) | Fitness::Blocked(_))
+            || !self.has_elapsed(succession.elected_at, self.options.quorum_timeout_millis)
+    }
+
+    /// Lets go of an epoch in which the replica has stepped down, or in which it needs a change that
+    /// no majority is there to record. The latter is Raft's CheckQuorum: without it, the nodes that
+    /// still hear this primary would keep a majority from replacing it.
+    fn consider_step_down(&mut self, out: &mut Vec<Action>) {
+        let (Some(succession), Some(limit), Some(position)) =
+            (&mut self.succession, self.options.takeover_millis, self.proposer.position())
+        else {
+            return;
+        };
+        let (limit, held) = (u64::from(limit) * 1_000, self.proposer.recorded().map(|it| it.epoch));
+        // Voters that are slow to save a change answer nobody meanwhile, so each step-down allows
+        // them more time, until the replica works again.
+        let patience = limit * succession.patience_factor(position.fitness);
+        let epoch = match position.fitness {
+            Fitness::SteppedDown(epoch) if held == Some(epoch) => {
+                succession.hold_off(self.now, limit);
+                epoch
+            }
+            Fitness::Blocked(epoch)
+                if !self.proposer.is_forced()
+                    && !self.proposer.is_majority(&succession.answering(self.now, patience)) =>
+            {
+                epoch
+            }
+            _ => return,
+        };
+        if held == Some(epoch) {
+            succession.step_downs += 1;
+            self.proposer.stop();
+        }
+        out.push(Action::StepDown(epoch));
+    }
+
     /// Polls the voters if the process's own replica has not heard its primary for too long.
     fn consider_takeover(&mut self, proposer_actions: &mut Vec<ProposerAction>) {
         let Some(limit) = self.options.takeover_millis else { return };
         let is_silent = self.primary_silence.is_some_and(|silence| self.is_too_long(silence));
+        let mut pause = u64::from(limit).min(MAX_POLL_PAUSE_MILLIS).saturating_mul(1000);
+        if let (Some(succession), Some(config)) = (&mut self.succession, &self.last_notified) {
+            let unapplied = self.proposer.position().map_or(0, |it| it.unapplied_bytes);
+            let waited = succession.orphaned_for(self.now, is_silent);
+            if waited < takeover_delay(config, self.identity.instance, unapplied) {
+                return;
+            }
+            // The voters miss the primary at nearly the same time, so an early poll is soon repeated.
+            pause = pause.min(waited / 4 + MIN_POLL_PAUSE_MICROS);
+        }
         if is_silent
             && self.goal == Goal::Idle
             && self.proposer.recorded().is_none()
             && self.next_poll <= self.now
         {
             // Two replicas that poll at the same time would compete, so the next poll is random.
-            let pause = u64::from(limit).min(MAX_POLL_PAUSE_MILLIS).saturating_mul(1000);
             let jitter = u64::try_from(self.next_random() >> 64).unwrap_or_default() % pause.max(1);
             self.next_poll = self.now.plus(pause.saturating_add(jitter));
             self.pursue(Goal::PollSilence, proposer_actions);

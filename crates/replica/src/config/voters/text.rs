@@ -88,20 +88,17 @@ pub(super) fn no_majority(
 pub(super) fn activated(config: &ShardConfig, outcome: ElectionOutcome) -> String {
     let ElectionOutcome { answered, voters, had_majority, was_in_sync } = outcome;
     let mut text = format!(
-        "it is the coordinator in epoch {} (version {}); {answered} of {voters} voters promised",
+        "it is the primary in epoch {} (version {}); {answered} of {voters} voters promised",
         config.epoch.number, config.version.0
     );
     if !had_majority {
         text.push_str(
             "; not proved: that the other voters hold nothing newer, and that no other \
-                       coordinator relies on them",
+                       primary relies on them",
         );
     }
     if !was_in_sync {
-        text.push_str(
-            "; not proved: that this replica holds every committed change of the \
-                       catalog",
-        );
+        text.push_str("; not proved: that this replica holds every commit");
     }
     text
 }

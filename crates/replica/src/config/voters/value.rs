@@ -1,5 +1,7 @@
 //! Value of the voters' register: a configuration, and the voters that own it.
 
+use std::collections::BTreeSet;
+
 use outrigger_net::shard_config::ShardConfig;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +17,17 @@ pub struct RegisterValue {
 }
 
 impl RegisterValue {
+    /// Returns the first address of every voter and every replica.
+    #[must_use]
+    pub fn members(&self) -> BTreeSet<String> {
+        let replicas = self.config.replicas.iter().map(|replica| replica.addresses.as_slice());
+        let all = self.voters.iter().map(|(_, addresses)| addresses).chain(replicas);
+        all.filter_map(<[String]>::first).cloned().collect()
+    }
+
     /// Returns the key that orders values: epoch number, then version.
-    pub(super) const fn order(&self) -> (u64, u64) {
+    #[must_use]
+    pub const fn order(&self) -> (u64, u64) {
         (self.config.epoch.number, self.config.version.0)
     }
 

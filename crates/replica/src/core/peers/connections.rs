@@ -15,6 +15,7 @@ use super::super::levels::Levels;
 use super::super::links::Links;
 use super::super::options::CoreOptions;
 use super::super::output::Output;
+use super::membership::reaches_durable_floor;
 use super::{ConnectedPeer, Peer, PeerConnection, Peers, may_connect};
 
 /// Connections that need something from the core.
@@ -45,6 +46,7 @@ impl Peers {
             sender: Sender::new(instance, session, window, now),
             history: None,
             is_start_sent: false,
+            has_acked: false,
             requested_levels: Levels::default(),
             supports_read_index: false,
             pending_read_index: None,
@@ -69,6 +71,7 @@ impl Peers {
         may_forget_join: bool,
     ) -> Option<InstanceId> {
         let (instance, peer) = self.by_link(link)?;
+        peer.is_damaged |= peer.connection().is_some_and(|up| up.stage() == Stage::NeedsBaseBackup);
         if peer.is_streaming() {
             let is_in_sync = config.is_none_or(|config| config.is_in_sync(instance));
             peer.on_stream_lost(now, end, is_in_sync);
@@ -158,7 +161,15 @@ impl Peers {
             } else if let (false, Some(mine), Some(theirs)) =
                 (up.is_start_sent, own_history, &up.history)
             {
-                up.is_start_sent = true;
+                // S6: a replica that was rolled back must not follow while it is in sync, because
+                // its first report in this epoch would replace the floor that keeps it from being
+                // promoted.
+                if peer.is_unchecked && !reaches_durable_floor(config, *instance, theirs) {
+                    peer.is_damaged = true;
+                    silent.push((up.link, "the log of the replica ends below its durable floor"));
+                    continue;
+                }
+                (up.is_start_sent, peer.is_unchecked) = (true, false);
                 match up.sender.on_welcome(mine, theirs) {
                     WelcomeOutcome::Start(at) => start.push((up.link, at)),
                     WelcomeOutcome::NeedsBaseBackup { text, risk } => {
@@ -205,7 +216,8 @@ impl Peers {
             let grace = (blocks_commits && peer.connection().is_none() && change.is_none())
                 .then(|| millis(peer.lost_at, options.replica_grace_millis).max(peer.grace_until))
                 .filter(|at| *at > now);
-            [due, grace].into_iter().flatten()
+            let lag = peer.lag.overdue_at(options.replica_lag_micros()).filter(|at| *at > now);
+            [due, grace, lag].into_iter().flatten()
         });
         peer_deadlines.chain(retry).min()
     }

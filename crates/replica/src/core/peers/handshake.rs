@@ -29,11 +29,12 @@ impl Peers {
         &self,
         config: &ShardConfig,
         own: (u64, Lsn),
+        skipped: &[InstanceId],
         checks_floors: bool,
     ) -> MostAdvanced {
         let (mut best, mut most_advanced) = (own, MostAdvanced::Own);
         for (instance, peer) in &self.by_instance {
-            if !config.is_in_sync(*instance) {
+            if !config.is_in_sync(*instance) || skipped.contains(instance) {
                 continue;
             }
             let history = peer.connection().and_then(ConnectedPeer::history);
@@ -81,7 +82,10 @@ impl Peers {
         output: &mut Output<'_>,
     ) {
         let connection = self.by_link(link).and_then(|(_, peer)| peer.connected());
-        let session = connection.map(|up| up.session).unwrap_or_default();
+        let session = connection.map_or_else(SessionId::default, |up| {
+            up.require_base_backup();
+            up.session
+        });
         output.send_needs_base_backup(link, session, text, RebuildRisk::None);
     }
 
@@ -135,6 +139,7 @@ impl Peer {
                 if history.end < observed && is_checked && blocks_commits {
                     // It lost records that it had acknowledged. It must leave the in-sync set
                     // before it counts again (S2).
+                    self.is_damaged = true;
                     return Err(format!(
                         "replica {instance} acknowledged records up to {observed}, but its log \
                          now ends at {}",
@@ -148,6 +153,7 @@ impl Peer {
             }
             // S1: it acknowledged more in this epoch, so its log has been replaced since.
             Message::Ready { at } if is_checked && blocks_commits && at < observed => {
+                self.is_damaged = true;
                 return Err(format!(
                     "replica {instance} acknowledged records up to {observed}, but its log was \
                      truncated to {at}"
@@ -158,12 +164,13 @@ impl Peer {
                 self.observed_durable = observed.max(at);
                 // It is reachable again. The next time it disconnects, it gets the usual grace
                 // period.
-                self.is_deposed = false;
+                (self.is_deposed, self.is_damaged) = (false, false);
                 self.grace_until = Micros(0);
             }
             Message::Ack { received, durable, hash, applied } => {
                 let result = up.sender.on_ack(received, durable, hash, applied, is_checked);
                 result.map_err(|error| error.to_string())?;
+                up.has_acked = true;
                 if durable > observed {
                     up.last_progress = now;
                 }

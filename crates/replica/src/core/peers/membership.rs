@@ -2,10 +2,13 @@
 //!
 //! S2: a replica leaves only by a recorded configuration. S4: commits wait for a joining replica
 //! before the new configuration is requested, and until the answer arrives.
+//!
+//! At the floor of the set a lost replica stays in it, and commits wait until another one has
+//! joined. Waiting longer breaks no rule, and the lost replica can still take over if it returns.
 
 use outrigger_net::message::{History, Message};
 use outrigger_net::sender::Stage;
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, ShardConfig, Standing};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
@@ -56,6 +59,16 @@ impl PendingJoin {
     }
 }
 
+/// How far the replica that decides has come itself.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct OwnProgress {
+    pub(in crate::core) end: Lsn,
+    pub(in crate::core) durable: DurableMark,
+    pub(in crate::core) applied: Lsn,
+    /// It holds everything committed, so any other replica may leave.
+    pub(in crate::core) is_complete: bool,
+}
+
 /// Replicas that a recorded configuration has moved into the in-sync set or out of it.
 #[derive(Default, Debug)]
 pub(in crate::core) struct MembershipChanges {
@@ -66,30 +79,107 @@ pub(in crate::core) struct MembershipChanges {
 }
 
 impl Peers {
+    /// Measures which mirrors delay commits. Returns the connections of those that do so while they
+    /// join: closing one abandons a join that was not requested yet.
+    pub(in crate::core) fn poll_lag(
+        &mut self,
+        config: &ShardConfig,
+        options: &CoreOptions,
+        own: OwnProgress,
+        now: Micros,
+    ) -> Vec<LinkId> {
+        let mut slow_joins = Vec::new();
+        if !has_spare_copy(config) {
+            return slow_joins;
+        }
+        let committable = self.durable_on_mirrors(config, config.required_copies() - 1);
+        let (committable, limit) = (committable.min(own.durable.lsn), options.replica_lag_micros());
+        let is_join_needed = self.is_join_needed(config, options, own, now);
+        for (instance, peer) in &mut self.by_instance {
+            if !peer.blocks_commits(config, *instance) {
+                peer.lag.reset();
+                continue;
+            }
+            let wait_from = peer.join.map_or(Lsn::ZERO, |join| join.wait_from);
+            peer.lag.observe(now, peer.observed_durable.max(wait_from), committable, limit);
+            let may_abandon = !is_join_needed && peer.join.is_some_and(|it| !it.is_requested());
+            if may_abandon && peer.is_lagging(options, now) {
+                peer.lag.defer_rejoin(now);
+                slow_joins.extend(peer.link());
+            }
+        }
+        slow_joins
+    }
+
+    /// Returns the LSN that `count` mirrors hold durably which are in sync or could join.
+    fn durable_on_mirrors(&self, config: &ShardConfig, count: usize) -> Lsn {
+        let mirrors = self.by_instance.iter().filter(|(instance, _)| may_join(config, **instance));
+        let durable = mirrors.map(|(_, peer)| peer.observed_durable);
+        let is_held = |lsn: &Lsn| durable.clone().filter(|other| other >= lsn).count() >= count;
+        durable.clone().filter(is_held).max().unwrap_or_default()
+    }
+
+    /// Returns whether commits wait for the floor: too few in-sync replicas keep up.
+    fn is_join_needed(
+        &self,
+        config: &ShardConfig,
+        options: &CoreOptions,
+        own: OwnProgress,
+        now: Micros,
+    ) -> bool {
+        let is_unfit = |(instance, peer): &(&InstanceId, &Peer)| {
+            is_copy(config, **instance)
+                && (!peer.is_streaming()
+                    || peer.is_lagging(options, now)
+                    || peer.apply_lag(own.applied) > Some(options.max_apply_lag_bytes))
+        };
+        config.copies()
+            < config.required_copies() + self.by_instance.iter().filter(is_unfit).count()
+    }
+
+    /// Returns whether writes have to wait until an in-sync mirror has applied more, or has left.
+    pub(in crate::core) fn is_apply_behind(
+        &self,
+        config: &ShardConfig,
+        options: &CoreOptions,
+        applied: Lsn,
+    ) -> bool {
+        self.by_instance.iter().any(|(instance, peer)| {
+            peer.apply_lag(applied) > Some(options.max_apply_lag_bytes)
+                && config.is_in_sync(*instance)
+        })
+    }
+
     /// S4: lets replicas that have nearly caught up join the in-sync set.
     ///
     /// Commits first wait for the replica, from an LSN that is not below the commit LSN. Once it
     /// has reached that LSN, it persists that it is in sync. Only then is the new configuration
-    /// requested. `own` is the end of the log and what is durable of it here.
+    /// requested.
     pub(in crate::core) fn poll_joins(
         &mut self,
         config: &ShardConfig,
         options: &CoreOptions,
         rules: Rules,
-        end: Lsn,
-        own: DurableMark,
+        own: OwnProgress,
         output: &mut Output<'_>,
     ) {
         let requires_reach = rules.enforces(Rule::S4Reach);
-        let mut candidate = None;
+        let (end, now, mut candidate) = (own.end, output.now, None);
+        if config.replicas.iter().all(|replica| replica.in_sync) {
+            return;
+        }
+        let is_needed = self.is_join_needed(config, options, own, now);
         for (instance, peer) in &mut self.by_instance {
             let PeerConnection::Connected(up) = &peer.connection else { continue };
-            let may_join = may_connect(config, *instance) && !config.is_in_sync(*instance);
-            if !may_join || up.stage() != Stage::Streaming {
+            let is_outside = may_join(config, *instance) && !config.is_in_sync(*instance);
+            if !is_outside || up.stage() != Stage::Streaming {
                 continue;
             }
+            let apply_lag = own.applied.since(up.applied());
+            let is_fit = peer.lag.may_rejoin(now) && apply_lag <= options.max_apply_lag_bytes / 2;
+            let is_near = end.since(peer.observed_durable) <= options.join_lag_bytes;
             match &mut peer.join {
-                None if end.since(peer.observed_durable) <= options.join_lag_bytes => {
+                None if is_near && (is_fit || is_needed) => {
                     peer.join = Some(PendingJoin {
                         wait_from: end,
                         is_join_sent: false,
@@ -118,27 +208,23 @@ impl Peers {
             {
                 join.requested_on = Some(config.version);
             }
-            self.request_change(instance, true, config, own, output);
+            self.request_change(instance, true, config, own.durable, output);
         }
     }
 
-    /// S2: removes disconnected replicas from the in-sync set after their grace period, by a
-    /// recorded configuration. A join that was requested for such a replica is revoked in the same
-    /// way (S4).
-    ///
-    /// `is_complete`: this replica holds everything committed, so any other one may leave.
+    /// S2: removes lost and slow replicas from the in-sync set, by a recorded configuration. A join
+    /// that was requested for such a replica is revoked in the same way (S4).
     pub(in crate::core) fn poll_exits(
         &mut self,
         config: &ShardConfig,
         options: &CoreOptions,
         rules: Rules,
-        is_complete: bool,
-        own: DurableMark,
+        own: OwnProgress,
         output: &mut Output<'_>,
     ) {
         let now = output.now;
-        let lost = self.last_lost(config, options, rules, now);
-        let lost = lost.filter(|at| is_complete || self.is_floor_covered_without(*at, config));
+        let lost = self.last_lost(config, options, rules, own, now);
+        let lost = lost.filter(|at| own.is_complete || self.is_floor_covered_without(*at, config));
         if let Some(change) = &mut self.change {
             // The answer may be lost. Repeat the request, or replace it by a removal that overrides
             // it.
@@ -154,47 +240,100 @@ impl Peers {
             }
         }
         if let Some(instance) = lost {
-            self.request_change(instance, false, config, own, output);
+            self.request_change(instance, false, config, own.durable, output);
         }
     }
 
-    /// Returns the last replica, by instance, whose grace period is over and for which commits
-    /// wait.
+    /// Returns the last replica, by instance, for which commits wait although they should not, and
+    /// which the floor lets go. Lost replicas leave before slow ones, since there may be room for
+    /// only one.
     fn last_lost(
         &mut self,
         config: &ShardConfig,
         options: &CoreOptions,
         rules: Rules,
+        own: OwnProgress,
         now: Micros,
     ) -> Option<InstanceId> {
-        let grace = options.replica_grace_millis.saturating_mul(1000);
-        let waits_for_record = rules.enforces(Rule::S2Shrink);
-        let checks_floors = rules.enforces(Rule::S6Floor);
-        let mut lost = None;
-        for (instance, peer) in &mut self.by_instance {
+        let (mut lost, mut slow) = (None, None);
+        for (instance, peer) in &self.by_instance {
             let in_sync = config.is_in_sync(*instance);
-            let is_alive = match &peer.connection {
-                PeerConnection::Connected(up) if self.is_collecting => {
-                    // S6: a replica whose log ends below its durable floor does not count.
-                    up.history.as_ref().is_none_or(|history| {
-                        !checks_floors || reaches_durable_floor(config, *instance, history)
-                    })
-                }
-                PeerConnection::Connected(up) => up.stage() != Stage::NeedsBaseBackup,
-                _ => false,
-            };
-            if is_alive || !peer.is_grace_over(now, grace) {
+            if !in_sync && !peer.join.is_some_and(|join| join.is_requested()) {
                 continue;
             }
-            if in_sync && !waits_for_record {
-                // Seeded bug: commits stop waiting for the replica before its removal is recorded.
-                peer.observed_durable = Lsn(u64::MAX);
-            }
-            if in_sync || peer.join.is_some_and(|join| join.is_requested()) {
+            let is_lost = self.is_lost(*instance, config, options, rules, now)
+                || (in_sync && !is_copy(config, *instance));
+            let is_slow = peer.is_lagging(options, now)
+                || peer.apply_lag(own.applied) > Some(options.max_apply_lag_bytes);
+            let may_leave = || {
+                peer.is_damaged
+                    || !is_held_by_floor(config, *instance)
+                    || !rules.enforces(Rule::S2MinInSync)
+            };
+            if is_lost && may_leave() {
                 lost = Some(*instance);
+            } else if is_slow && in_sync && may_leave() {
+                slow = Some(*instance);
             }
         }
-        lost
+        if !rules.enforces(Rule::S2Shrink)
+            && let Some(instance) = lost.filter(|at| config.is_in_sync(*at))
+            && let Some(peer) = self.by_instance.get_mut(&instance)
+        {
+            // Seeded bug: commits stop waiting for the replica before its removal is recorded.
+            peer.observed_durable = Lsn(u64::MAX);
+        }
+        lost.or(slow)
+    }
+
+    /// Returns whether a replica is disconnected or of no use, and has no grace period left.
+    fn is_lost(
+        &self,
+        instance: InstanceId,
+        config: &ShardConfig,
+        options: &CoreOptions,
+        rules: Rules,
+        now: Micros,
+    ) -> bool {
+        let Some(peer) = self.get(instance) else { return false };
+        let is_alive = peer.connection().is_some_and(|up| match &up.history {
+            // S6: a replica whose log ends below its durable floor does not count.
+            Some(history) if self.is_collecting && rules.enforces(Rule::S6Floor) => {
+                reaches_durable_floor(config, instance, history)
+            }
+            // The host of a suspended process still accepts connections.
+            None if has_spare_copy(config) => peer.failed_attempts == 0 && !peer.was_silent,
+            _ => up.stage() != Stage::NeedsBaseBackup,
+        });
+        let grace = options.replica_grace_millis.saturating_mul(1000);
+        let is_gone = || has_spare_copy(config) && peer.failed_attempts > 0;
+        !is_alive && peer.is_grace_over(now, if is_gone() { 0 } else { grace })
+    }
+
+    /// S5: returns the lost replicas without whose answers a restarted primary goes on, because the
+    /// floor keeps them in the in-sync set. The condition is the same as for their removal.
+    pub(in crate::core) fn dispensable(
+        &self,
+        config: &ShardConfig,
+        options: &CoreOptions,
+        rules: Rules,
+        own: OwnProgress,
+        now: Micros,
+    ) -> Vec<InstanceId> {
+        let is_dispensable = |at: &InstanceId| {
+            is_held_by_floor(config, *at)
+                && self.is_lost(*at, config, options, rules, now)
+                && (own.is_complete || self.is_floor_covered_without(*at, config))
+        };
+        self.by_instance.keys().copied().filter(is_dispensable).collect()
+    }
+
+    /// Ends the collection of tails, without the answers of the replicas in `skipped`.
+    pub(in crate::core) fn finish_collecting(&mut self, skipped: &[InstanceId]) {
+        self.set_collecting(false);
+        for (instance, peer) in &mut self.by_instance {
+            peer.is_unchecked = skipped.contains(instance);
+        }
     }
 
     /// Returns whether a replica other than `excluded` is known to hold everything committed,
@@ -226,6 +365,12 @@ impl Peers {
         let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
         for replica in &mut new.replicas {
             if replica.instance == instance {
+                let is_damaged = self.get(instance).is_some_and(|peer| peer.is_damaged);
+                if in_sync {
+                    replica.standing = Standing::Full;
+                } else if is_damaged && is_held_by_floor(config, instance) {
+                    replica.standing = Standing::Damaged;
+                }
                 replica.in_sync = in_sync;
             }
             if replica.instance == self.me {
@@ -273,11 +418,17 @@ impl Peers {
                     changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
                 }
             }
+            if replica.standing == Standing::ReadReplica && peer.join.take().is_some() {
+                changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
+            }
             if replica.in_sync && !was_in_sync {
                 changes.joined.push(instance);
                 out.push(Action::Event(peer.joined_event(instance)));
             } else if was_in_sync && !replica.in_sync {
-                peer.is_deposed = false;
+                (peer.is_deposed, peer.is_unchecked) = (false, false);
+                if has_spare_copy(config) {
+                    peer.lag.defer_rejoin(now);
+                }
                 peer.join = None;
                 peer.observed_durable = Lsn::ZERO;
                 changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
@@ -312,6 +463,10 @@ impl Peers {
 }
 
 impl Peer {
+    fn is_lagging(&self, options: &CoreOptions, now: Micros) -> bool {
+        self.lag.overdue_at(options.replica_lag_micros()).is_some_and(|at| at <= now)
+    }
+
     /// Returns whether this disconnected replica may be removed from the in-sync set. `grace` is in
     /// microseconds.
     fn is_grace_over(&self, now: Micros, grace: u64) -> bool {
@@ -334,6 +489,24 @@ impl Peer {
             shipped_bytes: shipped_bytes.saturating_add(earlier.shipped_bytes),
         }
     }
+}
+
+/// Returns whether commits stay on several disks whichever mirror leaves. Only then is a mirror
+/// removed without a grace period, because otherwise a hiccup would leave a single copy.
+fn has_spare_copy(config: &ShardConfig) -> bool {
+    config.required_copies() > 1
+}
+
+pub(super) fn is_copy(config: &ShardConfig, instance: InstanceId) -> bool {
+    config.replica(instance).is_some_and(|it| it.in_sync && it.standing == Standing::Full)
+}
+
+fn is_held_by_floor(config: &ShardConfig, instance: InstanceId) -> bool {
+    is_copy(config, instance) && config.copies() <= config.required_copies()
+}
+
+pub(super) fn may_join(config: &ShardConfig, instance: InstanceId) -> bool {
+    may_connect(config, instance) && config.standing(instance) != Some(Standing::ReadReplica)
 }
 
 /// Returns whether a replica's log reaches its durable floor (S6), both the one it reports and the

@@ -16,6 +16,8 @@ impl Peers {
     pub(in crate::core) fn expire_redials(&mut self, now: Micros) -> bool {
         let mut any = false;
         for peer in self.by_instance.values_mut() {
+            // The model's network decides when a replica returns, which covers every such delay.
+            peer.lag.end_rejoin_delay();
             if let PeerConnection::Down(at) = &mut peer.connection
                 && *at > now
             {
@@ -87,6 +89,8 @@ impl Peer {
             self.failed_attempts > 0,
             self.observed_durable,
             self.is_deposed,
+            self.is_damaged,
+            self.is_unchecked,
         )
             .hash(into);
         (self.observed_durable < self.catch_up_target).hash(into);

@@ -7,6 +7,7 @@ use outrigger_wal::{Lsn, Micros};
 
 use super::super::levels::Levels;
 use super::super::output::Output;
+use super::membership::{is_copy, may_join};
 use super::{ConnectedPeer, Peer, Peers, others};
 use crate::rules::{Rule, Rules};
 
@@ -19,6 +20,9 @@ impl Peers {
         rules: Rules,
         own: Lsn,
     ) -> Lsn {
+        if config.missing_copies() > 0 && rules.enforces(Rule::S2MinInSync) {
+            return Lsn::ZERO;
+        }
         let mut durable = own;
         for replica in others(self.me, config) {
             let peer = self.by_instance.get(&replica.instance);
@@ -32,6 +36,29 @@ impl Peers {
             }
         }
         durable
+    }
+
+    /// Returns whether the in-sync set has reached its floor, and every replica answers for which
+    /// commits wait.
+    pub(in crate::core) fn can_commit(&self, config: &ShardConfig) -> bool {
+        config.missing_copies() == 0
+            && self.by_instance.iter().all(|(instance, peer)| {
+                peer.connection().is_some_and(|up| up.history.is_some())
+                    || !peer.blocks_commits(config, *instance)
+            })
+    }
+
+    /// Returns whether a mirror for which `is_better` holds could take over, and could commit
+    /// without this replica.
+    pub(in crate::core) fn has_successor(
+        &self,
+        config: &ShardConfig,
+        is_better: impl Fn(&Peer) -> bool,
+    ) -> bool {
+        let streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
+        streaming.clone().any(|(at, peer)| is_better(peer) && is_copy(config, *at))
+            && streaming.filter(|(at, _)| may_join(config, **at)).count()
+                >= config.required_copies()
     }
 
     /// Announces the commit LSN to replicas that have not learned it within `delay` microseconds,

@@ -562,6 +562,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         epoch: core.epoch(),
         history_epoch: core.history_epoch(),
         serving_epoch: core.serving_epoch(),
+        fitness: core.fitness(),
         commit: core.commit(),
         applied: core.applied(),
         durable: core.log().durable(),

@@ -4,7 +4,7 @@
 use std::sync::OnceLock;
 
 use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
-use outrigger_net::shard_config::{CommitRule, ConfigVersion, ReplicaInfo, ShardConfig};
+use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
@@ -78,6 +78,7 @@ fn open_with_service(
         addresses: Vec::new(),
         in_sync: true,
         excluded: false,
+        standing: Standing::Full,
         durable: DurableMark::NONE,
     };
     let config = ShardConfig {
@@ -85,7 +86,7 @@ fn open_with_service(
         epoch: Epoch { number: 1, nonce: 1 },
         primary: InstanceId(2),
         replicas: vec![replica],
-        commit_rule: CommitRule::AllInSync,
+        min_in_sync: MinInSync::ONE,
         accepted_loss: None,
     };
     let config_store = Arc::new(MemoryConfigStore(Mutex::new((config, None))));

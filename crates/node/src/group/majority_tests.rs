@@ -1,0 +1,187 @@
+//! Tests of a group with the defaults: every node holds the data, and a write needs a majority.
+
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use outrigger_replica::runtime::ReadLevel;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::tests::{Counters, Group, add};
+use super::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus};
+use crate::state_machine::{ReplicatedState, StateMachine};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Returns the configuration of a node of a group that was founded by this many nodes.
+fn config(group: &Group, founders: usize, at: usize) -> NodeConfig {
+    let peers = &group.peers[..founders.max(at + 1)];
+    let config = NodeConfig::new(group.dir.path().join(at.to_string()), &group.peers[at], peers);
+    config.with_write_timeout(LIMIT).with_takeover(Duration::from_secs(2))
+}
+
+/// Founds a group of three, and returns when all of them are in sync.
+async fn found<S: StateMachine>(config: impl Fn(usize) -> NodeConfig) -> [Node<S>; 3] {
+    let open = async |at| Node::open(config(at)).await.unwrap();
+    let nodes = [open(0).await, open(1).await, open(2).await];
+    nodes[0].init().await.unwrap();
+    until(&nodes[0], |it| it.role == NodeRole::Primary && it.in_sync == 3).await;
+    nodes
+}
+
+async fn until<S: ReplicatedState>(node: &Node<S>, holds: impl FnMut(&NodeStatus) -> bool) {
+    let is_reached = tokio::time::timeout(LIMIT, node.status().wait_for(holds)).await.is_ok();
+    assert!(is_reached, "{node:?}");
+}
+
+#[tokio::test]
+async fn a_lone_primary_answers_no_write_and_steps_down_and_its_disk_is_not_needed() {
+    let group = Group::new(3);
+    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    third.shutdown().await.unwrap();
+    assert_eq!(first.write(add("a")).await, Ok(1));
+    second.shutdown().await.unwrap();
+    tokio::select! {
+        Ok(_) = first.write(add("a")) => panic!("a write was answered from one disk"),
+        () = until(&first, |it| it.role != NodeRole::Primary) => {}
+    }
+    first.shutdown().await.unwrap();
+    let open = async |at| Node::<Counters>::open(config(&group, 3, at)).await.unwrap();
+    let (_second, third) = (open(1).await, open(2).await);
+    assert_eq!(third.write_once(1, 1, add("a")).await, Ok(2));
+}
+
+#[tokio::test]
+async fn running_nodes_are_removed_down_to_one_beginning_with_the_primary() {
+    let group = Group::new(3);
+    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    for (total, removed) in (1..).zip([first, second]) {
+        removed.remove_node(&removed.shared.local.config.address).await.unwrap();
+        until(&removed, |it| it.waiting.as_ref().is_some_and(|it| it.contains("no member"))).await;
+        removed.shutdown().await.unwrap();
+        assert_eq!(third.write_once(1, total, add("a")).await, Ok(total));
+    }
+    until(&third, |it| it.min_in_sync == 1).await;
+    assert_eq!(third.members().await.len(), 1);
+    assert!(third.remove_node(&group.peers[2]).await.is_err());
+}
+
+#[tokio::test]
+async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_replica() {
+    let group = Group::new(2);
+    let open = async |at| Node::<Counters>::open(config(&group, 1, at)).await.unwrap();
+    let (first, second) = (open(0).await, open(1).await);
+    first.init().await.unwrap();
+    first.add_node(&group.peers[1], MemberKind::ReadReplica).await.unwrap();
+    until(&second, |it| it.role == NodeRole::Learner).await;
+    second.shutdown().await.unwrap();
+    assert_eq!(first.write(add("a")).await, Ok(1));
+
+    let second = open(1).await;
+    until(&second, |it| it.role == NodeRole::Learner).await;
+    let commit = first.shared.local.member().unwrap().replica().status().commit;
+    assert_eq!(second.read(ReadLevel::AtLeast(commit), |it| it.0["a"]).await.unwrap(), 1);
+    let seen = first.members().await.remove(1);
+    assert_eq!(
+        (seen.role, seen.is_in_sync, seen.lag_bytes),
+        (Some(NodeRole::Learner), false, Some(0))
+    );
+
+    first.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
+    until(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
+    while first.shared.local.newest_value().unwrap().voters.len() < 2 {
+        first.write(add("b")).await.unwrap();
+    }
+    first.switch_over(&group.peers[1]).await.unwrap();
+    until(&second, |it| it.role == NodeRole::Primary).await;
+}
+
+#[tokio::test]
+async fn a_forced_primary_commits_alone_only_until_another_replica_is_in_sync() {
+    let group = Group::new(3);
+    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    for (name, node) in [("2", third), ("1", second)] {
+        node.shutdown().await.unwrap();
+        std::fs::remove_dir_all(group.dir.path().join(name)).unwrap();
+    }
+    until(&first, |it| it.role != NodeRole::Primary).await;
+    first.force_primary().await.unwrap();
+    assert_eq!(first.write(add("a")).await, Ok(1));
+    until(&first, |it| it.min_in_sync == 1).await;
+    let _second = Node::<Counters>::open(config(&group, 3, 1)).await.unwrap();
+    until(&first, |it| it.min_in_sync == 2).await;
+}
+
+#[tokio::test]
+async fn an_emptied_replica_is_replaced_although_the_floor_keeps_it_in_sync() {
+    let group = Group::new(3);
+    let config = |at| config(&group, 3, at).with_min_in_sync(3);
+    let [first, _second, third] = found::<Counters>(config).await;
+    third.shutdown().await.unwrap();
+    std::fs::remove_dir_all(group.dir.path().join("2")).unwrap();
+    let _third = Node::<Counters>::open(config(2)).await.unwrap();
+    assert_eq!(first.write_once(1, 1, add("a")).await, Ok(1));
+    assert_eq!(first.status().borrow().min_in_sync, 3);
+}
+
+/// Counts its commands. It hangs in the next one if a test has left it a gate, which a read can do
+/// on a single node.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Hanging {
+    count: u64,
+    #[serde(skip)]
+    gate: std::sync::Arc<Mutex<Option<Receiver<()>>>>,
+}
+
+impl StateMachine for Hanging {
+    type Command = ();
+    type Reply = u64;
+
+    fn apply(&mut self, (): ()) -> u64 {
+        self.gate.lock().take().map(|gate| gate.recv());
+        self.count += 1;
+        self.count
+    }
+}
+
+/// Lets `apply` hang on this node until the result is dropped.
+async fn hang(node: &Node<Hanging>) -> impl Sized + use<> {
+    let (release, gate) = channel();
+    node.write(()).await.unwrap();
+    let slot = node.read(ReadLevel::Linearizable, |state| state.gate.clone()).await.unwrap();
+    *slot.lock() = Some(gate);
+    release
+}
+
+#[tokio::test]
+async fn a_primary_whose_apply_hangs_is_replaced_by_the_mirror_that_has_applied_most() {
+    let group = Group::new(3);
+    let [first, second, third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    let _second_hangs = hang(&second).await;
+    for _ in 0..64 {
+        first.write(()).await.unwrap();
+    }
+    let _first_hangs = hang(&first).await;
+    assert_eq!(first.write_once(1, 1, ()).await, Ok(67));
+    until(&third, |it| it.role == NodeRole::Primary).await;
+}
+
+#[tokio::test]
+async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_the_floor() {
+    let group = Group::new(3);
+    let config = |at| config(&group, 3, at).with_max_apply_lag_bytes(64 << 10);
+    let [first, second, third] = found::<Hanging>(config).await;
+    let _third_hangs = hang(&third).await;
+    let write_128_kib = async || {
+        for _ in 0..32 {
+            first.write(()).await.unwrap();
+        }
+    };
+    write_128_kib().await;
+    until(&first, |it| it.in_sync == 2).await;
+    let second_hangs = hang(&second).await;
+    let mut writes = std::pin::pin!(write_128_kib());
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut writes).await.is_err());
+    drop(second_hangs);
+    writes.await;
+}

@@ -1,0 +1,101 @@
+//! How long a mirror has delayed commits, and when it may return after it was removed for that.
+//!
+//! A commit waits for every in-sync replica, so the slowest one would set the pace. A mirror is
+//! compared with the other replicas and not with a deadline, because a disk or a network that is
+//! slow for all of them is no reason to remove one. None of this matters for safety.
+
+use outrigger_wal::{Lsn, Micros};
+
+/// Each delay is forgiven up to this fraction of the limit, and so is this fraction of the time in
+/// which the mirror keeps up. Under load some mirror is always a little behind the others.
+const TOLERANCE_DIVISOR: u64 = 10;
+const FIRST_REJOIN_DELAY_MICROS: u64 = 250_000;
+/// With the default limit, a mirror that never recovers costs about one percent of the time.
+const MAX_REJOIN_DELAY_MICROS: u64 = 8_000_000;
+/// After this time without a removal, the next one counts as the first.
+const FORGET_MICROS: u64 = 30_000_000;
+
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Lag {
+    /// What enough other replicas have held since `since`, and this mirror still lacks.
+    awaited: Option<Lsn>,
+    since: Micros,
+    /// Earlier delays that are not forgiven yet, in microseconds.
+    debt: u64,
+    rejoin_delay: u64,
+    rejoin_at: Micros,
+}
+
+impl Lag {
+    /// Takes note of what is `durable` at the mirror, and of what could commit without it. `limit`
+    /// is in microseconds.
+    pub(super) fn observe(&mut self, now: Micros, durable: Lsn, committable: Lsn, limit: u64) {
+        if self.awaited.take_if(|awaited| durable >= *awaited).is_some() {
+            let debt = self.debt.saturating_add(now.since(self.since));
+            (self.debt, self.since) =
+                (debt.saturating_sub(limit / TOLERANCE_DIVISOR).min(limit), now);
+        }
+        if self.awaited.is_none() && durable < committable {
+            self.debt = self.debt.saturating_sub(now.since(self.since) / TOLERANCE_DIVISOR);
+            (self.awaited, self.since) = (Some(committable), now);
+        }
+    }
+
+    /// Returns when the mirror exceeds the limit, unless it catches up before.
+    pub(super) fn overdue_at(&self, limit: u64) -> Option<Micros> {
+        self.awaited.map(|_| self.since.plus(limit.saturating_sub(self.debt)))
+    }
+
+    /// Forgets the delays of a mirror for which commits no longer wait.
+    pub(super) const fn reset(&mut self) {
+        (self.awaited, self.debt) = (None, 0);
+    }
+
+    /// Keeps the mirror out for twice as long as the last time.
+    pub(super) fn defer_rejoin(&mut self, now: Micros) {
+        let last = if now.since(self.rejoin_at) < FORGET_MICROS { self.rejoin_delay } else { 0 };
+        self.rejoin_delay = (2 * last).clamp(FIRST_REJOIN_DELAY_MICROS, MAX_REJOIN_DELAY_MICROS);
+        self.rejoin_at = now.plus(self.rejoin_delay);
+    }
+
+    pub(super) fn may_rejoin(&self, now: Micros) -> bool {
+        now >= self.rejoin_at
+    }
+
+    #[cfg(feature = "model")]
+    pub(super) const fn end_rejoin_delay(&mut self) {
+        self.rejoin_at = Micros(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: u64 = 100_000;
+
+    /// Returns the first commit at which a mirror that is always this late exceeds the limit.
+    fn first_overdue(late_micros: u64) -> Option<u64> {
+        let mut lag = Lag::default();
+        (1..10_000).find(|commit| {
+            let now = Micros(commit * late_micros);
+            lag.observe(now, Lsn(commit - 1), Lsn(*commit), LIMIT);
+            lag.overdue_at(LIMIT).is_some_and(|at| at <= now.plus(late_micros))
+        })
+    }
+
+    #[test]
+    fn long_delays_add_up_and_short_ones_do_not() {
+        assert_eq!([5_000, 40_000, LIMIT].map(first_overdue), [None, Some(3), Some(1)]);
+    }
+
+    #[test]
+    fn the_delay_of_a_rejoin_doubles_up_to_a_limit_and_is_forgotten() {
+        let mut lag = Lag::default();
+        let delays = [0, 0, 0, 0, 0, 0, 0, FORGET_MICROS].map(|in_sync_for| {
+            lag.defer_rejoin(lag.rejoin_at.plus(in_sync_for));
+            lag.rejoin_delay / 1_000
+        });
+        assert_eq!(delays, [250, 500, 1_000, 2_000, 4_000, 8_000, 8_000, 250]);
+    }
+}

@@ -1,0 +1,102 @@
+//! Three replicas with a floor of two: who leaves the in-sync set, when, and who may not.
+
+use outrigger_net::shard_config::{Copies, MinInSync};
+use outrigger_replica::core::Fitness;
+use outrigger_sim::disk::Latency;
+use outrigger_sim::shard_sim::ShardSim;
+use outrigger_sim::world::Plan;
+
+use crate::scripted::{append_records, assert_converges, serving};
+
+fn three_replicas(seed: u64) -> ShardSim {
+    let mut plan = Plan::quiet(seed, 3);
+    plan.min_in_sync = MinInSync::new(Copies::Majority);
+    plan.core.step_down_millis = Some(700);
+    let mut shard = serving(plan);
+    append_records(&mut shard, 0, 3);
+    shard.run_millis(100);
+    shard
+}
+
+/// Appends a record, and returns whether it is committed within this many simulated milliseconds.
+fn commits_within(shard: &mut ShardSim, primary: usize, millis: u64) -> bool {
+    let before = shard.committed_end();
+    shard.append(primary, 100) && shard.run_while(millis, |it| it.committed_end() == before)
+}
+
+/// Returns a shard in which node 2 is down, and lacks a commit.
+fn at_the_floor(seed: u64) -> ShardSim {
+    let mut shard = three_replicas(seed);
+    shard.kill(2);
+    assert!(commits_within(&mut shard, 0, 100), "a lost mirror gets no grace period");
+    shard
+}
+
+#[test]
+fn the_last_mirror_stays_in_sync_and_can_take_over_with_every_commit() {
+    for seed in 0..10 {
+        let mut shard = at_the_floor(seed);
+        shard.kill(1);
+        assert!(!commits_within(&mut shard, 0, 5_000));
+        assert!(shard.is_in_sync(1));
+        shard.kill(0);
+        shard.restart(1);
+        shard.restart(2);
+        shard.promote_to(1);
+        assert!(shard.run_while(5_000, |it| !it.is_serving(1)), "{:?}", shard.violation());
+        assert!(shard.config_history().all(|config| config.copies() >= 2));
+    }
+}
+
+#[test]
+fn a_restarted_primary_goes_on_without_a_silent_mirror_and_waits_for_another_one() {
+    for seed in 0..10 {
+        let mut shard = at_the_floor(seed);
+        shard.kill(1);
+        shard.kill(0);
+        shard.restart(0);
+        shard.run_millis(5_000);
+        assert!(shard.is_in_sync(1) && !shard.is_serving(0));
+        let grant = shard.core(0).unwrap().grant_backup(shard.config().replicas[2].instance);
+        assert!(grant.is_ok_and(|grant| grant.commit < grant.log_end));
+        shard.restart(2);
+        assert!(shard.run_while(5_000, |it| !it.is_serving(0)), "{:?}", shard.violation());
+        assert!(shard.config_history().all(|config| config.copies() >= 2));
+        shard.restart(1);
+        assert_converges(shard);
+    }
+}
+
+#[test]
+fn a_mirror_that_keeps_stalling_stays_out_longer_unless_commits_wait_for_it() {
+    for seed in 0..5 {
+        let mut shard = three_replicas(seed);
+        for delay_millis in [250, 500, 1_000, 2_000, 4_000] {
+            assert!(shard.run_while(5_000, |it| !it.is_in_sync(2)));
+            shard.run_millis(50);
+            shard.pause_node(2);
+            assert!(commits_within(&mut shard, 0, 200), "seed {seed}");
+            shard.resume(2);
+            shard.run_millis(delay_millis * 3 / 4);
+            assert!(!shard.is_in_sync(2));
+        }
+        shard.pause_node(1);
+        assert!(commits_within(&mut shard, 0, 300), "seed {seed}");
+        assert!(shard.is_in_sync(2) && !shard.is_in_sync(1));
+    }
+}
+
+#[test]
+fn a_hung_primary_steps_down_only_if_the_others_can_do_better() {
+    let steps_down = |mut shard: ShardSim, hung: &[usize]| {
+        for node in hung {
+            let sync_micros = 60_000_000..60_000_001;
+            shard.disk(*node).set_latency(Latency { sync_micros, ..Latency::default() });
+        }
+        assert!(!commits_within(&mut shard, 0, 1_000));
+        matches!(shard.core(0).unwrap().fitness(), Fitness::SteppedDown(_))
+    };
+    assert!(steps_down(three_replicas(1), &[0]));
+    assert!(!steps_down(three_replicas(1), &[0, 1, 2]));
+    assert!(!steps_down(at_the_floor(1), &[0]));
+}
