@@ -173,6 +173,16 @@ impl ShardConfig {
         self.replica(instance).map(|replica| replica.standing)
     }
 
+    /// Returns a copy in which the replica of `instance` has this standing.
+    #[must_use]
+    pub fn with_standing(&self, instance: InstanceId, standing: Standing) -> Self {
+        let mut new = self.clone();
+        for replica in new.replicas.iter_mut().filter(|replica| replica.instance == instance) {
+            replica.standing = standing;
+        }
+        new
+    }
+
     /// Returns the floor of the in-sync set that the membership calls for.
     #[must_use]
     pub fn promised_copies(&self) -> usize {

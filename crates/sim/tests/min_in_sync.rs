@@ -1,7 +1,7 @@
 //! Three replicas with a floor of two: who leaves the in-sync set, when, and who may not.
 
 use outrigger_net::shard_config::{Copies, MinInSync};
-use outrigger_replica::core::Fitness;
+use outrigger_replica::core::{Fitness, HostFault};
 use outrigger_sim::disk::Latency;
 use outrigger_sim::shard_sim::ShardSim;
 use outrigger_sim::world::Plan;
@@ -87,7 +87,7 @@ fn a_mirror_that_keeps_stalling_stays_out_longer_unless_commits_wait_for_it() {
 }
 
 #[test]
-fn a_hung_primary_steps_down_only_if_the_others_can_do_better() {
+fn a_hung_primary_steps_down_only_if_a_mirror_does_better() {
     let steps_down = |mut shard: ShardSim, hung: &[usize]| {
         for node in hung {
             let sync_micros = 60_000_000..60_000_001;
@@ -98,5 +98,42 @@ fn a_hung_primary_steps_down_only_if_the_others_can_do_better() {
     };
     assert!(steps_down(three_replicas(1), &[0]));
     assert!(!steps_down(three_replicas(1), &[0, 1, 2]));
-    assert!(!steps_down(at_the_floor(1), &[0]));
+    assert!(steps_down(at_the_floor(1), &[0]));
+}
+
+#[test]
+fn a_restarted_primary_whose_disk_fails_steps_down_before_it_has_heard_its_mirrors() {
+    let mut shard = three_replicas(1);
+    shard.kill(0);
+    shard.restart(0);
+    let fitness = |shard: &ShardSim| shard.core(0).map(|core| core.fitness());
+    shard.pause_node(2);
+    assert!(shard.run_while(5_000, |it| !matches!(fitness(it), Some(Fitness::Blocked(_)))));
+    let sync_micros = 60_000_000..60_000_001;
+    shard.disk(0).set_latency(Latency { sync_micros, ..Latency::default() });
+    shard.deliver_host_fault(0, HostFault::DiskUnwritable);
+    assert!(shard.run_while(3_000, |it| !matches!(fitness(it), Some(Fitness::SteppedDown(_)))));
+}
+
+/// If it followed while it is in sync, its first report would replace its durable floor, and it
+/// could be promoted before it has the commits back.
+#[test]
+fn a_rolled_back_replica_that_the_floor_holds_leaves_before_it_follows_a_promoted_mirror() {
+    for seed in 0..5 {
+        let mut shard = at_the_floor(seed);
+        shard.snapshot_disk(0);
+        append_records(&mut shard, 0, 5);
+        shard.run_millis(3_000);
+        shard.kill(0);
+        assert_eq!(shard.stats().rollbacks, 1);
+        shard.promote_to(1);
+        shard.run_millis(1_000);
+        shard.restart(0);
+        shard.run_while(5_000, |it| {
+            it.is_in_sync(0) && it.reported_epoch(0) < it.config().epoch.number
+        });
+        assert!(!shard.is_in_sync(0), "seed {seed}");
+        shard.restart(2);
+        assert_converges(shard);
+    }
 }

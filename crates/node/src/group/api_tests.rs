@@ -130,7 +130,7 @@ async fn a_node_that_is_alone_serves_local_reads_only_if_it_has_caught_up_since_
     }
     for node in [second, first] {
         node.shared.local.close_vote();
-        replica(&node).fail("a test".to_owned());
+        node.shared.local.member().unwrap().close().unwrap();
     }
     assert_eq!(count(&third, ReadLevel::Local).await, Ok(0));
     third.shutdown().await.unwrap();

@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::founding::{EntryStep, entry_step, first_voter};
 use super::member::{PollPause, RebuildDemand};
+use super::protocol::{MemberChange, NodeRequest, ask_within};
 use super::requests::NodeRequests;
 use super::running::Running;
 use super::{Shared, blocking_task, directory};
@@ -275,8 +276,14 @@ impl<S: ReplicatedState> Shared<S> {
             let mut pause = PollPause::default();
             loop {
                 let mut others = local.survey().await.into_iter();
-                match others.find(|(_, node)| node.is_primary && node.group() == local.group()) {
-                    Some((address, _)) => break vec![address],
+                let found = others.find(|(_, it)| it.is_primary && it.group() == local.group());
+                match found.and_then(|(address, node)| node.target(&address)) {
+                    Some(primary) => {
+                        let release = MemberChange::Release { instance: local.instance.0 };
+                        let request = NodeRequest::Change(release);
+                        ask_within(local.tls(), &primary, &request, SOURCE_TIMEOUT).await.ok();
+                        break primary.addresses;
+                    }
                     None => sleep(pause.next(false)).await,
                 }
             }

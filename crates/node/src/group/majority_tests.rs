@@ -113,6 +113,16 @@ async fn a_forced_primary_commits_alone_only_until_another_replica_is_in_sync() 
 }
 
 #[tokio::test]
+async fn forcing_waives_a_floor_that_a_majority_cannot_reach() {
+    let group = Group::new(3);
+    let config = |at| config(&group, 3, at).with_min_in_sync(3);
+    let [first, _second, third] = found::<Counters>(config).await;
+    third.shutdown().await.unwrap();
+    first.force_primary().await.unwrap();
+    assert_eq!(first.write_once(1, 1, add("a")).await, Ok(1));
+}
+
+#[tokio::test]
 async fn an_emptied_replica_is_replaced_although_the_floor_keeps_it_in_sync() {
     let group = Group::new(3);
     let config = |at| config(&group, 3, at).with_min_in_sync(3);

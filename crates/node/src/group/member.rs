@@ -259,6 +259,9 @@ impl Member {
                 let answers = |voter| answering.contains(&voter);
                 return membership::remove(value, address, answers);
             }
+            MemberChange::Release { instance } => {
+                return membership::release(&value.config, InstanceId(*instance));
+            }
             MemberChange::Rejoin { address } => (address, None),
             MemberChange::Add { address, kind } => (address, Some(*kind)),
         };

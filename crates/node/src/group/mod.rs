@@ -474,11 +474,6 @@ impl<S: ReplicatedState> Shared<S> {
         self.running.read().clone()
     }
 
-    /// Returns the open replica, if it is the primary.
-    fn serving(&self) -> Option<Arc<Running<S>>> {
-        self.running().filter(|running| running.member.is_serving())
-    }
-
     fn serving_epoch(&self) -> Option<Epoch> {
         self.running()?.serving_epoch()
     }

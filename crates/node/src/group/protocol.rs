@@ -72,7 +72,9 @@ impl Call for NodeRequest {
             | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed
-            | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
+            | Self::Change(MemberChange::Rejoin { .. } | MemberChange::Release { .. }) => {
+                Service::NodePeers
+            }
             Self::Change(_) | Self::TakeOver | Self::ForcePrimary => Service::NodeAdmin,
         }
     }
@@ -85,6 +87,8 @@ pub(super) enum MemberChange {
     /// Accept the node at this address, which is a member that lost its files, has moved, or has
     /// caught up and needs its vote.
     Rejoin { address: String },
+    /// Take this replica out of the in-sync set, because its state is corrupt.
+    Release { instance: u128 },
     /// Remove the node at this address.
     Remove { address: String },
 }

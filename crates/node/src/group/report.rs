@@ -81,7 +81,7 @@ impl NodeReport {
         (self.epoch, self.is_primary)
     }
 
-    fn of(local: &LocalNode) -> Self {
+    pub(super) fn of(local: &LocalNode) -> Self {
         let node = local.status.borrow().clone();
         let value = local.newest_value();
         // Without a majority the replica learns no configuration, just when somebody needs to know

@@ -208,6 +208,8 @@ fn corrupt_snapshot(data_dir: &Path) -> (PathBuf, Vec<u8>) {
 #[tokio::test]
 async fn a_corrupt_snapshot_is_fetched_again_once_a_primary_serves_and_is_never_deleted() {
     let group = Group::new(3);
+    // The floor would keep the corrupt replica in sync, and no such replica is rebuilt.
+    let config = |group, at| config(group, at).with_min_in_sync(3);
     let nodes = open_all::<Counters>(|at| (config(&group, at), ())).await;
     assert_eq!(nodes[0].write_once(1, 1, add("a")).await, Ok(1));
     assert_eq!(nodes[0].read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));

@@ -354,7 +354,8 @@ impl Register {
     pub fn promotion(&self, to: InstanceId, nonce: u128) -> Result<ShardConfig, Conflict> {
         let current = self.config.as_ref().ok_or(Conflict::NotCreated)?;
         let epoch = Epoch { number: current.epoch.number.saturating_add(1), nonce };
-        Ok(ShardConfig { version: current.version.next(), epoch, primary: to, ..current.clone() })
+        let new = current.with_standing(to, Standing::Full);
+        Ok(ShardConfig { version: current.version.next(), epoch, primary: to, ..new })
     }
 
     /// Returns the configuration that completes a switchover to `to`, after the primary has stepped
@@ -533,11 +534,14 @@ fn validate_min_in_sync(
     let by_operator = initiator == Initiator::Operator;
     let (mut is_allowed, mut damaged) = (by_operator || new.min_in_sync == current.min_in_sync, 0);
     is_allowed &= new.min_in_sync.is_waived == current.min_in_sync.is_waived;
+    let primary = new.primary;
     for (old, new) in current.replicas.iter().filter_map(|it| Some((it, new.replica(it.instance)?)))
     {
         let is_damaged = (old.standing, new.standing) == (Standing::Full, Standing::Damaged);
         damaged += usize::from(is_damaged && old.in_sync);
-        is_allowed &= if new.in_sync && !old.in_sync {
+        is_allowed &= if new.instance == primary {
+            new.standing == Standing::Full
+        } else if new.in_sync && !old.in_sync {
             new.standing == Standing::Full && old.standing != Standing::ReadReplica
         } else {
             new.standing == old.standing || is_damaged || by_operator
@@ -558,9 +562,7 @@ fn validate_min_in_sync(
 /// the floor returns only when enough of them really follow it.
 pub(super) fn waive_min_in_sync(config: &mut ShardConfig) {
     let primary = config.primary;
-    for replica in config.replicas.iter_mut().filter(|it| it.instance == primary) {
-        replica.standing = Standing::Full;
-    }
+    *config = config.with_standing(primary, Standing::Full);
     if config.promised_copies() > 1 {
         config.min_in_sync.is_waived = true;
         config.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == primary);

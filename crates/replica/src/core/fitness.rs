@@ -73,32 +73,39 @@ impl ReplicaCore {
     }
 
     pub(super) fn poll_fitness(&mut self, out: &mut Vec<Action>) {
-        let (Some(limit), Phase::Primary(primary), Some(config)) =
-            (self.options.step_down_millis, &mut self.phase, &self.config)
+        let peers = self.phase.peers().filter(|_| !self.phase.has_stepped_down());
+        let (Some(limit), Some(peers), Some(config)) =
+            (self.options.step_down_millis, peers, &self.config)
         else {
+            self.stalls = Stalls::default();
             return;
         };
         let (now, durable, applied) = (self.now, self.log.durable(), self.apply_queue.applied());
-        let (peers, stalls) = (&primary.peers, &mut primary.stalls);
-        let is_over = |stall: &mut Stall, at: Lsn, is_better: &dyn Fn(&Peer) -> bool| {
-            stall.measure(now, at, peers.has_successor(config, is_better)) / 1_000 >= limit
+        // A log or a store that is paused on purpose does not hang.
+        let is_disk_behind = peers.has_successor(config, |it| it.observed_durable() > durable)
+            && !self.are_writes_paused();
+        let has_applied_more = |it: &Peer| it.connection().is_some_and(|up| up.applied() > applied);
+        let is_store_behind = peers.has_successor(config, has_applied_more)
+            && self.apply_queue.limit(now, self.commit) > applied;
+        let is_host_faulty = match self.host_fault {
+            // Without a disk it may never get as far as streaming to a mirror.
+            Some(HostFault::DiskUnwritable) => config.copies() > 1,
+            Some(HostFault::Unreachable) => peers.can_commit_without_me(config),
+            None => false,
         };
-        // A store that is paused for a comparison does not hang.
-        let is_applying = self.apply_queue.limit(now, self.commit) > applied;
-        let has_applied_more =
-            |peer: &Peer| is_applying && peer.connection().is_some_and(|up| up.applied() > applied);
-        let reason = if is_over(&mut stalls.disk, durable, &|it| it.observed_durable() > durable) {
+        let is_over = |stall: &mut Stall, at, holds| stall.measure(now, at, holds) / 1_000 >= limit;
+        let reason = if is_over(&mut self.stalls.disk, durable, is_disk_behind) {
             "its disk hangs"
-        } else if is_over(&mut stalls.store, applied, &has_applied_more) {
+        } else if is_over(&mut self.stalls.store, applied, is_store_behind) {
             "it applies no more records"
-        } else if !is_over(&mut stalls.host, Lsn::ZERO, &|_| self.host_fault.is_some()) {
+        } else if !is_over(&mut self.stalls.host, Lsn::ZERO, is_host_faulty) {
             return;
         } else if self.host_fault == Some(HostFault::Unreachable) {
             "nobody can connect to it"
         } else {
             "its disk accepts no writes"
         };
-        self.unfit_epoch = Some(primary.epoch);
+        self.unfit_epoch = Some(self.control.epoch);
         self.step_down(reason, out);
     }
 

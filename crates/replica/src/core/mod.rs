@@ -105,6 +105,7 @@ use crate::rules::Rules;
 use apply_queue::ApplyQueue;
 use control_writer::{ControlWriter, durable_lsn_to_record};
 use durable_floor::LogHistory;
+use fitness::Stalls;
 use links::Links;
 use log_reads::LogReads;
 use op_ids::{OpIds, first_log_op};
@@ -166,6 +167,7 @@ pub struct ReplicaCore {
     /// Why the store is corrupt. While this is set, the replica follows no primary.
     store_corruption: Option<String>,
     host_fault: Option<HostFault>,
+    stalls: Stalls,
     /// The last epoch in which this replica stepped down because it could not work.
     unfit_epoch: Option<Epoch>,
     is_closing: bool,
@@ -244,6 +246,7 @@ impl ReplicaCore {
             reported_at: now,
             store_corruption: None,
             host_fault: None,
+            stalls: Stalls::default(),
             unfit_epoch: None,
             is_closing: false,
             counters: Counters::default(),
@@ -480,9 +483,9 @@ impl ReplicaCore {
             if !self.phase.has_stepped_down() {
                 self.poll_joins(out);
                 self.poll_exits(out);
-                self.poll_fitness(out);
             }
         }
+        self.poll_fitness(out);
 
         // ORDER: everything below depends on the commit LSN.
         self.advance_commit(out);

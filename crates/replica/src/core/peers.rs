@@ -92,7 +92,8 @@ pub(super) struct Peer {
     lag: Lag,
     /// It has lost log or needs a base backup, so it leaves the in-sync set even at the floor.
     is_damaged: bool,
-    /// A restarted primary went on without a valid end of its log, and has yet to check that (S5).
+    /// The floor may keep it in sync however long it is away, and this primary has yet to check
+    /// that it was not rolled back (S6).
     is_unchecked: bool,
 }
 
@@ -141,7 +142,10 @@ pub(super) struct ConnectedPeer {
 impl Peers {
     /// Creates the state of all replicas except `me`. None of them is connected.
     pub(super) fn new(me: InstanceId, config: &ShardConfig, now: Micros) -> Self {
-        let others = others(me, config).map(|replica| (replica.instance, Peer::new(now)));
+        let others = others(me, config).map(|replica| {
+            let is_unchecked = replica.in_sync && config.required_copies() > 1;
+            (replica.instance, Peer { is_unchecked, ..Peer::new(now) })
+        });
         Self { me, by_instance: others.collect(), is_collecting: false, change: None }
     }
 

@@ -7,7 +7,6 @@ use outrigger_net::shard_config::ShardConfig;
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 
 use super::event::LinkId;
-use super::fitness::Stalls;
 use super::forced_step_down::ForcedStepDown;
 use super::levels::LevelProgress;
 use super::options::CoreOptions;
@@ -217,7 +216,6 @@ pub(super) struct PrimaryState {
     pub(super) switchover: Option<Switchover>,
     pub(super) levels: LevelProgress,
     pub(super) read_index: ReadIndex,
-    pub(super) stalls: Stalls,
 }
 
 impl PrimaryState {

@@ -11,7 +11,6 @@ use outrigger_wal::{InstanceId, Lsn};
 
 use super::ReplicaCore;
 use super::event::{Action, Event, FailureCause, LinkId};
-use super::fitness::Stalls;
 use super::levels::LevelProgress;
 use super::peers::MostAdvanced;
 use super::phase::{FollowerState, Phase, PrimaryState, Promotion, TailAdoption};
@@ -239,7 +238,6 @@ impl ReplicaCore {
             switchover: None,
             levels: LevelProgress::default(),
             read_index: ReadIndex::default(),
-            stalls: Stalls::default(),
         });
     }
 }

@@ -1,7 +1,7 @@
 //! What a scripted test can see of a shard, and the steps that only a script takes.
 
 use outrigger_net::shard_config::ShardConfig;
-use outrigger_replica::core::{Input, SwitchoverRequest};
+use outrigger_replica::core::{HostFault, Input, SwitchoverRequest};
 use outrigger_wal::format::{Block, COMPRESSION_NONE};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
@@ -120,6 +120,11 @@ impl ShardSim {
     /// Tells a primary that the disk of the mirror with this id has failed.
     pub fn deliver_disk_verdict(&mut self, primary: usize, mirror: InstanceId) {
         self.deliver(primary, Input::MirrorDiskFailed(mirror));
+    }
+
+    /// Tells a replica what its host has noticed.
+    pub fn deliver_host_fault(&mut self, node: usize, fault: HostFault) {
+        self.deliver(node, Input::HostFault(Some(fault)));
     }
 
     /// Returns the last acknowledgement from one node to another, to deliver it again later.

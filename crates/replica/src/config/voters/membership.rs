@@ -94,10 +94,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
         return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
     }
     if let Some(replaced) = replaced.filter(|replica| replica.in_sync) {
-        if replaced.standing != Standing::Full || replaced.instance == config.primary {
-            return MemberStep::Wait("the replica that it replaces still counts as in sync");
-        }
-        return propose(config, with_standing(config, replaced.instance, Standing::Damaged));
+        return release(config, replaced.instance);
     }
     let mut new = config.clone();
     new.replicas.retain(|replica| !is_replaced(replica));
@@ -147,7 +144,7 @@ pub fn remove(
     }
     let mut new = match replica {
         Some(replica) if replica.instance == config.primary => return MemberStep::SwitchOver,
-        Some(replica) => with_standing(config, replica.instance, Standing::ReadReplica),
+        Some(replica) => config.with_standing(replica.instance, Standing::ReadReplica),
         None => config.clone(),
     };
     let holds_data = |at: &[String]| config.replicas.iter().any(|replica| replica.addresses == at);
@@ -171,12 +168,17 @@ pub fn remove(
     propose(config, new)
 }
 
-fn with_standing(config: &ShardConfig, instance: InstanceId, standing: Standing) -> ShardConfig {
-    let mut new = config.clone();
-    for replica in new.replicas.iter_mut().filter(|replica| replica.instance == instance) {
-        replica.standing = standing;
+/// Decides the next step to take a replica that has lost its data out of the in-sync set, in which
+/// the floor may keep it.
+#[must_use]
+pub fn release(config: &ShardConfig, instance: InstanceId) -> MemberStep {
+    if !config.is_in_sync(instance) {
+        MemberStep::Done
+    } else if config.standing(instance) == Some(Standing::Full) && instance != config.primary {
+        propose(config, config.with_standing(instance, Standing::Damaged))
+    } else {
+        MemberStep::Wait("its former replica still counts as in sync")
     }
-    new
 }
 
 fn propose(current: &ShardConfig, new: ShardConfig) -> MemberStep {

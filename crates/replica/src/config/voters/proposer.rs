@@ -238,8 +238,10 @@ impl PaxosProposer {
     /// Resends the current request, with the same id, to the voters that have not replied.
     pub fn resend(&self, out: &mut Vec<ProposerAction>) {
         let Some(question) = self.stage.request() else { return };
-        // A voter may have received the missed epoch since its reply.
-        let asks_all = self.missed_epoch().is_some();
+        // A voter may have received the missed epoch since its reply. A read that waits for days
+        // must also keep showing the primary that it can be reached.
+        let asks_all = self.missed_epoch().is_some()
+            || matches!(self.stage, Stage::Reading { purpose: Purpose::Read, .. });
         let voters = self.voter_ids().into_iter();
         for voter in voters.filter(|voter| asks_all || !self.stage.has_reply_from(*voter)) {
             out.push(ProposerAction::Send(self.request_for(voter, self.op, question.clone())));
@@ -465,12 +467,15 @@ impl PaxosProposer {
             let end = self.position.map_or(Lsn(u64::MAX), |position| position.end);
             config.accepted_loss =
                 Some(AcceptedDataLoss { instance: me, epoch: epoch.number, end });
+        }
+        if outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. }) {
             waive_min_in_sync(&mut config);
         }
         raise_floors(&mut config, self.commit);
-        // A primary is in sync by definition; only a forced one was not before.
+        // A primary is in sync by definition; only a forced one was not before. One that was about
+        // to leave the set still has every commit, and counts as a copy again.
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
-            replica.in_sync = true;
+            (replica.in_sync, replica.standing) = (true, Standing::Full);
         }
         let value = RegisterValue { config, voters };
         self.outcome = Some(outcome);

@@ -669,6 +669,7 @@ impl QuorumClient {
             }
             Fitness::Blocked(epoch)
                 if !self.proposer.is_forced()
+                    && self.now.since(succession.elected_at) >= patience
                     && !self.proposer.is_majority(&succession.answering(self.now, patience)) =>
             {
                 epoch

@@ -177,7 +177,8 @@ impl Peers {
             }
             let apply_lag = own.applied.since(up.applied());
             let is_fit = peer.lag.may_rejoin(now) && apply_lag <= options.max_apply_lag_bytes / 2;
-            let is_near = end.since(peer.observed_durable) <= options.join_lag_bytes;
+            let is_near = end.since(peer.observed_durable) <= options.join_lag_bytes
+                && apply_lag <= options.max_apply_lag_bytes;
             match &mut peer.join {
                 None if is_near && (is_fit || is_needed) => {
                     peer.join = Some(PendingJoin {

@@ -48,17 +48,21 @@ impl Peers {
             })
     }
 
-    /// Returns whether a mirror for which `is_better` holds could take over, and could commit
-    /// without this replica.
+    /// Returns whether a mirror for which `is_better` holds could take over.
     pub(in crate::core) fn has_successor(
         &self,
         config: &ShardConfig,
         is_better: impl Fn(&Peer) -> bool,
     ) -> bool {
+        let mut streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
+        streaming.any(|(at, peer)| is_better(peer) && is_copy(config, *at))
+    }
+
+    /// Returns whether the mirrors could take over and reach the floor without this replica.
+    pub(in crate::core) fn can_commit_without_me(&self, config: &ShardConfig) -> bool {
         let streaming = self.by_instance.iter().filter(|(_, peer)| peer.is_streaming());
-        streaming.clone().any(|(at, peer)| is_better(peer) && is_copy(config, *at))
-            && streaming.filter(|(at, _)| may_join(config, **at)).count()
-                >= config.required_copies()
+        streaming.filter(|(at, _)| may_join(config, **at)).count() >= config.promised_copies()
+            && self.has_successor(config, |_| true)
     }
 
     /// Announces the commit LSN to replicas that have not learned it within `delay` microseconds,
