@@ -1,8 +1,7 @@
 //! `outrigger-bench group`: writes through `Node`, next to bare records through `Replica`.
 //!
-//! Both are durable on two replicas. The group has a third node that votes. Its nodes, the replicas
-//! and the writers run in this process. For the failovers, the nodes with the data are processes of
-//! their own, which are killed.
+//! For that comparison both are durable on two replicas, and everything runs in this process. The
+//! faults hit a group with the defaults, two of whose three nodes are processes of their own.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -13,6 +12,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, value_parser};
 use outrigger_kv::store::MemoryStore;
 use outrigger_kv::store::{ClientId, Op, Write};
+use outrigger_node::group::NodeRole::{self, Mirror, Primary};
 use outrigger_node::group::{Node, NodeConfig, NodeStatus};
 use outrigger_node::process;
 use outrigger_node::state_machine::StateMachine;
@@ -21,7 +21,8 @@ use outrigger_replica::runtime::Replica;
 use outrigger_server::Verdict;
 use outrigger_server::output::announce;
 use outrigger_server::parse_seconds;
-use outrigger_testkit::{Error, Process, error_at};
+use outrigger_testkit::{Error, Process, error_at, signal};
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -38,10 +39,21 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 /// Size of a value in the state whose snapshots are measured.
 const VALUE_BYTES: usize = 4 << 10;
 const ACCOUNTS: u64 = 1_000;
+const STUTTER_TIME: Duration = Duration::from_secs(10);
+
+/// The name of a row, and its aim in milliseconds.
+type PauseRow = (&'static str, f64);
+
+const PAUSES: [(NodeRole, Signal, PauseRow, PauseRow); 4] = [
+    (Primary, Signal::KILL, ("killed primary, p50", 100.0), ("killed primary, longest", 400.0)),
+    (Primary, Signal::STOP, ("silent primary, p50", 1e3), ("silent primary, longest", 1e3)),
+    (Mirror, Signal::KILL, ("killed mirror, p50", 50.0), ("killed mirror, longest", 50.0)),
+    (Mirror, Signal::STOP, ("silent mirror, p50", 250.0), ("silent mirror, longest", 250.0)),
+];
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Rounds per case, and number of failovers
+    /// Rounds per case, and number of faults of each kind
     #[arg(long, value_name = "N", default_value_t = 5)]
     #[arg(value_parser = value_parser!(u32).range(1..=1000))]
     rounds: u32,
@@ -122,15 +134,26 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         add("64 writers", compare(&nodes[0], &pair[0], 64, options.rounds).await?)?;
         add("256 writers", compare(&nodes[0], &pair[0], 256, options.rounds).await?)?;
         add("snapshots, p99", snapshots(&nodes[0], options.state_mib).await?)?;
-        add(
-            "full load without a fault",
-            calm(&nodes[0], Duration::from_secs_f64(options.calm_seconds)).await?,
-        )?;
         for node in nodes {
             node.shutdown().await?;
         }
         drop(pair);
-        add("killed primary", failovers(&scratch.path().join("processes"), options.rounds).await?)
+        let mut group = ProcessGroup::found(scratch.path().join("processes")).await?;
+        for (victim, fault, typical, longest) in PAUSES {
+            let mut pauses = Vec::new();
+            for _ in 0..options.rounds {
+                pauses.push(group.pause_millis(victim, fault).await?);
+            }
+            let figures = [median(pauses.clone()), pauses.into_iter().fold(0.0, f64::max)];
+            for ((case, aim), ours) in [typical, longest].into_iter().zip(figures) {
+                add(case, Row { ours, ..Row::default() }.with_aim("ms", Aim::AtMost(aim)))?;
+            }
+        }
+        let time = Duration::from_secs_f64(options.calm_seconds);
+        add("stuttering mirror", group.stutter(time.min(STUTTER_TIME)).await?)?;
+        group.prepare(Mirror).await?;
+        add("full load without a fault", calm(&group.node, time).await?)?;
+        Ok(group.node.shutdown().await?)
     }));
     table.finish(measured)
 }
@@ -306,38 +329,83 @@ async fn calm(node: &Node<Accounts>, time: Duration) -> Result<Row, Error> {
     Ok(row.with_aim("failovers", Aim::AtMost(0.0)))
 }
 
-/// Kills the primary again and again, and measures the time between two answered writes.
-async fn failovers(dir: &Path, runs: u32) -> Result<Row, Error> {
-    std::fs::create_dir_all(dir).map_err(|cause| error_at(dir, cause))?;
-    let peers = addresses();
-    let witness =
-        NodeConfig::new(dir.join("2"), &peers[2], &peers).with_replicas(2).with_init(true);
-    let witness = Node::<Accounts>::open(witness);
-    let mut processes = Vec::new();
-    for at in 0..2 {
-        processes.push(start_node(dir, &peers, at)?);
+/// A group of three. Faults hit its first node, and writes go through the last one.
+struct ProcessGroup {
+    dir: PathBuf,
+    peers: Vec<String>,
+    processes: [Process; 2],
+    node: Node<Accounts>,
+    sequence: u64,
+}
+
+impl ProcessGroup {
+    async fn found(dir: PathBuf) -> Result<Self, Error> {
+        std::fs::create_dir_all(&dir).map_err(|cause| error_at(&dir, cause))?;
+        let peers = addresses();
+        let processes = [start_node(&dir, &peers, 0)?, start_node(&dir, &peers, 1)?];
+        let config = NodeConfig::new(dir.join("2"), &peers[2], &peers).with_init(true);
+        Ok(Self { node: Node::open(config).await?, dir, peers, processes, sequence: 0 })
     }
-    let witness = witness.await?;
-    let mut pauses = Vec::new();
-    for _ in 0..runs {
-        let status = wait_for(&witness, |status| status.in_sync == 2).await?;
-        let primary = peers.iter().position(|peer| Some(peer) == status.primary.as_ref());
-        let Some(primary) = primary.filter(|primary| *primary < 2) else { continue };
-        let write = || async {
-            let written = witness.write_once(1, u64::MAX, transfer(0)).await;
-            written.map_err(|error| Error::from(error.to_string()))
+
+    async fn write(&mut self) -> Result<u64, Error> {
+        self.sequence += 1;
+        Ok(self.node.write_once(1, self.sequence, transfer(0)).await?)
+    }
+
+    /// Gives the first node this role, and returns when all nodes have been in sync for a while.
+    async fn prepare(&mut self, role: NodeRole) -> Result<(), Error> {
+        let primary = self.peers[if role == Primary { 0 } else { 2 }].clone();
+        let began = Instant::now();
+        while began.elapsed() < MAX_WAIT {
+            let status = wait_for(&self.node, |status| status.in_sync == 3).await?;
+            if status.primary.as_ref() != Some(&primary) {
+                self.node.switch_over(&primary).await.ok();
+            }
+            tokio::time::sleep(ROUND / 2).await;
+            self.write().await?;
+            let status = self.node.status().borrow().clone();
+            if status.in_sync == 3 && status.primary.as_ref() == Some(&primary) {
+                return Ok(());
+            }
+        }
+        Err(Error::from("the roles of the group did not change in time"))
+    }
+
+    /// Returns the longest time between two answered writes around a fault.
+    async fn pause_millis(&mut self, victim: NodeRole, fault: Signal) -> Result<f64, Error> {
+        self.prepare(victim).await?;
+        let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+        signal(&[self.processes[0].pid()], fault);
+        // A signal takes a moment to stop all threads.
+        for _ in 0..20 {
+            self.write().await?;
+            longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+        }
+        wait_for(&self.node, |status| status.in_sync == 2).await?;
+        self.processes[0].kill();
+        self.processes[0] = start_node(&self.dir, &self.peers, 0)?;
+        Ok(longest.as_secs_f64() * 1_000.0)
+    }
+
+    /// Compares the rate while a mirror stalls for 300 ms of every 320 with the rate before.
+    async fn stutter(&mut self, time: Duration) -> Result<Row, Error> {
+        // A new epoch forgets how long earlier faults keep the mirror out.
+        self.prepare(Primary).await?;
+        self.prepare(Mirror).await?;
+        let healthy = load_node(&self.node, 64, time).await?.rate_per_s;
+        let stall = async {
+            let began = Instant::now();
+            while began.elapsed() < time {
+                for (step, millis) in [(Signal::STOP, 300), (Signal::CONT, 20)] {
+                    signal(&[self.processes[0].pid()], step);
+                    tokio::time::sleep(Duration::from_millis(millis)).await;
+                }
+            }
         };
-        write().await?;
-        let last = Instant::now();
-        processes[primary].kill();
-        write().await?;
-        pauses.push(last.elapsed().as_secs_f64() * 1_000.0);
-        processes[primary] = start_node(dir, &peers, primary)?;
-        wait_for(&witness, |status| status.in_sync == 2).await?;
+        let ours = tokio::join!(load_node(&self.node, 64, time), stall).0?.rate_per_s;
+        let row = Row { ours, raw: Some(healthy), ratios: vec![ours / healthy], ..Row::default() };
+        Ok(row.with_aim("writes/s", Aim::RatioAtLeast(0.8)))
     }
-    witness.shutdown().await?;
-    let row = Row { ours: median(pauses), ..Row::default() };
-    Ok(row.with_aim("ms", Aim::AtMost(300.0)))
 }
 
 fn start_node(dir: &Path, peers: &[String], at: usize) -> Result<Process, Error> {
@@ -351,8 +419,7 @@ pub(crate) fn run_node(options: &NodeOptions) -> Result<Verdict, Error> {
     let NodeOptions { dir, at, peers, die_with } = options;
     die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
     let address = peers.get(*at).cloned().unwrap_or_default();
-    let node =
-        Node::<Accounts>::open_blocking(NodeConfig::new(dir, &address, peers).with_replicas(2))?;
+    let node = Node::<Accounts>::open_blocking(NodeConfig::new(dir, &address, peers))?;
     if let Ok(address) = address.parse() {
         announce(address);
     }

@@ -51,6 +51,9 @@ outrigger_node::settings! {
         fts_probe_timeout: Duration = ms(500), in ms(50)..=DAY;
         /// How often a mirror may connect without catching up before it is excluded.
         fts_replication_attempt_count: u32 = 10, in 1..=1_000_000;
+        /// On how many replicas of a mirrored content a write has to be. With 1, a primary goes on
+        /// alone, as in WarehousePG. With 2, writes wait until a failed replica is recovered.
+        min_in_sync: u16 = 1, in 1..=2;
         /// The first port of mirrors on each host.
         mirror_port_base: u16 = 8_000;
         /// How mirrors are placed.

@@ -20,6 +20,7 @@ mod hostile_clients;
 mod identity;
 mod init_interruption;
 mod init_plan;
+mod min_in_sync;
 mod network_loss;
 mod reasons;
 mod reboots_and_rollbacks;

@@ -4,14 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ShardConfig, Standing};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, LogId, ShardId};
 
-use super::Coordinator;
 use super::connections::Requester;
 use super::event::Action;
+use super::{Coordinator, min_in_sync};
 use crate::admin::ClusterSpec;
 use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance, PreferredRole};
 use crate::catalog::{CatalogState, Change, state::is_segment_size};
@@ -89,6 +89,8 @@ impl Coordinator {
             settings::check(name, *value)?;
         }
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;
+        let floor = settings::number(&settings, min_in_sync::SETTING)
+            .unwrap_or_else(|| self.catalog.settings().min_in_sync.into());
         let mut changes: Vec<_> = hosts.into_iter().map(Change::PutHost).collect();
         changes.extend(settings.into_iter().map(|(key, value)| Change::Set { key, value }));
         let shards: BTreeSet<_> =
@@ -118,7 +120,7 @@ impl Coordinator {
                 epoch: Epoch::NONE,
                 primary: primary.instance,
                 replicas: replicas.iter().map(|(_, row)| replica(row)).collect(),
-                min_in_sync: MinInSync::ONE,
+                min_in_sync: min_in_sync::floor(floor),
                 accepted_loss: None,
             };
             let log = LogId(self.random.next());

@@ -11,10 +11,11 @@ use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::{InstanceId, ShardId};
 
+use super::change_batches::BatchOrder;
 use super::connections::Requester;
 use super::event::{Action, Event};
 use super::served_catalog::ServedCatalog;
-use super::{CATALOG, Coordinator, PendingRecord};
+use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
 use crate::admin::{Answer, LossPolicy, Request};
 use crate::catalog::{CatalogError, Change};
 
@@ -82,18 +83,22 @@ impl Coordinator {
                 });
                 self.respond(requester, &Answer::History(rows), out);
             }
-            Request::Set { key, value } => match crate::settings::check(&key, value) {
-                Ok(()) => {
-                    let text = format!("{key} is now {value}");
-                    self.submit_changes(
-                        vec![Change::Set { key, value }],
-                        Some(requester),
-                        text,
-                        out,
-                    );
-                }
-                Err(text) => self.deny(requester, text, out),
-            },
+            Request::Set { key, value } => {
+                let effects = crate::settings::check(&key, value).and_then(|()| match &*key {
+                    min_in_sync::SETTING => self.catalog.read(|it| min_in_sync::changes(it, value)),
+                    _ => Ok(Vec::new()),
+                });
+                let mut changes = match effects {
+                    Ok(changes) => changes,
+                    Err(text) => return self.deny(requester, text, out),
+                };
+                // ORDER: a setting is shown only when it holds for every shard.
+                let text = format!("{key} is now {value}");
+                changes.push(Change::Set { key, value });
+                let id =
+                    self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
+                self.advance_batch(id, out);
+            }
             Request::Activate { .. } => {
                 let text = "this is the acting coordinator; use --force only if a majority of its \
                             voters is lost for good"

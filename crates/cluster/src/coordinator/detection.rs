@@ -219,12 +219,18 @@ impl Detection {
         replicas
     }
 
+    /// Returns whether too few in-sync mirrors are up for the floor of the in-sync set.
+    pub(super) fn waits_for_floor(&self, config: &ShardConfig) -> bool {
+        let is_up = |at: &InstanceId| *at == config.primary || self.is_up(*at);
+        config.in_sync_set().filter(is_up).count() < config.required_copies()
+    }
+
     /// Returns how long the recorded primary has answered without starting to serve. The time
-    /// before it became primary does not count.
+    /// before it became primary does not count, nor does that in which it waits for the floor.
     fn idle_micros(&mut self, shard: ShardId, config: &ShardConfig) -> u64 {
-        let now = self.detector.awake();
+        let (now, is_excused) = (self.detector.awake(), self.waits_for_floor(config));
         let known = self.epochs.entry(shard).or_insert((config.epoch, now));
-        if known.0 != config.epoch {
+        if known.0 != config.epoch || is_excused {
             *known = (config.epoch, now);
         }
         self.detector.idle_micros(config.primary, known.1)

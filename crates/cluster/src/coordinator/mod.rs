@@ -62,6 +62,7 @@ mod host_changes;
 mod instance_specs;
 mod lifecycle;
 mod messages;
+mod min_in_sync;
 mod mirror_removals;
 mod pending_records;
 mod primary_changes;

@@ -63,6 +63,10 @@ impl Coordinator {
                 return self.deny(requester, text, out);
             }
             new.replicas.push(new_replica(row.instance, &row.addresses));
+            if new.missing_copies() > 0 {
+                // A first mirror raises the floor only when it has caught up.
+                new = new.with_standing(row.instance, Standing::Learner);
+            }
             configs.insert(shard, new.clone());
             let proposer = Initiator::Operator;
             let reports = Vec::new();

@@ -161,6 +161,9 @@ impl Coordinator {
         if shard != CATALOG && !self.is_reachable(shard, config.primary) {
             words.push("the primary is not connected".to_owned());
         }
+        if self.detection.waits_for_floor(config) {
+            words.push("writes wait for `min_in_sync`".to_owned());
+        }
         let waiting = config.replicas.iter().filter(|replica| !replica.in_sync);
         words.extend(waiting.map(|replica| {
             let how = if replica.excluded { "excluded" } else { "catching up" };

@@ -445,7 +445,9 @@ impl Register {
         let leaves =
             |replica: &&mut ReplicaInfo| !replica.in_sync && current.is_in_sync(replica.instance);
         for replica in new.replicas.iter_mut().filter(leaves) {
-            replica.excluded |= self.manual_rejoin;
+            // An operator has marked it as damaged in order to recover it.
+            let is_wanted = current.standing(replica.instance) == Some(Standing::Damaged);
+            replica.excluded |= self.manual_rejoin && !is_wanted;
         }
         new
     }

@@ -1,0 +1,29 @@
+//! The setting `min_in_sync`, which every data shard records in its configuration.
+
+use outrigger_net::shard_config::{Copies, MinInSync, ShardConfig};
+use outrigger_replica::config::register::Initiator;
+
+use crate::catalog::{CatalogState, Change};
+
+pub(super) const SETTING: &str = "min_in_sync";
+
+pub(super) fn floor(setting: u64) -> MinInSync {
+    MinInSync::new(Copies::Count(u8::try_from(setting).unwrap_or(u8::MAX).max(1)))
+}
+
+/// Returns the changes that give every shard this floor, or why writes would stop with it.
+pub(super) fn changes(state: &CatalogState, setting: u64) -> Result<Vec<Change>, String> {
+    let (copies, mut changes) = (floor(setting).copies, Vec::new());
+    for shard in state.data_shards() {
+        let config = state.shards.get(&shard).and_then(|row| row.register.config());
+        let Some(config) = config.filter(|it| it.min_in_sync.copies != copies) else { continue };
+        let (seen, min_in_sync) = (config.version, MinInSync { copies, ..config.min_in_sync });
+        let new = ShardConfig { version: seen.next(), min_in_sync, ..config.clone() };
+        if new.missing_copies() > 0 {
+            return Err(format!("content {shard} has no mirror in sync; recover it first"));
+        }
+        let (proposer, reports) = (Initiator::Operator, Vec::new());
+        changes.push(Change::SwapConfig { shard, seen, new, proposer, reports });
+    }
+    Ok(changes)
+}
