@@ -17,7 +17,9 @@ use outrigger_cluster::catalog_recovery::{
     HostInventory, QuorumState, plan,
 };
 use outrigger_net::rpc::Encoding;
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::control::Identity;
 use outrigger_replica::rules::Rules;
 use outrigger_wal::recover::DurableMark;
@@ -52,7 +54,7 @@ fn replica(instance: u128, in_sync: bool) -> ReplicaInfo {
         addresses,
         in_sync,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable,
     }
 }

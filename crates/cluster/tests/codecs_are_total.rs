@@ -17,7 +17,8 @@ use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
 use outrigger_net::codec::CodecError;
 use outrigger_net::rpc::{Encoding, VERSION};
 use outrigger_net::shard_config::{
-    AcceptedDataLoss as AcceptedLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
+    AcceptedDataLoss as AcceptedLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind,
+    ShardConfig,
 };
 use outrigger_replica::config::dual_slot_file::{DualSlotFile, FileKind, MemorySlots};
 use outrigger_replica::config::register::{DurableReport, Initiator};
@@ -54,7 +55,7 @@ fn a_config() -> impl Strategy<Value = ShardConfig> {
             addresses,
             in_sync,
             excluded: held,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable,
         },
     );

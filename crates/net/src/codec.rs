@@ -11,7 +11,7 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, Shard
 
 use crate::shard_config::{
     AcceptedDataLoss, ConfigVersion, Copies, MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_REPLICAS,
-    MinInSync, ReplicaInfo, ShardConfig, Standing,
+    MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 
 const ADDRESS: &str = "an address";
@@ -260,16 +260,20 @@ impl<'a> FieldReader<'a> {
             })?,
             replicas: self.list(REPLICAS, MAX_REPLICAS, REPLICA_BYTES, |take| {
                 let (instance, in_sync, bits) = (take.instance()?, take.flag()?, take.u8()?);
-                let standing = match bits >> 1 {
-                    0 => Standing::Full,
-                    1 => Standing::Damaged,
-                    2 => Standing::Learner,
-                    3 => Standing::ReadReplica,
-                    _ => return Err(CodecError::Malformed { what: "a standing is unknown" }),
+                let kind = match bits >> 1 {
+                    0 => ReplicaKind::Full,
+                    1 => ReplicaKind::Incomplete,
+                    2 => ReplicaKind::Learner,
+                    3 => ReplicaKind::ReadReplica,
+                    _ => {
+                        return Err(CodecError::Malformed {
+                            what: "the kind of a replica is unknown",
+                        });
+                    }
                 };
                 let (durable, addresses) = (take.durable_mark()?, take.addresses()?);
                 let excluded = bits & 1 == 1;
-                Ok(ReplicaInfo { instance, addresses, in_sync, excluded, standing, durable })
+                Ok(ReplicaInfo { instance, addresses, in_sync, excluded, kind, durable })
             })?,
         })
     }
@@ -446,13 +450,13 @@ impl FieldWriter {
         self.list(REPLICAS, MAX_REPLICAS, &config.replicas, |put, replica| {
             put.u128(replica.instance.0);
             put.flag(replica.in_sync);
-            let standing = match replica.standing {
-                Standing::Full => 0,
-                Standing::Damaged => 1,
-                Standing::Learner => 2,
-                Standing::ReadReplica => 3,
+            let kind = match replica.kind {
+                ReplicaKind::Full => 0,
+                ReplicaKind::Incomplete => 1,
+                ReplicaKind::Learner => 2,
+                ReplicaKind::ReadReplica => 3,
             };
-            put.u8(standing << 1 | u8::from(replica.excluded));
+            put.u8(kind << 1 | u8::from(replica.excluded));
             put.durable_mark(replica.durable);
             put.addresses(&replica.addresses);
         });

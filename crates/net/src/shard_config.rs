@@ -73,18 +73,18 @@ pub enum Copies {
 /// Only a full replica counts as a copy, and any other one leaves the in-sync set at once. A
 /// replica that joins the set becomes a full one, so the floor never rises above the set's size.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Standing {
+pub enum ReplicaKind {
     Full,
     /// It has lost data, and cannot get it back while commits wait for it. It still counts among
     /// the replicas from which the floor is computed, because no failure may lower the floor.
-    Damaged,
+    Incomplete,
     /// It is new, and has never been in sync.
     Learner,
     /// It receives the log, but never joins the in-sync set.
     ReadReplica,
 }
 
-impl Standing {
+impl ReplicaKind {
     /// Returns whether the floor is computed without such a replica.
     #[must_use]
     pub const fn is_learner(self) -> bool {
@@ -104,7 +104,7 @@ pub struct ReplicaInfo {
     /// Whether an administrator keeps the replica out: its primary neither connects to it nor
     /// accepts its connections. Never set for an in-sync replica.
     pub excluded: bool,
-    pub standing: Standing,
+    pub kind: ReplicaKind,
     /// The highest durable LSN that the configuration store knew at the last change, and the epoch
     /// whose log it refers to. It is part of the replica's durable floor, up to the start of the
     /// next epoch (S6).
@@ -167,18 +167,18 @@ impl ShardConfig {
         loss.map(|loss| loss.end)
     }
 
-    /// Returns the standing of the replica of `instance`, if there is one.
+    /// Returns the kind of the replica of `instance`, if there is one.
     #[must_use]
-    pub fn standing(&self, instance: InstanceId) -> Option<Standing> {
-        self.replica(instance).map(|replica| replica.standing)
+    pub fn kind(&self, instance: InstanceId) -> Option<ReplicaKind> {
+        self.replica(instance).map(|replica| replica.kind)
     }
 
-    /// Returns a copy in which the replica of `instance` has this standing.
+    /// Returns a copy in which the replica of `instance` has this kind.
     #[must_use]
-    pub fn with_standing(&self, instance: InstanceId, standing: Standing) -> Self {
+    pub fn with_kind(&self, instance: InstanceId, kind: ReplicaKind) -> Self {
         let mut new = self.clone();
         for replica in new.replicas.iter_mut().filter(|replica| replica.instance == instance) {
-            replica.standing = standing;
+            replica.kind = kind;
         }
         new
     }
@@ -186,7 +186,7 @@ impl ShardConfig {
     /// Returns the floor of the in-sync set that the membership calls for.
     #[must_use]
     pub fn promised_copies(&self) -> usize {
-        let replicas = self.replicas.iter().filter(|it| !it.standing.is_learner()).count();
+        let replicas = self.replicas.iter().filter(|it| !it.kind.is_learner()).count();
         match self.min_in_sync.copies {
             Copies::MajorityUnlessPair if replicas <= 2 => 1,
             Copies::Majority | Copies::MajorityUnlessPair => replicas / 2 + 1,
@@ -203,7 +203,7 @@ impl ShardConfig {
     /// Returns the number of in-sync replicas that count towards the floor.
     #[must_use]
     pub fn copies(&self) -> usize {
-        self.replicas.iter().filter(|it| it.in_sync && it.standing == Standing::Full).count()
+        self.replicas.iter().filter(|it| it.in_sync && it.kind == ReplicaKind::Full).count()
     }
 
     /// Returns how many replicas have to join the in-sync set before anything can commit.

@@ -130,7 +130,7 @@ impl StoreCheck {
 #[cfg(test)]
 mod tests {
     use outrigger_net::shard_config::{
-        ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
+        ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
     };
     use outrigger_replica::control::Identity;
     use outrigger_replica::store::{KeyRange, Pair, PairStore, Snapshot};
@@ -199,7 +199,7 @@ mod tests {
             addresses: Vec::new(),
             in_sync: true,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
         let config = ShardConfig {

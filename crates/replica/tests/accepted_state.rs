@@ -6,7 +6,9 @@
 //! durable writes. A step now waits only for what the slots of the control file do not have yet.
 
 use outrigger_net::message::{Envelope, Message, RefusalReason, SessionId};
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::core::{Action, Input, LinkId, Role};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
@@ -24,7 +26,7 @@ fn config_event(number: u64, primary: InstanceId) -> Input {
         addresses: Vec::new(),
         in_sync: true,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
     let config = ShardConfig {

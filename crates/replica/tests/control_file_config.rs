@@ -2,7 +2,7 @@
 //! catalog can be rebuilt. Files of releases that stored none can still be read.
 
 use outrigger_net::shard_config::{
-    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 use outrigger_replica::control::{ControlError, ControlFile};
 use outrigger_wal::recover::DurableMark;
@@ -14,7 +14,7 @@ fn config() -> ShardConfig {
         addresses: vec!["10.0.0.1:6000".to_owned(), "10.0.1.1:6000".to_owned()],
         in_sync,
         excluded: !in_sync,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 2, lsn: Lsn(4096) },
     };
     ShardConfig {

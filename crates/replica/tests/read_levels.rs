@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
 use outrigger_replica::runtime::{
@@ -88,7 +90,7 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
         addresses: vec![replica.local_addr().to_string()],
         in_sync: replica.instance() == InstanceId(1),
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
     *register.config.lock() = Some(ShardConfig {

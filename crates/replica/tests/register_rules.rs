@@ -1,7 +1,9 @@
 //! Tests of the configuration register: which changes are recorded, which are refused and why, and
 //! what is recorded with them.
 
-use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ShardConfig};
+use outrigger_net::shard_config::{
+    AcceptedDataLoss, ConfigVersion, Copies, MinInSync, ShardConfig,
+};
 use outrigger_replica::config::register::{
     Conflict, DurableReport, Initiator, Register, ReportError,
 };
@@ -43,6 +45,20 @@ fn the_primary_shrinks_and_grows_the_in_sync_set_within_its_epoch() {
     register.compare_and_swap(ConfigVersion(6), &with, BY_A, Rules::all()).unwrap();
     assert!(register.config().unwrap().is_in_sync(B));
     assert_eq!(register.config().unwrap().version, ConfigVersion(7));
+}
+
+#[test]
+fn a_primary_can_neither_shrink_the_set_below_its_floor_nor_lower_the_floor() {
+    let config = ShardConfig { min_in_sync: MinInSync::new(Copies::Majority), ..pair() };
+    let mut register = Register::default();
+    register.create(config.clone()).unwrap();
+    let refusal = |change: fn(&mut ShardConfig)| {
+        register.decide(config.version, &next(&config, change), BY_A, Rules::all()).unwrap_err()
+    };
+    let too_few = Conflict::BelowMinInSync { copies: 1, required: 2 };
+    assert_eq!(refusal(|new| new.replicas[1].in_sync = false), too_few);
+    assert_eq!(refusal(|new| new.min_in_sync = MinInSync::ONE), Conflict::MinInSyncChanged);
+    assert_eq!(refusal(|new| new.min_in_sync.is_waived = true), Conflict::MinInSyncChanged);
 }
 
 #[test]

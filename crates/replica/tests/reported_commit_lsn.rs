@@ -8,7 +8,9 @@
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::message::{Envelope, Message, SessionId};
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::core::{Action, Input, LinkId, Role, SwitchoverRequest};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, Fetch, Lsn};
@@ -93,7 +95,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         addresses: Vec::new(),
         in_sync: instance == ME,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
     let known = ShardConfig {

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::Role;
 use outrigger_replica::core::{BackupRefused, Event};
@@ -60,7 +62,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
         addresses: vec![address.to_string()],
         in_sync: instance == 1,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
     *register.config.lock() = Some(ShardConfig {

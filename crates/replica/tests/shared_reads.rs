@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use outrigger_net::message::{Capabilities, Envelope, History, Message};
-use outrigger_net::shard_config::{ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::core::{Action, Input, LinkId};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, Lsn};
@@ -25,7 +25,7 @@ fn primary_with_two_mirrors() -> World {
         addresses,
         in_sync: false,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     });
     let config = ShardConfig { version: config.version.next(), replicas, ..config };

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::{Event, Limit};
 use outrigger_replica::runtime::{
@@ -68,7 +70,7 @@ fn primary_without_mirror(
         addresses: vec![own_address(port)],
         in_sync: instance == 1,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
     *register.config.lock() = Some(ShardConfig {

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::control::Identity;
 use outrigger_replica::core::{Event, Role};
 use outrigger_replica::runtime::{
@@ -165,7 +167,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
         addresses: vec![replica.local_addr().to_string()],
         in_sync: replica.instance() == InstanceId(1),
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
     *register.config.lock() = Some(ShardConfig {
@@ -228,7 +230,7 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
             addresses: vec![a.local_addr().to_string()],
             in_sync: true,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         }],
         min_in_sync: MinInSync::ONE,
@@ -307,7 +309,7 @@ fn a_closed_replica_reports_records_in_doubt() {
         addresses: vec!["127.0.0.1:1".to_owned()],
         in_sync: true,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
     register.silent.store(true, Ordering::SeqCst);

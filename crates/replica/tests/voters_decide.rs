@@ -584,7 +584,7 @@ fn force_activates_an_out_of_sync_standby_and_reports_it() {
     quorum.step(&mut b, FORCE);
     quorum.deliver(&mut b, &ALL);
     let (config, text) = b.activated().unwrap();
-    assert!(text.contains("holds every committed change"));
+    assert!(text.contains("holds every commit"));
     assert!(config.is_in_sync(B) && config.primary == B);
     assert_eq!(
         config.accepted_loss.map(|loss| (loss.instance, loss.epoch)),

@@ -5,29 +5,32 @@
 use crate::support::hosts::Hosts;
 use crate::support::wait_until;
 
-/// Kills a replica of shard 0, and returns its data directory once the
-/// coordinator says that writes wait.
-fn kill(cluster: &Hosts, role: &str) -> String {
-    let replica = cluster.replicas(0).into_iter().find(|it| it["role"] == role).unwrap();
-    cluster.kill(replica["dbid"].as_u64().unwrap().try_into().unwrap());
-    cluster.wait_for_state("--json", "writes wait for `min_in_sync`");
-    replica["datadir"].as_str().unwrap().to_owned()
+/// Kills the host with the mirror of one shard and the primary of the other.
+fn lose_host(cluster: &mut Hosts) {
+    cluster.kill_host(2);
+    cluster.wait_for_state("-e", "content 0 takes no writes");
+    cluster.wait_for_state("-e", "content 1 takes no writes");
 }
 
 #[test]
 fn writes_wait_for_a_lost_replica_until_it_is_recovered_or_the_floor_is_lowered() {
     let mut cluster = Hosts::cluster(2, 2, "min_in_sync = 2\nfts_probe_timeout = \"10s\"");
-    kill(&cluster, "mirror");
-    let on_all_shards = "for k in $(seq 9); do timeout 2 outrigger kv delete x$k || exit; done";
-    assert_eq!(cluster.shell(on_all_shards).code, Some(124));
-    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    cluster.expect_refusal("stop -a --host sdw2", "lower `min_in_sync`");
+    cluster.ask("restart -a --content 0").ok();
     cluster.write(100);
 
-    std::fs::remove_dir_all(kill(&cluster, "primary")).unwrap();
+    lose_host(&mut cluster);
+    assert_eq!(cluster.shell("timeout 2 outrigger kv delete absent").code, Some(124));
+    for replica in [cluster.replicas(0), cluster.replicas(1)].concat() {
+        if replica["host"] == "sdw2" {
+            std::fs::remove_dir_all(replica["datadir"].as_str().unwrap()).unwrap();
+        }
+    }
+    cluster.start_agent(2);
     wait_until(|| cluster.ask("recover -a -F").code == Some(0));
     cluster.write(100);
 
-    kill(&cluster, "mirror");
+    lose_host(&mut cluster);
     cluster.ask("config --set min_in_sync=1").ok();
     cluster.write(100);
     cluster.expect_refusal("config --set min_in_sync=2", "no mirror in sync");

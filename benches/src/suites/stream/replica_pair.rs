@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::runtime::{Replica, Status};
 use outrigger_testkit::{Error, MemorySampler, Process, error_at};
 use outrigger_wal::Epoch;
@@ -127,7 +129,7 @@ impl ReplicaPair {
             addresses: vec![address.to_string()],
             in_sync: instance == PRIMARY,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
         self.register.record(ShardConfig {

@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use outrigger_net::rpc::Services;
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_net::transport::tls::Tls;
 use outrigger_node::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use outrigger_node::settings::ReplicaSettings;
@@ -93,7 +95,7 @@ fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Erro
             addresses: Vec::new(),
             in_sync: true,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         }],
         min_in_sync: MinInSync::ONE,

@@ -112,6 +112,8 @@ pub enum ShardCondition {
     Changing,
     /// Neither its primary nor an in-sync mirror can serve.
     DoubleFault,
+    /// Writes wait, because fewer in-sync replicas are up than `min_in_sync` requires.
+    BelowMinInSync,
 }
 
 /// The role of a replica.

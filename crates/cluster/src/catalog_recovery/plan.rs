@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::codec::CodecError;
-use outrigger_net::shard_config::ShardConfig;
+use outrigger_net::shard_config::{Copies, ShardConfig};
 use outrigger_net::transport::join_address;
 use outrigger_replica::config::register::Register;
 use outrigger_replica::control::Identity;
@@ -284,6 +284,12 @@ impl StateBuilder<'_> {
                 self.caveats.push(Caveat::NotAReplica { dbid: *dbid, shard: row.shard });
             }
         }
+        // The replicas know the floor that is in force, whereas the backup may be older.
+        let configs = state.shards.values().filter_map(|row| row.register.config());
+        match configs.map(|config| config.min_in_sync).all(|it| it.copies == Copies::Count(2)) {
+            true => state.settings.insert("min_in_sync".to_owned(), 2),
+            false => state.settings.remove("min_in_sync"),
+        };
         Ok(state)
     }
 

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, LogId, ShardId};
@@ -113,7 +113,7 @@ impl Coordinator {
                 in_sync: row.instance == primary.instance,
                 durable: DurableMark::NONE,
                 excluded: false,
-                standing: Standing::Full,
+                kind: ReplicaKind::Full,
             };
             let config = ShardConfig {
                 version: ConfigVersion(1),

@@ -147,14 +147,19 @@ pub(super) fn can_stop(
     let mut primaries = Vec::new();
     for row in rows {
         let Some(config) = catalog.config_in(state, row.shard) else { continue };
-        let elsewhere = config.replicas.iter().any(|replica| {
+        let elsewhere = config.replicas.iter().filter(|replica| {
             let other = state.row_of(replica.instance);
             replica.in_sync
                 && other.is_some_and(|(_, other)| {
                     other.host != host && other.desired_state.should_run()
                 })
         });
-        if !elsewhere {
+        let elsewhere = elsewhere.count();
+        if (1..config.required_copies()).contains(&elsewhere) {
+            let shard = row.shard;
+            return Err(format!("writes to content {shard} would wait; lower `min_in_sync` first"));
+        }
+        if elsewhere == 0 {
             return Err(format!(
                 "content {} would have no in-sync replica outside of host {host}; recover it \
                  first",

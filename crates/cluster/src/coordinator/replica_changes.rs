@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::shard_config::{ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::config::register::Initiator;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, ShardId};
@@ -65,7 +65,7 @@ impl Coordinator {
             new.replicas.push(new_replica(row.instance, &row.addresses));
             if new.missing_copies() > 0 {
                 // A first mirror raises the floor only when it has caught up.
-                new = new.with_standing(row.instance, Standing::Learner);
+                new = new.with_kind(row.instance, ReplicaKind::Learner);
             }
             configs.insert(shard, new.clone());
             let proposer = Initiator::Operator;
@@ -145,7 +145,7 @@ pub(super) fn new_replica(instance: InstanceId, addresses: &[String]) -> Replica
         addresses: addresses.to_vec(),
         in_sync: false,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     }
 }

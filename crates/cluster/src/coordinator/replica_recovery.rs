@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_net::shard_config::{ShardConfig, Standing};
+use outrigger_net::shard_config::{ReplicaKind, ShardConfig};
 use outrigger_replica::config::register::Initiator;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -114,15 +114,15 @@ impl Coordinator {
         let out = |instance| state.row_of(instance).is_some_and(|(_, row)| stays(row));
         for replica in replicas.iter_mut().filter(|replica| !out(replica.instance)) {
             replica.excluded = false;
-            // The floor keeps a lost mirror in sync, where it cannot be rebuilt. Its primary lets it
-            // go only if it has every commit itself.
+            // The floor keeps a lost mirror in sync, where it cannot be rebuilt. Its primary lets
+            // it go only if it has every commit itself.
             if mode != RecoverMode::Auto
                 && replica.in_sync
                 && config.required_copies() > 1
                 && self.is_reachable(shard, config.primary)
                 && !self.is_reachable(shard, replica.instance)
             {
-                replica.standing = Standing::Damaged;
+                replica.kind = ReplicaKind::Incomplete;
             }
         }
         // S8: the configuration of an unverified shard cannot change. Its replicas are started all

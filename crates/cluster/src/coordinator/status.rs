@@ -162,6 +162,7 @@ impl Coordinator {
             words.push("the primary is not connected".to_owned());
         }
         if self.detection.waits_for_floor(config) {
+            condition = ShardCondition::BelowMinInSync;
             words.push("writes wait for `min_in_sync`".to_owned());
         }
         let waiting = config.replicas.iter().filter(|replica| !replica.in_sync);

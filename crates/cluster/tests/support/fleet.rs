@@ -15,14 +15,11 @@ use outrigger_cluster::catalog::tables::{
 use outrigger_cluster::coordinator::{Action, CATALOG, Input};
 use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
 use outrigger_net::message::{Envelope, Message, Role, SessionId};
-use outrigger_net::shard_config::{
-    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
-};
+use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ShardConfig};
 use outrigger_replica::config::Denial;
-use outrigger_replica::config::register::Initiator;
+use outrigger_replica::config::register::{Initiator, first_config};
 use outrigger_replica::core::LinkId;
 use outrigger_replica::store::StateStore;
-use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
 use super::{CLUSTER, COORDINATOR, OPERATOR, World, epoch, hello, next};
@@ -160,21 +157,7 @@ pub(crate) fn cluster_spec(shards: i32, hosts: usize, mirrored: bool) -> Cluster
 }
 
 pub(crate) fn own() -> ShardConfig {
-    ShardConfig {
-        version: ConfigVersion(1),
-        epoch: epoch(3),
-        primary: COORDINATOR,
-        replicas: vec![ReplicaInfo {
-            instance: COORDINATOR,
-            addresses: vec!["cdw:5432".to_owned()],
-            in_sync: true,
-            excluded: false,
-            standing: Standing::Full,
-            durable: DurableMark::NONE,
-        }],
-        min_in_sync: MinInSync::ONE,
-        accepted_loss: None,
-    }
+    ShardConfig { epoch: epoch(3), ..first_config(COORDINATOR, vec!["cdw:5432".to_owned()]) }
 }
 
 /// The loss that the voters record for a forced activation.

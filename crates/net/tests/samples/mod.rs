@@ -8,7 +8,7 @@ use outrigger_net::message::{
 };
 use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::{
-    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 use outrigger_wal::format::{Block, BlockBuilder, EpochEntry, RecordFlag, Seal};
 use outrigger_wal::recover::DurableMark;
@@ -71,7 +71,7 @@ pub(crate) fn config() -> ShardConfig {
         addresses: vec![format!("host{n}:7000"), String::new()],
         in_sync: n == 1,
         excluded: n == 2,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 2, lsn: Lsn(4096 * u64::from(n)) },
     };
     ShardConfig {

@@ -111,7 +111,7 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
     let has_new_replica = value.config.replicas.iter().any(|replica| {
         replica.addresses.contains(&me.address) && replica.instance.0 != me.instance
     });
-    let lacks_vote = as_voter.is_none() && replica.is_some_and(|it| !it.standing.is_learner());
+    let lacks_vote = as_voter.is_none() && replica.is_some_and(|it| !it.kind.is_learner());
     let membership = if !is_here || has_new_replica || lacks_vote {
         Membership::Missing
     } else if missing.len() * 2 < value.voters.len() {

@@ -18,8 +18,9 @@ use super::command_parts::split;
 use super::local_node::LocalNode;
 use super::protocol::{NodeRequest, NodeResponse};
 
-/// Time that a replaced primary still has for an answer. After a switchover it answers every write.
-const LAST_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time that a replaced primary still has for an answer at least, because after a switchover it
+/// answers every write. In all it has the takeover time.
+const LAST_ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Pause after an attempt to connect has failed, before the next one can begin.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(5);
 
@@ -75,12 +76,14 @@ impl Forwarder {
             Ok(sent) => sent,
             Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
         };
+        let sent_at = Instant::now();
+        let time_left = || local.config.takeover.saturating_sub(sent_at.elapsed());
         let answered = tokio::select! {
             biased;
             answered = timeout_at(deadline, pending.wait()) => answered,
             // A primary that stands still would keep the write until the deadline. A primary that
             // has only taken a new epoch answers.
-            () = async { replaced().await; sleep(LAST_ANSWER_TIMEOUT).await } => {
+            () = async { replaced().await; sleep(time_left().max(LAST_ANSWER_TIMEOUT)).await } => {
                 return NodeResponse::InDoubt("another node has become the primary".to_owned());
             }
         };

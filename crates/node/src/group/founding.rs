@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::shard_config::{
-    ConfigVersion, Copies, MinInSync, ReplicaInfo, ShardConfig, Standing,
+    ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 use outrigger_replica::config::voters::{RegisterValue, VoterId};
 use outrigger_wal::recover::DurableMark;
@@ -157,7 +157,7 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
         in_sync: InstanceId(node.instance) == primary,
         durable: DurableMark::NONE,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
     };
     let count = nodes.first().and_then(|node| node.terms.min_in_sync);
     let majority =

@@ -3,7 +3,7 @@
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use outrigger_replica::runtime::ReadLevel;
+use outrigger_replica::runtime::{ReadLevel, SyncLevel};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +58,7 @@ async fn running_nodes_are_removed_down_to_one_beginning_with_the_primary() {
     for (total, removed) in (1..).zip([first, second]) {
         removed.remove_node(&removed.shared.local.config.address).await.unwrap();
         until(&removed, |it| it.waiting.as_ref().is_some_and(|it| it.contains("no member"))).await;
+        assert!(removed.changed(outrigger_wal::Lsn(u64::MAX)).await.is_err());
         removed.shutdown().await.unwrap();
         assert_eq!(third.write_once(1, total, add("a")).await, Ok(total));
     }
@@ -79,8 +80,8 @@ async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_repl
 
     let second = open(1).await;
     until(&second, |it| it.role == NodeRole::Learner).await;
-    let commit = first.shared.local.member().unwrap().replica().status().commit;
-    assert_eq!(second.read(ReadLevel::AtLeast(commit), |it| it.0["a"]).await.unwrap(), 1);
+    assert!(second.force_primary().await.is_err(), "it reaches the primary");
+    assert_eq!(second.read(ReadLevel::Linearizable, |it| it.0["a"]).await.unwrap(), 1);
     let seen = first.members().await.remove(1);
     assert_eq!(
         (seen.role, seen.is_in_sync, seen.lag_bytes),
@@ -192,6 +193,54 @@ async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_the_flo
     let second_hangs = hang(&second).await;
     let mut writes = std::pin::pin!(write_128_kib());
     assert!(tokio::time::timeout(Duration::from_secs(1), &mut writes).await.is_err());
+    assert!(first.members().await[0].trouble.is_some());
     drop(second_hangs);
     writes.await;
+}
+
+#[tokio::test]
+async fn writers_that_wait_for_apply_go_on_without_a_mirror_that_hangs_in_it() {
+    let group = Group::new(3);
+    let config = |at| config(&group, 3, at).with_sync_level(SyncLevel::Applied);
+    let [first, _second, third] = found::<Hanging>(config).await;
+    let third_hangs = hang(&third).await;
+    assert_eq!(first.write(()).await, Ok(2));
+    drop(third_hangs);
+    until(&first, |it| it.in_sync == 3).await;
+}
+
+/// Hangs in `clone` instead of `apply`.
+#[derive(Default, Serialize, Deserialize)]
+struct SlowClone(Hanging);
+
+impl Clone for SlowClone {
+    fn clone(&self) -> Self {
+        let gate = self.0.gate.lock().take();
+        gate.map(|gate| gate.recv());
+        Self::default()
+    }
+}
+
+impl StateMachine for SlowClone {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+}
+
+#[tokio::test]
+async fn a_primary_does_not_step_down_because_it_clones_its_state() {
+    let group = Group::new(3);
+    let [first, _second, _third] = found::<SlowClone>(|at| config(&group, 3, at)).await;
+    first.write(()).await.unwrap();
+    let slot = first.read(ReadLevel::Linearizable, |it| it.0.gate.clone()).await.unwrap();
+    let (release, gate) = channel();
+    *slot.lock() = Some(gate);
+    let steps_down = async {
+        let writes = async { while first.write(()).await.is_ok() {} };
+        tokio::time::timeout(Duration::from_secs(4), writes).await.ok();
+        drop(release);
+        first.status().borrow().role != NodeRole::Primary
+    };
+    assert!(!tokio::join!(first.take_snapshot(), steps_down).1);
 }

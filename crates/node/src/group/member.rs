@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::config::Denial;
 use outrigger_replica::config::voters::membership::{self, MemberStep, NodeIdentity};
 use outrigger_replica::config::voters::{QuorumOptions, RegisterValue, VoterId, VoterList};
@@ -44,9 +44,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Member {
     pub(super) local: Arc<LocalNode>,
     pub(super) host: ReplicaHost,
+    store: Weak<dyn StateStore>,
     voters: Arc<VoterClient>,
     /// The latest value that the voters have recorded, as far as this node knows.
     value: Arc<watch::Sender<Option<RegisterValue>>>,
+    /// A newer one that the vote of this node has accepted.
+    accepted: Mutex<Option<Arc<ShardConfig>>>,
     /// Why the voters keep this replica from taking over, until it has a primary again.
     rollback: Arc<Mutex<Option<String>>>,
     /// A primary, and the address at which it serves clients.
@@ -58,6 +61,7 @@ pub(super) struct Member {
     pub(super) rebuild: watch::Sender<Option<RebuildDemand>>,
     /// Says that the status of the replica has changed, or is about to.
     pub(super) changed: Arc<Notify>,
+    is_removed: AtomicBool,
     is_closed: AtomicBool,
 }
 
@@ -93,7 +97,7 @@ impl Member {
         options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
         let parts = ReplicaParts {
             options,
-            store,
+            store: Arc::clone(&store),
             config_store: Arc::clone(&voters) as _,
             services: requests.services(),
             connections: None,
@@ -108,14 +112,17 @@ impl Member {
         let member = Arc::new(Self {
             local,
             host,
+            store: Arc::downgrade(&store),
             voters,
             value,
+            accepted: Mutex::default(),
             rollback,
             client_address: Mutex::default(),
             membership: Mutex::default(),
             invited: Mutex::default(),
             rebuild: watch::Sender::new(None),
             changed,
+            is_removed: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         });
         member.local.set_member(Arc::downgrade(&member));
@@ -146,17 +153,24 @@ impl Member {
     }
 
     /// Returns the configuration of the replica, or that of a later epoch. A replica whose disk
-    /// hangs accepts none, and its node still has to find the primary.
+    /// hangs accepts none, and a node that reaches no majority cannot tell what is recorded. Both
+    /// still have to find the primary.
     pub(super) fn config(&self, status: &Status) -> Option<Arc<ShardConfig>> {
         let (own, value) = (status.config.as_ref()?, self.value.borrow());
         let later = value.as_ref().filter(|value| value.config.epoch.number > own.epoch.number);
-        Some(later.map_or_else(|| Arc::clone(own), |value| Arc::new(value.config.clone())))
+        let known = later.map_or_else(|| Arc::clone(own), |value| Arc::new(value.config.clone()));
+        let accepted = self.accepted.lock().clone();
+        Some(accepted.filter(|it| it.epoch.number > known.epoch.number).unwrap_or(known))
     }
 
     /// Takes note of what the vote of this node holds. A newer configuration is probably recorded
     /// by now, and the replica would otherwise ask only once a second.
     pub(super) fn on_accepted(&self, config: &ShardConfig) {
         if self.value.borrow().as_ref().is_some_and(|it| it.config.version < config.version) {
+            let before = self.accepted.lock().replace(Arc::new(config.clone()));
+            if before.as_deref() != Some(config) {
+                self.changed.notify_one();
+            }
             self.read_config();
         }
     }
@@ -164,6 +178,11 @@ impl Member {
     /// Returns whether the voters have recorded this node.
     pub(super) fn is_member(&self) -> bool {
         *self.membership.lock() == Some(Membership::Confirmed)
+    }
+
+    /// Returns whether the replica has been removed from its group since it was opened.
+    pub(super) fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Acquire)
     }
 
     pub(super) fn invited(&self) -> Vec<String> {
@@ -180,6 +199,11 @@ impl Member {
         let has_replica = |it: RegisterValue| it.config.replica(self.local.instance).is_some();
         if !self.local.newest_value().is_some_and(has_replica) {
             return Err("this node holds no data of its group; force one that does".into());
+        }
+        let mut others = self.local.survey().await.into_values();
+        if let Some(other) = others.find(|it| it.is_primary && it.group() == self.local.group()) {
+            let address = other.address;
+            return Err(format!("{address} is the primary; stop it first, or switch over").into());
         }
         // A node that is alone has not begun, because nobody could confirm its address.
         if self.membership.lock().is_none()
@@ -516,7 +540,7 @@ async fn form_group(weak: Weak<Member>) {
                 drop(member);
                 let lacks_vote = |value: &RegisterValue| {
                     value.voters.addresses(voter).is_none()
-                        && !value.config.standing(me).is_some_and(Standing::is_learner)
+                        && !value.config.kind(me).is_some_and(ReplicaKind::is_learner)
                 };
                 sleep(PollPause::LONGEST).await;
                 value.wait_for(|value| value.as_ref().is_some_and(lacks_vote)).await.ok();
@@ -555,6 +579,7 @@ async fn learn_client_address(member: Arc<Member>, primary: Option<String>) {
 async fn watch_replica(weak: Weak<Member>) {
     let mut silence = PrimarySilence::default();
     let (mut asked, mut host_fault, mut changed_at) = (None, None, Instant::now());
+    let (mut was_busy, mut had_replica) = (false, false);
     let Some(mut recorded) = weak.upgrade().map(|member| member.value.subscribe()) else { return };
     while let Some(member) = weak.upgrade().filter(|member| !member.is_closed()) {
         let status = member.replica().status();
@@ -564,6 +589,15 @@ async fn watch_replica(weak: Weak<Member>) {
         let fault = member.host_fault();
         if std::mem::replace(&mut host_fault, fault) != fault {
             member.replica().set_host_fault(fault);
+        }
+        let is_busy = member.store.upgrade().is_some_and(|store| store.is_busy());
+        if std::mem::replace(&mut was_busy, is_busy) != is_busy {
+            member.replica().set_store_busy(is_busy);
+        }
+        if let Some(config) = &status.config {
+            let has_replica = config.replica(me).is_some();
+            had_replica |= has_replica;
+            member.is_removed.store(had_replica && !has_replica, Ordering::Release);
         }
         if status.failed.is_some() {
             // Without this, the voters would still hear a primary that does not serve.
@@ -627,9 +661,9 @@ fn rebuild_demand(status: &Status, me: InstanceId) -> Option<RebuildDemand> {
 
 fn role(status: &Status, me: InstanceId, is_member: bool) -> NodeRole {
     let Some(config) = &status.config else { return NodeRole::Starting };
-    match (status.role, config.standing(me)) {
+    match (status.role, config.kind(me)) {
         (Role::Primary, _) if status.serving_epoch.is_some() => NodeRole::Primary,
-        (Role::Mirror, Some(standing)) if standing.is_learner() => NodeRole::Learner,
+        (Role::Mirror, Some(kind)) if kind.is_learner() => NodeRole::Learner,
         (Role::Mirror, Some(_)) => NodeRole::Mirror,
         (Role::Waiting | Role::Mirror, None) if is_member => NodeRole::Witness,
         _ => NodeRole::Starting,

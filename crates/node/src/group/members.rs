@@ -120,7 +120,7 @@ impl<S: ReplicatedState> Node<S> {
     /// what this node lacks. Returns a description of what could not be proved.
     ///
     /// # Errors
-    /// The node holds no data, or the voters that answer refuse.
+    /// The node holds no data, it reaches another primary, or no voter answers.
     ///
     /// # Durability
     /// Writes need only this node's disk from then on, until enough replicas are in sync again for

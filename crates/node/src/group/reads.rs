@@ -75,6 +75,9 @@ impl<S: ReplicatedState> Shared<S> {
         if self.local.status.borrow().role == NodeRole::Witness {
             return Err(Error::new(ErrorKind::NotPrimary, "this node votes, but holds no data"));
         }
+        if self.local.member().is_some_and(|member| member.is_removed()) {
+            return Err(Error::new(ErrorKind::Closed, "this node was removed from its group"));
+        }
         Ok(())
     }
 

@@ -148,7 +148,10 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
         let config = founding_config(path(name), &group.peers[at], &group.peers);
         let config = config.with_restore(Restore::new(Location::new(&url), Target::Latest));
         Node::<Gated>::open(
-            config.with_replicas(3).with_write_timeout(std::time::Duration::from_millis(60_000)),
+            config
+                .with_replicas(3)
+                .with_min_in_sync(1)
+                .with_write_timeout(std::time::Duration::from_secs(60)),
         )
         .await
         .unwrap()

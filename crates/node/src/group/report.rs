@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_net::shard_config::Standing;
+use outrigger_net::shard_config::ReplicaKind;
 use outrigger_net::transport::tls::Tls;
+use outrigger_replica::core::Fitness;
 use outrigger_replica::runtime::ReadLevel;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -67,9 +68,14 @@ impl NodeReport {
             if member.host.disk_wait(&replica.status()) > local.config.settings.disk_probe_timeout {
                 trouble = Some("its disk accepts no writes".to_owned());
             } else if member.is_serving()
-                && replica.readable(ReadLevel::Linearizable, REPORT_TIMEOUT * 3 / 4).await.is_err()
+                && (replica
+                    .readable(ReadLevel::Linearizable, REPORT_TIMEOUT * 3 / 4)
+                    .await
+                    .is_err()
+                    || matches!(replica.status().fitness, Fitness::Blocked(_)))
             {
-                trouble = Some("a replica in sync does not answer, or `apply` hangs".to_owned());
+                trouble =
+                    Some("writes wait for a replica that is silent or does not apply".to_owned());
             }
         }
         let report = Self::of(local);
@@ -89,7 +95,7 @@ impl NodeReport {
         let config = local.shard_config().or_else(|| Some(value.clone()?.config.into()));
         let replica = local.member().map(|member| member.replica().status());
         let replicas = config.iter().flat_map(|config| &config.replicas);
-        let read_replicas = replicas.clone().filter(|it| it.standing == Standing::ReadReplica);
+        let read_replicas = replicas.clone().filter(|it| it.kind == ReplicaKind::ReadReplica);
         let voters = value.iter().flat_map(|value| value.voters.iter());
         let replicas = replicas.filter_map(|it| Some((it.addresses.first()?.clone(), it.in_sync)));
         // The status of the node follows that of its replica a moment later.

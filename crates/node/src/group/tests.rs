@@ -57,8 +57,8 @@ impl Group {
 }
 
 /// Every node of these tests asks for a founding at every start, which must do no harm while a
-/// peer that is not empty answers. Only two nodes hold the data, so that it is clear which one takes
-/// over, and a stall of a busy machine causes no takeover.
+/// peer that is not empty answers. Only two nodes hold the data, so that it is clear which one
+/// takes over, and a stall of a busy machine causes no takeover.
 pub(super) fn founding_config(dir: PathBuf, address: &str, peers: &[String]) -> NodeConfig {
     NodeConfig::new(dir, address, peers)
         .with_init(true)

@@ -23,6 +23,7 @@ mod snapshot_tests;
 mod store;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 pub(crate) mod write;
 
 use std::path::Path;

@@ -31,6 +31,7 @@ use super::entry::Head;
 use super::file_snapshot::{self, SnapshotDir};
 use super::history::History;
 use super::replies::Replies;
+use super::upkeep::Upkeep;
 
 /// Key of the mark. Only this replica has it.
 const MARK: &[u8] = &[0];
@@ -138,6 +139,7 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
     live: Mutex<Live>,
     applied: AtomicU64,
     checkpointed: AtomicU64,
+    upkeep: Upkeep,
     pub(super) replies: Replies<M::Reply>,
 }
 
@@ -189,6 +191,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             live: Mutex::new(Live { history, applied: at, committed: at, failed: None }),
             applied: AtomicU64::new(applied),
             checkpointed: AtomicU64::new(applied),
+            upkeep: Upkeep::default(),
             replies: Replies::new()?,
         })
     }
@@ -456,10 +459,14 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
             }
             live.applied
         };
-        self.machine.sync()?;
+        self.upkeep.run(|| self.machine.sync())?;
         self.checkpointed.fetch_max(applied.0, Ordering::AcqRel);
         self.comparison.on_snapshot();
         Ok(applied)
+    }
+
+    fn is_busy(&self) -> bool {
+        self.upkeep.is_running()
     }
 
     fn checkpointed(&self) -> Lsn {
@@ -480,7 +487,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         }
         let dir = SnapshotDir::create(&self.dir)?;
         // ORDER: the copy is closed before its files are listed.
-        let at = self.copy_through_snapshot(dir.path())?.applied();
+        let at = self.upkeep.run(|| self.copy_through_snapshot(dir.path()))?.applied();
         dir.into_files(at).map(Some)
     }
 

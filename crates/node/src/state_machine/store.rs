@@ -21,6 +21,7 @@ use super::fingerprint::fingerprint;
 use super::history::History;
 use super::replies::Replies;
 use super::snapshot_file::SnapshotFile;
+use super::upkeep::Upkeep;
 
 /// Size of the pairs in which the state is exported.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -85,6 +86,7 @@ pub struct MachineStore<S: StateMachine> {
     snapshotting: Mutex<()>,
     /// The state as it was exported last, and its LSN.
     exported: Mutex<Option<(Lsn, Bytes)>>,
+    upkeep: Upkeep,
     pub(super) replies: Replies<S::Reply>,
 }
 
@@ -106,6 +108,7 @@ impl<S: StateMachine> MachineStore<S> {
             checkpointed: AtomicU64::new(applied.0),
             snapshotting: Mutex::default(),
             exported: Mutex::default(),
+            upkeep: Upkeep::default(),
             replies: Replies::new()?,
         })
     }
@@ -141,7 +144,7 @@ impl<S: StateMachine> MachineStore<S> {
             if let Some((at, encoded)) = exported.as_ref().filter(|(at, _)| *at == live.applied) {
                 return Ok((*at, encoded.clone()));
             }
-            (live.state(), live.applied)
+            (self.upkeep.run(|| live.state()), live.applied)
         };
         let (encoded, original) = encode_state(&state)?;
         drop(state);
@@ -182,12 +185,13 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         let mut live = self.live.write();
         live.intact()?;
         let live = &mut *live;
-        live.leave_readers();
+        self.upkeep.run(|| live.leave_readers());
         let mut machine = live.machine.write();
         for batch in batches(run, live.applied)? {
             for record in batch {
                 if is_comparison(record) {
-                    let step = self.comparison.apply(record, || Ok(hash_job(S::clone(&machine))));
+                    let job = || Ok(hash_job(self.upkeep.run(|| S::clone(&machine))));
+                    let step = self.comparison.apply(record, job);
                     step.map_err(|error| live.failed.insert(error).clone())?;
                     continue;
                 }
@@ -218,7 +222,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
             if live.applied == self.checkpointed() {
                 return Ok(live.applied);
             }
-            (live.state(), live.applied)
+            (self.upkeep.run(|| live.state()), live.applied)
         };
         let (encoded, original) = encode_state(&state)?;
         drop(state);
@@ -236,6 +240,10 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         let read = self.file.load()?.map(|(_, body)| body.len() as u64);
         read.map(keep_going);
         Ok(())
+    }
+
+    fn is_busy(&self) -> bool {
+        self.upkeep.is_running()
     }
 
     fn checkpointed(&self) -> Lsn {

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -208,7 +208,7 @@ impl LocalCluster {
                         addresses: vec![address],
                         in_sync: false,
                         excluded: false,
-                        standing: Standing::Full,
+                        kind: ReplicaKind::Full,
                         durable: DurableMark::NONE,
                     }),
                 }

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::shard_config::{
-    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
@@ -272,7 +272,7 @@ impl Register {
                     current.instance == new.instance
                         && current.in_sync == new.in_sync
                         && current.excluded == new.excluded
-                        && current.standing == new.standing
+                        && current.kind == new.kind
                         && current.addresses == new.addresses
                 })
         })
@@ -354,7 +354,7 @@ impl Register {
     pub fn promotion(&self, to: InstanceId, nonce: u128) -> Result<ShardConfig, Conflict> {
         let current = self.config.as_ref().ok_or(Conflict::NotCreated)?;
         let epoch = Epoch { number: current.epoch.number.saturating_add(1), nonce };
-        let new = current.with_standing(to, Standing::Full);
+        let new = current.with_kind(to, ReplicaKind::Full);
         Ok(ShardConfig { version: current.version.next(), epoch, primary: to, ..new })
     }
 
@@ -445,8 +445,8 @@ impl Register {
         let leaves =
             |replica: &&mut ReplicaInfo| !replica.in_sync && current.is_in_sync(replica.instance);
         for replica in new.replicas.iter_mut().filter(leaves) {
-            // An operator has marked it as damaged in order to recover it.
-            let is_wanted = current.standing(replica.instance) == Some(Standing::Damaged);
+            // An operator has marked it as incomplete in order to recover it.
+            let is_wanted = current.kind(replica.instance) == Some(ReplicaKind::Incomplete);
             replica.excluded |= self.manual_rejoin && !is_wanted;
         }
         new
@@ -534,26 +534,27 @@ fn validate_min_in_sync(
     initiator: Initiator,
 ) -> Result<(), Conflict> {
     let by_operator = initiator == Initiator::Operator;
-    let (mut is_allowed, mut damaged) = (by_operator || new.min_in_sync == current.min_in_sync, 0);
+    let (mut is_allowed, mut incomplete) =
+        (by_operator || new.min_in_sync == current.min_in_sync, 0);
     is_allowed &= new.min_in_sync.is_waived == current.min_in_sync.is_waived;
     let primary = new.primary;
     for (old, new) in current.replicas.iter().filter_map(|it| Some((it, new.replica(it.instance)?)))
     {
-        let is_damaged = (old.standing, new.standing) == (Standing::Full, Standing::Damaged);
-        damaged += usize::from(is_damaged && old.in_sync);
+        let is_incomplete = (old.kind, new.kind) == (ReplicaKind::Full, ReplicaKind::Incomplete);
+        incomplete += usize::from(is_incomplete && old.in_sync);
         is_allowed &= if new.instance == primary {
-            new.standing == Standing::Full
+            new.kind == ReplicaKind::Full
         } else if new.in_sync && !old.in_sync {
-            new.standing == Standing::Full && old.standing != Standing::ReadReplica
+            new.kind == ReplicaKind::Full && old.kind != ReplicaKind::ReadReplica
         } else {
-            new.standing == old.standing || is_damaged || by_operator
+            new.kind == old.kind || is_incomplete || by_operator
         };
     }
     if !is_allowed {
         return Err(Conflict::MinInSyncChanged);
     }
-    // A damaged replica is no copy any more, so recording that takes none away.
-    if new.missing_copies() > current.missing_copies() + damaged {
+    // An incomplete replica is no copy any more, so recording that takes none away.
+    if new.missing_copies() > current.missing_copies() + incomplete {
         let (copies, required) = (new.copies(), new.required_copies());
         return Err(Conflict::BelowMinInSync { copies, required });
     }
@@ -564,7 +565,7 @@ fn validate_min_in_sync(
 /// the floor returns only when enough of them really follow it.
 pub(super) fn waive_min_in_sync(config: &mut ShardConfig) {
     let primary = config.primary;
-    *config = config.with_standing(primary, Standing::Full);
+    *config = config.with_kind(primary, ReplicaKind::Full);
     if config.promised_copies() > 1 {
         config.min_in_sync.is_waived = true;
         config.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == primary);
@@ -678,7 +679,7 @@ pub fn first_config(instance: InstanceId, addresses: Vec<String>) -> ShardConfig
             addresses,
             in_sync: true,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         }],
         min_in_sync: MinInSync::ONE,

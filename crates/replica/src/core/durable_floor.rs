@@ -128,7 +128,7 @@ impl ReplicaCore {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, Standing};
+    use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind};
 
     use super::*;
 
@@ -144,7 +144,7 @@ mod tests {
             addresses: Vec::new(),
             in_sync: true,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable,
         };
         ShardConfig {

@@ -90,6 +90,8 @@ pub enum Input {
     /// The store's state is corrupt, with this cause. The replica needs a rebuild and stays primary
     /// only if no other replica can take over.
     StoreCorrupt(String),
+    /// Whether the store is [busy](crate::store::StateStore::is_busy).
+    StoreBusy(bool),
     /// The log was truncated and opened again, in response to [`Action::TruncateLog`].
     LogTruncated(Box<Result<RecoveredLog, Error>>),
     /// Shut down in order: step down, write pending data, and persist the final state.

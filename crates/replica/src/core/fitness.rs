@@ -15,6 +15,9 @@ use super::event::Action;
 use super::peers::Peer;
 use super::phase::Phase;
 
+/// A store that is busy with a snapshot has this many times as long.
+const BUSY_FACTOR: u64 = 64;
+
 /// What a replica does in an epoch in which it is the recorded primary.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub enum Fitness {
@@ -23,7 +26,7 @@ pub enum Fitness {
     NotPrimary,
     /// Every replica answers for which commits wait.
     Working(Epoch),
-    /// It cannot commit unless a replica returns, or the in-sync set changes.
+    /// It cannot commit unless a replica returns or catches up, or the in-sync set changes.
     Blocked(Epoch),
     /// It has stepped down because it could not work.
     SteppedDown(Epoch),
@@ -42,6 +45,7 @@ pub enum HostFault {
 pub(super) struct Stalls {
     disk: Stall,
     store: Stall,
+    busy_store: Stall,
     host: Stall,
 }
 
@@ -65,7 +69,11 @@ impl ReplicaCore {
         let epoch = self.control.epoch;
         let peers = self.phase.peers().filter(|_| !matches!(self.phase, Phase::Promoting(_)));
         match (peers, &self.config) {
-            (Some(peers), Some(config)) if peers.can_commit(config) => Fitness::Working(epoch),
+            (Some(peers), Some(config))
+                if peers.can_commit(config) && !self.are_writes_paused() =>
+            {
+                Fitness::Working(epoch)
+            }
             (Some(_), _) => Fitness::Blocked(epoch),
             (None, _) if self.unfit_epoch == Some(epoch) => Fitness::SteppedDown(epoch),
             (None, _) => Fitness::NotPrimary,
@@ -96,7 +104,10 @@ impl ReplicaCore {
         let is_over = |stall: &mut Stall, at, holds| stall.measure(now, at, holds) / 1_000 >= limit;
         let reason = if is_over(&mut self.stalls.disk, durable, is_disk_behind) {
             "its disk hangs"
-        } else if is_over(&mut self.stalls.store, applied, is_store_behind) {
+        } else if is_over(&mut self.stalls.store, applied, is_store_behind && !self.is_store_busy)
+            || self.stalls.busy_store.measure(now, applied, is_store_behind) / 1_000 / BUSY_FACTOR
+                >= limit
+        {
             "it applies no more records"
         } else if !is_over(&mut self.stalls.host, Lsn::ZERO, is_host_faulty) {
             return;

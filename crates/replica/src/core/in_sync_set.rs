@@ -59,7 +59,9 @@ impl ReplicaCore {
             }
         };
         let (durable, applied) = (self.history.durable_mark(durable), self.apply_queue.applied());
-        OwnProgress { end, durable, applied, is_complete }
+        let awaited = self.phase.primary().map(|primary| primary.levels.awaited().applied);
+        let awaited_applied = awaited.unwrap_or_default().min(applied);
+        OwnProgress { end, durable, applied, awaited_applied, is_complete }
     }
 
     /// Acts on a configuration change within this epoch.

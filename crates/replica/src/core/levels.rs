@@ -74,6 +74,10 @@ impl LevelProgress {
         self.awaited.applied > applied
     }
 
+    pub(super) const fn awaited(&self) -> Levels {
+        self.awaited
+    }
+
     /// Records that a writer waits for `end` at this level.
     pub(super) fn on_await(&mut self, level: SyncLevel, end: Lsn) {
         if let Some(awaited) = self.awaited.mark_mut(level) {

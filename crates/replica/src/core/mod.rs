@@ -167,6 +167,7 @@ pub struct ReplicaCore {
     /// Why the store is corrupt. While this is set, the replica follows no primary.
     store_corruption: Option<String>,
     host_fault: Option<HostFault>,
+    is_store_busy: bool,
     stalls: Stalls,
     /// The last epoch in which this replica stepped down because it could not work.
     unfit_epoch: Option<Epoch>,
@@ -246,6 +247,7 @@ impl ReplicaCore {
             reported_at: now,
             store_corruption: None,
             host_fault: None,
+            is_store_busy: false,
             stalls: Stalls::default(),
             unfit_epoch: None,
             is_closing: false,
@@ -280,6 +282,7 @@ impl ReplicaCore {
             }
             Input::MirrorDiskFailed(mirror) => self.on_mirror_disk_failed(mirror, out),
             Input::HostFault(fault) => self.host_fault = fault,
+            Input::StoreBusy(is_busy) => self.is_store_busy = is_busy,
             Input::QuorumLost(epoch) => self.on_quorum_lost(epoch, out),
             Input::Applied(to) => self.apply_queue.on_applied(to),
             Input::AwaitLevel { epoch, level, end } => {

@@ -90,8 +90,12 @@ pub(super) struct Peer {
     /// Catch-up progress on earlier connections.
     earlier_streams: CatchUpProgress,
     lag: Lag,
+    /// How long it has delayed writers that wait until it has applied their records.
+    apply_delay: Lag,
+    /// What it had failed to apply for them in time. It does not join before it has.
+    overdue_applied: Option<Lsn>,
     /// It has lost log or needs a base backup, so it leaves the in-sync set even at the floor.
-    is_damaged: bool,
+    is_incomplete: bool,
     /// The floor may keep it in sync however long it is away, and this primary has yet to check
     /// that it was not rolled back (S6).
     is_unchecked: bool,
@@ -236,7 +240,9 @@ impl Peer {
             was_silent: false,
             earlier_streams: CatchUpProgress { from: None, shipped_bytes: 0 },
             lag: Lag::default(),
-            is_damaged: false,
+            apply_delay: Lag::default(),
+            overdue_applied: None,
+            is_incomplete: false,
             is_unchecked: false,
         }
     }

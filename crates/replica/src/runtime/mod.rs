@@ -556,6 +556,11 @@ impl Replica {
         self.shared.push(Input::HostFault(fault));
     }
 
+    /// Tells the replica whether its store [is busy](StateStore::is_busy).
+    pub fn set_store_busy(&self, is_busy: bool) {
+        self.shared.push(Input::StoreBusy(is_busy));
+    }
+
     /// Marks the store as corrupt from now on. [`ReplicaOptions::store_corruption`] describes the
     /// effect.
     pub fn mark_store_corrupt(&self, text: String) {

@@ -111,6 +111,13 @@ pub trait StateStore: Send + Sync {
     /// Fails if the store's disk fails, or has failed before.
     fn checkpoint(&self) -> Result<Lsn, StoreError>;
 
+    /// Returns whether work of the store's own, such as a snapshot, may be holding up
+    /// [`StateStore::apply`]. The primary of a group then has much longer before it steps down.
+    /// This must not block.
+    fn is_busy(&self) -> bool {
+        false
+    }
+
     /// Returns the LSN of the latest durable checkpoint, where replay starts after a crash.
     fn checkpointed(&self) -> Lsn;
 

@@ -1,6 +1,8 @@
 //! Sample ids and configurations. The tests of `outrigger-cluster` use them too.
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
 
@@ -20,7 +22,7 @@ pub(crate) fn replica(instance: InstanceId, in_sync: bool, durable: u64) -> Repl
         addresses,
         in_sync,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 0, lsn: Lsn(durable) },
     }
 }

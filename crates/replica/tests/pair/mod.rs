@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::message::Message;
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::core::{Action, CoreOptions, Event, Input, LinkId, ReplicaCore};
 use outrigger_replica::rules::Rules;
@@ -134,7 +136,7 @@ impl Pair {
             addresses: vec![at.to_string()],
             in_sync: at == A,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
         let config = ShardConfig {

@@ -5,7 +5,9 @@
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::runtime::{ConfigSink, ConfigStore, Replica};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
@@ -50,7 +52,7 @@ impl Register {
                 addresses: vec![replica.local_addr().to_string()],
                 in_sync: true,
                 excluded: false,
-                standing: Standing::Full,
+                kind: ReplicaKind::Full,
                 durable: DurableMark::NONE,
             }],
             min_in_sync: MinInSync::ONE,

@@ -18,7 +18,9 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::voters::{
     Acceptor, Action, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
@@ -152,7 +154,7 @@ fn first() -> ShardConfig {
         in_sync: true,
         durable: DurableMark::NONE,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
     };
     ShardConfig {
         version: ConfigVersion(1),

@@ -3,7 +3,9 @@
 
 use bytes::Bytes;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role as PeerRole};
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::control::{ControlFile, Identity};
 use outrigger_replica::core::{Action, CoreOptions, Input, LinkId, ReplicaCore, Role};
 use outrigger_replica::rules::Rules;
@@ -102,7 +104,7 @@ impl World {
             addresses: addresses.iter().map(|at| (*at).to_owned()).collect(),
             in_sync: instance == ME,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
         let config = ShardConfig {

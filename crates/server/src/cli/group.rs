@@ -59,7 +59,7 @@ enum Verb {
         #[arg(long, conflicts_with = "witness")]
         read_replica: bool,
     },
-    /// Make a node the primary after a majority was lost for good; the writes that it lacks are lost
+    /// Make a node the primary after a majority was lost for good; writes that it lacks are lost
     ForcePrimary {
         /// Its address
         address: String,
@@ -212,6 +212,15 @@ fn problem(
             Some(format!("is no member; add it with `outrigger group add-node {address}`"))
         }
         Ok(node) if node.role == NodeRole::Starting => Some("is starting; wait for it".to_owned()),
+        Ok(_)
+            if state.newest.read_replicas.contains(address)
+                && state.newest.voters.contains(address) =>
+        {
+            Some(
+                "is half removed; finish that with `remove-node`, or undo it with `add-node`"
+                    .into(),
+            )
+        }
         Ok(_)
             if state.newest.replicas.get(address) == Some(&false)
                 && !state.newest.read_replicas.contains(address) =>

@@ -84,9 +84,13 @@ async fn restart_mirror(client: &AdminClient, it: &InstanceState) -> Result<(), 
         answer => Some(answer.and_then(|answer| Err(answer_error(answer)))),
     };
     wait_for(client, &failure, stop).await??;
-    // ORDER: it leaves the in-sync set first, so that "in sync" speaks of the new process.
-    let is_out = |it: &ReplicaEntry<'_>| !it.in_sync() && it.process().is_some_and(|it| !runs(it));
-    wait_for(client, &failure, async |state| is(state, it, is_out).then_some(())).await?;
+    // ORDER: it leaves the in-sync set first, so that "in sync" speaks of the new process. If the
+    // floor keeps it there, the coordinator has to miss it instead.
+    let is_out = |state: &ClusterState| {
+        let is_missed = pair_of(state, it.row.shard).is_some_and(|it| it.is_below_min_in_sync());
+        is(state, it, |it| (is_missed || !it.in_sync()) && it.process().is_some_and(|it| !runs(it)))
+    };
+    wait_for(client, &failure, async |state| is_out(state).then_some(())).await?;
     let (shards, mode) = (vec![it.row.shard], RecoverMode::Auto);
     client.execute(&Request::RecoverReplicas { shards, mode, max_rate_bytes: 0 }).await?;
     wait_in_sync(client, it).await

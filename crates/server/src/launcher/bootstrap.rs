@@ -21,7 +21,9 @@ use outrigger_cluster::catalog::tables::{
 use outrigger_cluster::config::{self, ClusterConfig};
 use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
 use outrigger_net::rpc::{Encoding, RpcClient};
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_net::transport::join_address;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_replica::config::{Denial, DenialReason};
@@ -298,7 +300,7 @@ impl<'a> ClusterCreation<'a> {
             in_sync,
             durable: DurableMark::NONE,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
         };
         let mut replicas = vec![replica(coordinator, true)];
         if let Some(standby) = self.layout.replica(CATALOG, Role::Mirror) {

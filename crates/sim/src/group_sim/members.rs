@@ -1,7 +1,7 @@
 //! Changes of a group's members. The administrator begins one at a time, and every node that serves
 //! as primary continues it with the production decisions.
 
-use outrigger_net::shard_config::Standing;
+use outrigger_net::shard_config::ReplicaKind;
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::voters::membership::{self, MemberKind, MemberStep, NodeIdentity};
 use outrigger_replica::config::voters::{Acceptor, Input, RegisterValue, VoterId};
@@ -107,7 +107,7 @@ impl GroupSim {
             }
             let (address, voter) = (nodes[node].address.clone(), nodes[node].acceptor().id());
             let identity = NodeIdentity { address, instance: instance(node), voter };
-            let is_learner = value.config.standing(identity.instance) == Some(Standing::Learner);
+            let is_learner = value.config.kind(identity.instance) == Some(ReplicaKind::Learner);
             match membership::admit(&value, &identity, added) {
                 MemberStep::Done if is_learner => MemberStep::Wait("it asks until it has a vote"),
                 step => step,

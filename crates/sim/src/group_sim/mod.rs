@@ -8,7 +8,7 @@ mod lasting_faults;
 mod members;
 mod rollback;
 
-use outrigger_net::shard_config::{Copies, MinInSync, ShardConfig, Standing};
+use outrigger_net::shard_config::{Copies, MinInSync, ReplicaKind, ShardConfig};
 use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::config::voters::{
     Acceptor, Action, Event, Input, QuorumClient, QuorumOptions, RegisterValue, Voter, VoterFile,
@@ -137,8 +137,8 @@ impl ControlPlane for Group {
     }
 
     fn may_lag(world: &GroupSim, node: usize) -> bool {
-        let standing = world.shards[0].config.standing(instance(node));
-        standing.is_none_or(|it| it == Standing::ReadReplica)
+        let kind = world.shards[0].config.kind(instance(node));
+        kind.is_none_or(|it| it == ReplicaKind::ReadReplica)
             || world.nodes[node].state == NodeState::Corrupt
     }
 

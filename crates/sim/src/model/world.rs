@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_net::message::SessionId;
 use outrigger_net::shard_config::{
-    ConfigVersion, Copies, MinInSync, ReplicaInfo, ShardConfig, Standing,
+    ConfigVersion, Copies, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 use outrigger_replica::config::register::{DurableReport, Initiator, Register};
 use outrigger_replica::core::{Action, Event, Input, ReplicaCore, Role};
@@ -178,7 +178,7 @@ impl World {
             addresses: Vec::new(),
             in_sync: true,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         });
         let config = ShardConfig {

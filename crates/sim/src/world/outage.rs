@@ -116,6 +116,6 @@ impl<C: ControlPlane> World<C> {
         let live =
             config.replicas.iter().filter(|it| self.node_of(it.instance).is_some_and(is_intact));
         live.clone().any(|replica| replica.in_sync)
-            && live.filter(|it| !it.standing.is_learner()).count() >= config.required_copies()
+            && live.filter(|it| !it.kind.is_learner()).count() >= config.required_copies()
     }
 }

@@ -3,7 +3,9 @@
 
 use std::ops::Range;
 
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_replica::control::Identity;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
@@ -46,7 +48,7 @@ pub(crate) fn first_config(
         addresses: addresses(node),
         in_sync: true,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     });
     ShardConfig {
@@ -154,7 +156,9 @@ impl<C: ControlPlane> World<C> {
             {
                 self.stats.in_sync_joins += 1;
                 // A replica cannot truncate its commits, so one that rejoins has no lost ones.
-                self.nodes[node].shadow.holds_lost_commits = false;
+                // One that is forced to become the primary brings them back.
+                let is_forced = config.accepted_loss != before.accepted_loss;
+                self.nodes[node].shadow.holds_lost_commits &= is_forced;
             }
         }
         // Whether a forced activation loses records of the catalog is decided where it happens.

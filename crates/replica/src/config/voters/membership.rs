@@ -4,7 +4,7 @@
 //! The primary repeats the decision until nothing is left to change. So an interrupted change is
 //! finished by repeating the request, also on another primary. One voter changes at a time.
 
-use outrigger_net::shard_config::{Copies, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{Copies, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::InstanceId;
 use outrigger_wal::recover::DurableMark;
 
@@ -63,7 +63,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
     let is_replaced = |it: &ReplicaInfo| is_here(&it.addresses) && it.instance != node.instance;
     let (own, replaced) =
         (config.replica(node.instance), config.replicas.iter().find(|it| is_replaced(it)));
-    let standing = own.or(replaced).map(|replica| replica.standing);
+    let kind = own.or(replaced).map(|replica| replica.kind);
     let old_vote = voters.iter().find(|(voter, at)| is_here(at) && *voter != node.voter);
     let (vote, old_vote) = (voters.addresses(node.voter), old_vote.map(|(voter, _)| voter));
     let has_vote = vote.is_some() || old_vote.is_some();
@@ -75,7 +75,7 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
             "another member has this address; move this node to a free one first",
         );
     }
-    let standing = match (added, standing) {
+    let kind = match (added, kind) {
         (None, None) if !has_vote => {
             return MemberStep::Refuse("it is no member of the group; add it first");
         }
@@ -85,11 +85,13 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
         (Some(MemberKind::ReadReplica), _) if has_vote || config.is_in_sync(node.instance) => {
             return MemberStep::Refuse("it votes; remove it before it becomes a read replica");
         }
-        (Some(MemberKind::ReadReplica), _) => Some(Standing::ReadReplica),
-        (Some(MemberKind::Replica), None | Some(Standing::ReadReplica)) => Some(Standing::Learner),
-        _ => standing,
+        (Some(MemberKind::ReadReplica), _) => Some(ReplicaKind::ReadReplica),
+        (Some(MemberKind::Replica), None | Some(ReplicaKind::ReadReplica)) => {
+            Some(ReplicaKind::Learner)
+        }
+        _ => kind,
     };
-    if vote != Some(&addresses) && (has_vote || !standing.is_some_and(Standing::is_learner)) {
+    if vote != Some(&addresses) && (has_vote || !kind.is_some_and(ReplicaKind::is_learner)) {
         let remove = vote.map(|_| node.voter).or(old_vote);
         return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
     }
@@ -98,14 +100,14 @@ pub fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKin
     }
     let mut new = config.clone();
     new.replicas.retain(|replica| !is_replaced(replica));
-    match (standing, new.replicas.iter_mut().find(|replica| replica.instance == node.instance)) {
-        (Some(standing), Some(own)) => (own.addresses, own.standing) = (addresses, standing),
-        (Some(standing), None) => new.replicas.push(ReplicaInfo {
+    match (kind, new.replicas.iter_mut().find(|replica| replica.instance == node.instance)) {
+        (Some(kind), Some(own)) => (own.addresses, own.kind) = (addresses, kind),
+        (Some(kind), None) => new.replicas.push(ReplicaInfo {
             instance: node.instance,
             addresses,
             in_sync: false,
             excluded: false,
-            standing,
+            kind,
             durable: DurableMark::NONE,
         }),
         (None, _) if added.is_some() && new.min_in_sync.copies == Copies::Majority => {
@@ -144,7 +146,7 @@ pub fn remove(
     }
     let mut new = match replica {
         Some(replica) if replica.instance == config.primary => return MemberStep::SwitchOver,
-        Some(replica) => config.with_standing(replica.instance, Standing::ReadReplica),
+        Some(replica) => config.with_kind(replica.instance, ReplicaKind::ReadReplica),
         None => config.clone(),
     };
     let holds_data = |at: &[String]| config.replicas.iter().any(|replica| replica.addresses == at);
@@ -174,8 +176,8 @@ pub fn remove(
 pub fn release(config: &ShardConfig, instance: InstanceId) -> MemberStep {
     if !config.is_in_sync(instance) {
         MemberStep::Done
-    } else if config.standing(instance) == Some(Standing::Full) && instance != config.primary {
-        propose(config, config.with_standing(instance, Standing::Damaged))
+    } else if config.kind(instance) == Some(ReplicaKind::Full) && instance != config.primary {
+        propose(config, config.with_kind(instance, ReplicaKind::Incomplete))
     } else {
         MemberStep::Wait("its former replica still counts as in sync")
     }
@@ -203,7 +205,7 @@ mod tests {
             addresses: vec![address.to_owned()],
             in_sync: true,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
         };
         let config = ShardConfig {
@@ -292,7 +294,7 @@ mod tests {
         value = carry_out(value, |value| admit(value, &new, Some(MemberKind::Replica))).unwrap();
         assert_eq!(admit(&value, &new, None), MemberStep::Done);
         assert_eq!((value.voters.len(), value.config.required_copies()), (3, 1));
-        value.config.replicas[2].standing = Standing::Full;
+        value.config.replicas[2].kind = ReplicaKind::Full;
         value = carry_out(value, |value| admit(value, &new, None)).unwrap();
         assert_eq!((value.voters.len(), value.config.required_copies()), (4, 2));
     }

@@ -22,7 +22,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::shard_config::{
-    AcceptedDataLoss, ConfigVersion, ReplicaInfo, ShardConfig, Standing,
+    AcceptedDataLoss, ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{Epoch, InstanceId, Lsn};
@@ -153,7 +153,7 @@ impl PaxosProposer {
             addresses,
             in_sync: true,
             excluded: false,
-            standing: Standing::Full,
+            kind: ReplicaKind::Full,
             durable,
         });
         self.begin(Purpose::Replace { nonce, force, last_seen }, out);
@@ -475,7 +475,7 @@ impl PaxosProposer {
         // A primary is in sync by definition; only a forced one was not before. One that was about
         // to leave the set still has every commit, and counts as a copy again.
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
-            (replica.in_sync, replica.standing) = (true, Standing::Full);
+            (replica.in_sync, replica.kind) = (true, ReplicaKind::Full);
         }
         let value = RegisterValue { config, voters };
         self.outcome = Some(outcome);

@@ -649,9 +649,9 @@ impl QuorumClient {
             || !self.has_elapsed(succession.elected_at, self.options.quorum_timeout_millis)
     }
 
-    /// Lets go of an epoch in which the replica has stepped down, or in which it needs a change that
-    /// no majority is there to record. The latter is Raft's CheckQuorum: without it, the nodes that
-    /// still hear this primary would keep a majority from replacing it.
+    /// Lets go of an epoch in which the replica has stepped down, or in which it needs a change
+    /// that no majority is there to record. The latter is Raft's CheckQuorum: without it, the nodes
+    /// that still hear this primary would keep a majority from replacing it.
     fn consider_step_down(&mut self, out: &mut Vec<Action>) {
         let (Some(succession), Some(limit), Some(position)) =
             (&mut self.succession, self.options.takeover_millis, self.proposer.position())
@@ -694,7 +694,8 @@ impl QuorumClient {
             if waited < takeover_delay(config, self.identity.instance, unapplied) {
                 return;
             }
-            // The voters miss the primary at nearly the same time, so an early poll is soon repeated.
+            // The voters miss the primary at nearly the same time, so an early poll is soon
+            // repeated.
             pause = pause.min(waited / 4 + MIN_POLL_PAUSE_MICROS);
         }
         if is_silent

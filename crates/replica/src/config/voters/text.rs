@@ -55,8 +55,7 @@ pub(super) fn rolled_back(me: InstanceId, evidence: RolledBack) -> String {
 
 pub(super) fn preempted(by: Epoch) -> String {
     format!(
-        "another candidate keeps taking new epochs (now {by}); check whether the coordinator \
-             is alive"
+        "another candidate keeps taking new epochs (now {by}); check whether another primary is alive"
     )
 }
 
@@ -75,7 +74,7 @@ pub(super) fn no_majority(
     force: bool,
 ) -> String {
     let advice = if answered == 0 {
-        "no activation is possible without any voter: start the agents"
+        "no activation is possible without any voter; start one"
     } else if force {
         "voters that answered before are unreachable now: try again"
     } else {

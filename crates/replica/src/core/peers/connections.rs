@@ -71,7 +71,8 @@ impl Peers {
         may_forget_join: bool,
     ) -> Option<InstanceId> {
         let (instance, peer) = self.by_link(link)?;
-        peer.is_damaged |= peer.connection().is_some_and(|up| up.stage() == Stage::NeedsBaseBackup);
+        peer.is_incomplete |=
+            peer.connection().is_some_and(|up| up.stage() == Stage::NeedsBaseBackup);
         if peer.is_streaming() {
             let is_in_sync = config.is_none_or(|config| config.is_in_sync(instance));
             peer.on_stream_lost(now, end, is_in_sync);
@@ -165,7 +166,7 @@ impl Peers {
                 // its first report in this epoch would replace the floor that keeps it from being
                 // promoted.
                 if peer.is_unchecked && !reaches_durable_floor(config, *instance, theirs) {
-                    peer.is_damaged = true;
+                    peer.is_incomplete = true;
                     silent.push((up.link, "the log of the replica ends below its durable floor"));
                     continue;
                 }

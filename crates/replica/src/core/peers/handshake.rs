@@ -139,7 +139,7 @@ impl Peer {
                 if history.end < observed && is_checked && blocks_commits {
                     // It lost records that it had acknowledged. It must leave the in-sync set
                     // before it counts again (S2).
-                    self.is_damaged = true;
+                    self.is_incomplete = true;
                     return Err(format!(
                         "replica {instance} acknowledged records up to {observed}, but its log \
                          now ends at {}",
@@ -153,7 +153,7 @@ impl Peer {
             }
             // S1: it acknowledged more in this epoch, so its log has been replaced since.
             Message::Ready { at } if is_checked && blocks_commits && at < observed => {
-                self.is_damaged = true;
+                self.is_incomplete = true;
                 return Err(format!(
                     "replica {instance} acknowledged records up to {observed}, but its log was \
                      truncated to {at}"
@@ -164,7 +164,7 @@ impl Peer {
                 self.observed_durable = observed.max(at);
                 // It is reachable again. The next time it disconnects, it gets the usual grace
                 // period.
-                (self.is_deposed, self.is_damaged) = (false, false);
+                (self.is_deposed, self.is_incomplete) = (false, false);
                 self.grace_until = Micros(0);
             }
             Message::Ack { received, durable, hash, applied } => {

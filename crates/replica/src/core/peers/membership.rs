@@ -8,7 +8,7 @@
 
 use outrigger_net::message::{History, Message};
 use outrigger_net::sender::Stage;
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig, Standing};
+use outrigger_net::shard_config::{ConfigVersion, ReplicaKind, ShardConfig};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
@@ -65,6 +65,8 @@ pub(in crate::core) struct OwnProgress {
     pub(in crate::core) end: Lsn,
     pub(in crate::core) durable: DurableMark,
     pub(in crate::core) applied: Lsn,
+    /// The part of that which writers want to see applied on the mirrors, too.
+    pub(in crate::core) awaited_applied: Lsn,
     /// It holds everything committed, so any other replica may leave.
     pub(in crate::core) is_complete: bool,
 }
@@ -96,6 +98,8 @@ impl Peers {
         let (committable, limit) = (committable.min(own.durable.lsn), options.replica_lag_micros());
         let is_join_needed = self.is_join_needed(config, options, own, now);
         for (instance, peer) in &mut self.by_instance {
+            let awaited = config.is_in_sync(*instance).then_some(own.awaited_applied);
+            peer.observe_applied(now, awaited, limit);
             if !peer.blocks_commits(config, *instance) {
                 peer.lag.reset();
                 continue;
@@ -178,7 +182,8 @@ impl Peers {
             let apply_lag = own.applied.since(up.applied());
             let is_fit = peer.lag.may_rejoin(now) && apply_lag <= options.max_apply_lag_bytes / 2;
             let is_near = end.since(peer.observed_durable) <= options.join_lag_bytes
-                && apply_lag <= options.max_apply_lag_bytes;
+                && apply_lag <= options.max_apply_lag_bytes
+                && !peer.is_apply_overdue();
             match &mut peer.join {
                 None if is_near && (is_fit || is_needed) => {
                     peer.join = Some(PendingJoin {
@@ -267,7 +272,7 @@ impl Peers {
             let is_slow = peer.is_lagging(options, now)
                 || peer.apply_lag(own.applied) > Some(options.max_apply_lag_bytes);
             let may_leave = || {
-                peer.is_damaged
+                peer.is_incomplete
                     || !is_held_by_floor(config, *instance)
                     || !rules.enforces(Rule::S2MinInSync)
             };
@@ -366,11 +371,11 @@ impl Peers {
         let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
         for replica in &mut new.replicas {
             if replica.instance == instance {
-                let is_damaged = self.get(instance).is_some_and(|peer| peer.is_damaged);
+                let is_incomplete = self.get(instance).is_some_and(|peer| peer.is_incomplete);
                 if in_sync {
-                    replica.standing = Standing::Full;
-                } else if is_damaged && is_held_by_floor(config, instance) {
-                    replica.standing = Standing::Damaged;
+                    replica.kind = ReplicaKind::Full;
+                } else if is_incomplete && is_held_by_floor(config, instance) {
+                    replica.kind = ReplicaKind::Incomplete;
                 }
                 replica.in_sync = in_sync;
             }
@@ -419,7 +424,7 @@ impl Peers {
                     changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
                 }
             }
-            if replica.standing == Standing::ReadReplica && peer.join.take().is_some() {
+            if replica.kind == ReplicaKind::ReadReplica && peer.join.take().is_some() {
                 changes.outdated.extend(peer.link().map(|link| (link, LEFT)));
             }
             if replica.in_sync && !was_in_sync {
@@ -466,6 +471,22 @@ impl Peers {
 impl Peer {
     fn is_lagging(&self, options: &CoreOptions, now: Micros) -> bool {
         self.lag.overdue_at(options.replica_lag_micros()).is_some_and(|at| at <= now)
+            || self.is_apply_overdue()
+    }
+
+    pub(super) fn is_apply_overdue(&self) -> bool {
+        self.connection().is_some_and(|up| self.overdue_applied > Some(up.applied()))
+    }
+
+    fn observe_applied(&mut self, now: Micros, awaited: Option<Lsn>, limit: u64) {
+        let applied = self.connection().map(|up| up.applied());
+        let Some((applied, awaited)) = applied.zip(awaited) else {
+            return self.apply_delay.reset();
+        };
+        self.apply_delay.observe(now, applied, awaited, limit);
+        if self.apply_delay.overdue_at(limit).is_some_and(|at| at <= now) {
+            self.overdue_applied = Some(awaited);
+        }
     }
 
     /// Returns whether this disconnected replica may be removed from the in-sync set. `grace` is in
@@ -499,7 +520,7 @@ fn has_spare_copy(config: &ShardConfig) -> bool {
 }
 
 pub(super) fn is_copy(config: &ShardConfig, instance: InstanceId) -> bool {
-    config.replica(instance).is_some_and(|it| it.in_sync && it.standing == Standing::Full)
+    config.replica(instance).is_some_and(|it| it.in_sync && it.kind == ReplicaKind::Full)
 }
 
 fn is_held_by_floor(config: &ShardConfig, instance: InstanceId) -> bool {
@@ -507,7 +528,7 @@ fn is_held_by_floor(config: &ShardConfig, instance: InstanceId) -> bool {
 }
 
 pub(super) fn may_join(config: &ShardConfig, instance: InstanceId) -> bool {
-    may_connect(config, instance) && config.standing(instance) != Some(Standing::ReadReplica)
+    may_connect(config, instance) && config.kind(instance) != Some(ReplicaKind::ReadReplica)
 }
 
 /// Returns whether a replica's log reaches its durable floor (S6), both the one it reports and the

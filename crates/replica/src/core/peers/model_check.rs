@@ -89,7 +89,7 @@ impl Peer {
             self.failed_attempts > 0,
             self.observed_durable,
             self.is_deposed,
-            self.is_damaged,
+            self.is_incomplete,
             self.is_unchecked,
         )
             .hash(into);

@@ -43,7 +43,8 @@ impl Peers {
     pub(in crate::core) fn can_commit(&self, config: &ShardConfig) -> bool {
         config.missing_copies() == 0
             && self.by_instance.iter().all(|(instance, peer)| {
-                peer.connection().is_some_and(|up| up.history.is_some())
+                (peer.connection().is_some_and(|up| up.history.is_some())
+                    && !peer.is_apply_overdue())
                     || !peer.blocks_commits(config, *instance)
             })
     }
@@ -88,6 +89,9 @@ impl Peers {
         output: &mut Output<'_>,
     ) -> Levels {
         let mut reached = own;
+        if config.missing_copies() > 0 {
+            reached.received = Lsn::ZERO;
+        }
         for replica in others(self.me, config).filter(|replica| replica.in_sync) {
             let peer = self.by_instance.get_mut(&replica.instance);
             let (received, applied) = peer.map_or((Lsn::ZERO, Lsn::ZERO), |peer| {

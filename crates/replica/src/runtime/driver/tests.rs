@@ -4,7 +4,9 @@
 use std::sync::OnceLock;
 
 use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
-use outrigger_net::shard_config::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig, Standing};
+use outrigger_net::shard_config::{
+    ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
@@ -78,7 +80,7 @@ fn open_with_service(
         addresses: Vec::new(),
         in_sync: true,
         excluded: false,
-        standing: Standing::Full,
+        kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
     };
     let config = ShardConfig {

@@ -232,6 +232,10 @@ fn shard(pair: &Pair<'_>) -> Option<Finding> {
             "serves no requests",
             format!("`outrigger recover`; only if no in-sync replica will return: {last}"),
         )
+    } else if pair.is_below_min_in_sync() {
+        let next = "`outrigger recover`, with -F if a replica has lost its files; to go on with \
+                    one disk: `outrigger config --set min_in_sync=1`";
+        ("takes no writes", next.to_owned())
     } else {
         let next = format!("{WAIT}; if it lasts, check the votes and the coordinator's disk");
         pair.is_changing().then_some(("has a change in progress", next))?

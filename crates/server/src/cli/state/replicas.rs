@@ -100,6 +100,10 @@ impl<'a> Pair<'a> {
         self.condition() == ShardCondition::DoubleFault
     }
 
+    pub(in crate::cli) fn is_below_min_in_sync(&self) -> bool {
+        self.condition() == ShardCondition::BelowMinInSync
+    }
+
     /// Returns whether the coordinator is changing the configuration, or waits until it can.
     pub(in crate::cli) fn is_changing(&self) -> bool {
         self.condition() == ShardCondition::Changing
