@@ -133,7 +133,8 @@ impl GroupState {
     /// [`Node::force_primary`](super::Node::force_primary) does, and returns what is not proved.
     ///
     /// # Errors
-    /// Another node is the primary, or this one does not answer or holds no data.
+    /// Another node is the primary or has applied more, or this one does not answer or holds no
+    /// data.
     pub async fn force_primary(&self, address: &str, limit: Duration) -> Result<String, Error> {
         if let Some(primary) = self.primary().filter(|primary| *primary != address) {
             return Err(Error::refused(format!(
@@ -141,6 +142,13 @@ impl GroupState {
             )));
         }
         let node = self.node_at(address)?;
+        let best = self.reports().max_by_key(|it| (it.applied, it.address == address));
+        if let Some(best) = best.filter(|it| it.address != address && self.primary().is_none()) {
+            return Err(Error::refused(format!(
+                "{} has applied more than {address}; force that node, or stop it first",
+                best.address
+            )));
+        }
         match ask_within(self.tls.as_ref(), &node, &NodeRequest::ForcePrimary, limit).await {
             Ok(NodeResponse::Forced(unproved)) => Ok(unproved),
             answer => outcome(&node, answer).map(|()| String::new()),

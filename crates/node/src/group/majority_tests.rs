@@ -6,7 +6,10 @@ use std::time::Duration;
 use outrigger_replica::runtime::{ReadLevel, SyncLevel};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
 
+use super::admin::GroupState;
 use super::tests::{Counters, Group, add};
 use super::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus};
 use crate::state_machine::{ReplicatedState, StateMachine};
@@ -243,4 +246,58 @@ async fn a_primary_does_not_step_down_because_it_clones_its_state() {
         first.status().borrow().role != NodeRole::Primary
     };
     assert!(!tokio::join!(first.take_snapshot(), steps_down).1);
+}
+
+#[tokio::test]
+async fn a_primary_to_which_nobody_can_connect_is_replaced() {
+    let group = Group::new(4);
+    let (port, hidden) = (TcpListener::bind(&group.peers[0]).await.unwrap(), &group.peers[3]);
+    let firewall = async move {
+        let mut connections = tokio::task::JoinSet::new();
+        while let Ok((mut from, _)) = port.accept().await {
+            if let Ok(mut to) = TcpStream::connect(hidden).await {
+                connections.spawn(async move { copy_bidirectional(&mut from, &mut to).await });
+            }
+        }
+    };
+    let config = |at| config(&group, 3, at).with_listen(&group.peers[if at == 0 { 3 } else { at }]);
+    let [first, second, _third] = tokio::select! {
+        nodes = found::<Counters>(config) => nodes,
+        () = firewall => panic!("the port has failed"),
+    };
+    assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));
+    until(&first, |it| it.role != NodeRole::Primary).await;
+}
+
+#[tokio::test]
+async fn the_node_with_the_most_log_is_forced_and_the_other_survivor_serves_beside_it() {
+    let group = Group::new(4);
+    let open = async |at| Node::<Counters>::open(config(&group, 3, at)).await.unwrap();
+    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    let reader = open(3).await;
+    first.add_node(&group.peers[3], MemberKind::ReadReplica).await.unwrap();
+    while second.members().await.len() < 4 {}
+    second.shutdown().await.unwrap();
+    assert_eq!(first.write_once(1, 1, add("a")).await, Ok(1));
+    assert_eq!(reader.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));
+    third.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
+
+    let second = open(1).await;
+    let state = GroupState::read(&group.peers, None).await.unwrap();
+    let refusal = state.force_primary(&group.peers[1], LIMIT).await.unwrap_err().to_string();
+    assert!(refusal.contains(&group.peers[3]), "{refusal}");
+    state.force_primary(&group.peers[3], LIMIT).await.unwrap();
+    assert_eq!(second.write_once(1, 2, add("a")).await, Ok(2));
+    for lost in [0, 2] {
+        reader.remove_node(&group.peers[lost]).await.unwrap();
+    }
+    until(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
+}
+
+#[test]
+fn the_configuration_in_the_guide_is_valid() {
+    let guide = include_str!("../../../../docs/embedding.md");
+    let block = guide.split("```toml").nth(1).and_then(|rest| rest.split("```").next());
+    toml::from_str::<NodeConfig>(block.unwrap()).unwrap();
 }

@@ -156,22 +156,27 @@ impl Member {
     /// hangs accepts none, and a node that reaches no majority cannot tell what is recorded. Both
     /// still have to find the primary.
     pub(super) fn config(&self, status: &Status) -> Option<Arc<ShardConfig>> {
-        let (own, value) = (status.config.as_ref()?, self.value.borrow());
+        let (accepted, value) = (self.accepted.lock().clone(), self.value.borrow());
+        let Some(own) = &status.config else {
+            return accepted.filter(|it| it.epoch == status.epoch && status.role == Role::Mirror);
+        };
         let later = value.as_ref().filter(|value| value.config.epoch.number > own.epoch.number);
         let known = later.map_or_else(|| Arc::clone(own), |value| Arc::new(value.config.clone()));
-        let accepted = self.accepted.lock().clone();
         Some(accepted.filter(|it| it.epoch.number > known.epoch.number).unwrap_or(known))
     }
 
     /// Takes note of what the vote of this node holds. A newer configuration is probably recorded
     /// by now, and the replica would otherwise ask only once a second.
     pub(super) fn on_accepted(&self, config: &ShardConfig) {
-        if self.value.borrow().as_ref().is_some_and(|it| it.config.version < config.version) {
+        if self.value.borrow().as_ref().is_none_or(|it| it.config.version < config.version) {
             let before = self.accepted.lock().replace(Arc::new(config.clone()));
             if before.as_deref() != Some(config) {
                 self.changed.notify_one();
             }
-            self.read_config();
+            // Two nodes that have just started would otherwise keep answering a read with a read.
+            if self.value.borrow().is_some() {
+                self.read_config();
+            }
         }
     }
 
@@ -290,7 +295,7 @@ impl Member {
             MemberChange::Add { address, kind } => (address, Some(*kind)),
         };
         let Some(node) = describe(self.local.tls(), address).await else {
-            return MemberStep::Wait("the node does not answer");
+            return MemberStep::Wait("the node to be added does not answer the primary");
         };
         if node.group.is_some() && node.group() != self.local.group() {
             return MemberStep::Refuse("the node belongs to another group");
@@ -607,8 +612,8 @@ async fn watch_replica(weak: Weak<Member>) {
             member.rebuild.send_replace(Some(demand));
         }
         member.show_rollback(&status);
-        let role = role(&status, me, member.is_member());
         let (config, mut primary) = (member.config(&status), None);
+        let role = role(&status, config.as_deref(), me, member.is_member());
         member.local.status.send_if_modified(|shown| {
             let before = shown.clone();
             if !member.is_closed() {
@@ -659,8 +664,13 @@ fn rebuild_demand(status: &Status, me: InstanceId) -> Option<RebuildDemand> {
     is_due.then(|| RebuildDemand { need: need.clone(), primary: primary.clone() })
 }
 
-fn role(status: &Status, me: InstanceId, is_member: bool) -> NodeRole {
-    let Some(config) = &status.config else { return NodeRole::Starting };
+fn role(
+    status: &Status,
+    config: Option<&ShardConfig>,
+    me: InstanceId,
+    is_member: bool,
+) -> NodeRole {
+    let Some(config) = config else { return NodeRole::Starting };
     match (status.role, config.kind(me)) {
         (Role::Primary, _) if status.serving_epoch.is_some() => NodeRole::Primary,
         (Role::Mirror, Some(kind)) if kind.is_learner() => NodeRole::Learner,

@@ -67,6 +67,8 @@ impl NodeReport {
             let replica = member.replica();
             if member.host.disk_wait(&replica.status()) > local.config.settings.disk_probe_timeout {
                 trouble = Some("its disk accepts no writes".to_owned());
+            } else if let Some(need) = replica.status().needs_base_backup {
+                trouble = Some(format!("it cannot follow the primary: {}", need.reason));
             } else if member.is_serving()
                 && (replica
                     .readable(ReadLevel::Linearizable, REPORT_TIMEOUT * 3 / 4)

@@ -69,7 +69,8 @@ impl Cert {
             .chain(named("client", self.client));
         for party in all {
             let directory = authority.sign(&party, self.days)?;
-            let use_it = if party.kind == "host" { "tls = \"...\" of its agent" } else { "--tls" };
+            let use_it =
+                if party.kind == "host" { "tls = \"...\" of its agent or node" } else { "--tls" };
             print_line(format_args!("{}: for {use_it}", directory.display()))?;
         }
         Ok(Verdict::Good)

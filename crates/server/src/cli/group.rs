@@ -150,6 +150,9 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
              disks, or run `outrigger group force-primary` for a node that has the data",
             members.len()
         ));
+    } else if voting <= members.len() / 2 && state.newest.is_forced && state.newest.is_primary {
+        let advice = "remove the lost nodes, and add new ones";
+        warnings.push(format!("the forced primary has no majority; {advice}"));
     } else if voting <= members.len() / 2 {
         warnings.push(format!(
             "{voting} of {} nodes answer, so nothing fails over and writes may wait; start the \
@@ -209,7 +212,7 @@ fn problem(
         }
         Ok(NodeReport { waiting: Some(reason), .. }) => Some(format!("is waiting: {reason}")),
         Ok(_) if !state.newest.members.contains(address) => {
-            Some(format!("is no member; add it with `outrigger group add-node {address}`"))
+            Some("is no member; shut it down if it was removed, or else add it".to_owned())
         }
         Ok(node) if node.role == NodeRole::Starting => Some("is starting; wait for it".to_owned()),
         Ok(_)
@@ -250,7 +253,7 @@ fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
     let is_empty = report.is_some_and(|node| node.group().is_none());
     let in_sync = state.newest.replicas.get(address).map(|in_sync| *in_sync && !is_empty);
     let cells = [
-        in_sync.map(Cell::from),
+        in_sync.filter(|_| role != "read replica").map(Cell::from),
         report.map(|node| node.epoch.into()),
         report.filter(|_| in_sync.is_some()).map(|node| Cell::Lsn(Lsn(node.applied))),
         report.map(|node| node.version.as_str().into()),
