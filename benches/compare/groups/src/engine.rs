@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use futures_util::future::BoxFuture;
 
 use crate::accounts::{Accounts, Transfer};
-use crate::{ours, raft, sqlite};
+use crate::{ours, raft};
 
 /// Any error; it ends the run.
 pub(crate) type AnyError = Box<dyn Error + Send + Sync>;
@@ -32,7 +32,7 @@ pub(crate) struct Kind {
 }
 
 /// All engines. The first one is the reference.
-pub(crate) static ENGINES: [Kind; 4] = [
+pub(crate) static ENGINES: &[Kind] = &[
     Kind {
         name: "outrigger",
         is_single_threaded: false,
@@ -43,7 +43,12 @@ pub(crate) static ENGINES: [Kind; 4] = [
         is_single_threaded: false,
         start: |dir| Box::pin(ours::start(dir, 3)),
     },
-    Kind { name: "hiqlite", is_single_threaded: false, start: |dir| Box::pin(sqlite::start(dir)) },
+    #[cfg(feature = "hiqlite")]
+    Kind {
+        name: "hiqlite",
+        is_single_threaded: false,
+        start: |dir| Box::pin(crate::sqlite::start(dir)),
+    },
     Kind {
         name: "openraft",
         // Its core then finds the requests of all writers at once, and syncs them together.

@@ -8,6 +8,7 @@ mod engine;
 mod load;
 mod ours;
 mod raft;
+#[cfg(feature = "hiqlite")]
 mod sqlite;
 mod turns;
 
