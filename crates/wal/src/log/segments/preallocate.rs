@@ -10,10 +10,11 @@
 //! failed is never synced again.
 
 use crate::disk::{DiskError, DiskOp, DiskOutput, FileId, OpId};
-use crate::lsn::{Lsn, Micros};
+use crate::lsn::{Lsn, Micros, PAGE_BYTES};
 
-/// Bytes per write.
-const PIECE_BYTES: u64 = 256 << 10;
+/// Bytes per write. Commits queue behind the zeros, so a log with small writes gets small chunks.
+const MIN_PIECE_BYTES: u64 = 32 << 10;
+const MAX_PIECE_BYTES: u64 = 256 << 10;
 /// Bytes that may wait in the page cache. Syncing more at once would delay the syncs of the log.
 const SYNC_BYTES: u64 = 4 << 20;
 /// Idle time of the log after which a chunk is written anyway.
@@ -36,6 +37,7 @@ pub(super) struct Preallocation {
     segment_bytes: u64,
     step: Step,
     op: Option<OpId>,
+    /// Includes the chunk that is being written.
     filled_bytes: u64,
     /// End of the log when the last chunk was started.
     last_write_end: Lsn,
@@ -106,14 +108,14 @@ impl Preallocation {
             (Step::Sync, _) => DiskOp::Sync(file),
             (Step::Remove, _) => DiskOp::Remove(file),
             (Step::Create, Some(_)) => DiskOp::Create(file),
-            (Step::Zero, Some(headroom)) if self.is_due(now, end, headroom) => {
+            (Step::Zero, Some(headroom)) => {
+                let Some(due) = self.due_bytes(now, end, headroom) else { return };
+                let at = self.filled_bytes;
+                let len = due.min(self.left_bytes()).min(SYNC_BYTES - at % SYNC_BYTES);
+                self.filled_bytes = at.saturating_add(len);
                 self.last_write_end = end;
                 self.quiet_at = now.plus(QUIET_MICROS);
-                DiskOp::Zero {
-                    file,
-                    at: self.filled_bytes,
-                    len: PIECE_BYTES.min(self.left_bytes()),
-                }
+                DiskOp::Zero { file, at, len }
             }
             (Step::Create | Step::Zero, _) => return,
         };
@@ -126,12 +128,16 @@ impl Preallocation {
         self.segment_bytes.saturating_sub(self.filled_bytes)
     }
 
-    /// Returns whether the next chunk may be written. The pace is measured from the last chunk, so
-    /// a slow disk does not catch up in a burst.
-    fn is_due(&self, now: Micros, end: Lsn, headroom: u64) -> bool {
+    /// Returns the size of the next chunk, if it is due. The pace is measured from the last chunk,
+    /// so a slow disk does not catch up in a burst.
+    fn due_bytes(&self, now: Micros, end: Lsn, headroom: u64) -> Option<u64> {
         let reserve = self.segment_bytes / 8;
         let is_late = headroom <= (self.left_bytes() / 2).saturating_add(reserve);
-        is_late || end.since(self.last_write_end) >= PIECE_BYTES / 2 || now >= self.quiet_at
+        if is_late || now >= self.quiet_at {
+            return Some(MAX_PIECE_BYTES);
+        }
+        let paced = end.since(self.last_write_end).saturating_mul(2).min(MAX_PIECE_BYTES);
+        (paced >= MIN_PIECE_BYTES).then_some(paced - paced % PAGE_BYTES)
     }
 
     /// Processes the completion of the current operation.
@@ -157,8 +163,6 @@ impl Preallocation {
         self.step = match self.step {
             Step::Create => Step::Zero,
             Step::Zero => {
-                let piece = PIECE_BYTES.min(self.left_bytes());
-                self.filled_bytes = self.filled_bytes.saturating_add(piece);
                 let needs_sync = self.filled_bytes.is_multiple_of(SYNC_BYTES);
                 if needs_sync || self.left_bytes() == 0 { Step::Sync } else { Step::Zero }
             }

@@ -177,19 +177,23 @@ fn only_a_full_disk_is_retried() {
 #[test]
 fn preallocation_is_paced_and_finishes_in_time() {
     let mut harness = Harness::new(0..1, 2);
-    let mut whole_at = None;
+    let (mut whole_at, mut filled) = (None, 0);
     for page in 1..SIZE / 4096 {
         let end = page * 4096;
         harness.prepare(end);
         assert!(harness.pending_ops.len() <= 1, "one operation at a time");
+        if let Some((_, DiskOp::Zero { at, len, .. })) = harness.pending_ops.first() {
+            assert!(*at == filled && *len <= 32 << 10, "{len} bytes at {at}, after {filled}");
+            filled += len;
+        }
         harness.complete(Ok(DiskOutput::Done));
-        let filled = harness.zeros() as u64 * (256 << 10);
         assert!(filled <= 2 * end + (512 << 10), "{filled} bytes of zeros for {end} of log");
         if harness.segments.is_ready(1) {
             whole_at.get_or_insert(end);
         }
     }
     let whole_at = whole_at.expect("the next segment is ready before it is needed");
+    assert_eq!(filled, SIZE);
     assert!(whole_at < SIZE * 3 / 4, "{whole_at}");
 }
 
