@@ -415,6 +415,9 @@ impl VoterTask {
     fn ask_voter(&mut self, ask: VoterRequest) {
         let voter = ask.voter;
         let own = self.own_voter.as_ref().filter(|own| own.id == voter);
+        if let Some(reply) = own.and_then(|own| own.host.try_lock()?.as_mut()?.try_handle(&ask)) {
+            return drop(self.commands.send(TaskCommand::VoterResponse(Ok(reply))));
+        }
         let endpoint = match own.map(|own| Arc::clone(&own.host)) {
             Some(host) => Ok(host),
             None => Err(self.connection(voter)),

@@ -13,6 +13,10 @@ pub struct VoterHost {
     started: Instant,
 }
 
+fn since(started: Instant) -> Micros {
+    Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX))
+}
+
 impl VoterHost {
     /// Takes over an open file.
     pub fn new(file: VoterFile) -> Self {
@@ -36,8 +40,17 @@ impl VoterHost {
 
     /// Handles one request. What the reply promises or accepts is durable when this returns.
     pub fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, Error> {
-        let now = || Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX));
-        self.voter.handle(now(), request, now)
+        self.voter.handle(since(self.started), request, || since(self.started))
+    }
+
+    /// Handles a request unless that may wait for the disk or fails. Nearly all requests only show
+    /// that the primary is alive, and a switch to another thread would cost more than they do.
+    pub(crate) fn try_handle(&mut self, request: &VoterRequest) -> Option<VoterReply> {
+        let now = since(self.started);
+        if self.voter.may_save(now, request) {
+            return None;
+        }
+        self.voter.handle(now, request, || now).ok()
     }
 
     /// Records that the primary's connection to this voter has closed.

@@ -120,11 +120,16 @@ impl LocalNode {
             tracing::error!(%error, "this node's vote failed, and it no longer votes; restart it");
         });
         let config = &host.acceptor().accepted().config;
+        self.on_accepted(config);
+        Some((reply.ok()?, request.from == config.primary))
+    }
+
+    /// Passes on the configuration that the vote holds.
+    pub(super) fn on_accepted(&self, config: &ShardConfig) {
         match self.member() {
             Some(member) => member.on_accepted(config),
             None => drop(self.status.send_if_modified(|status| status.set_config(Some(config)))),
         }
-        Some((reply.ok()?, request.from == config.primary))
     }
 
     /// Adopts the newer values that other votes of the group have accepted, as if their requests

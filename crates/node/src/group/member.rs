@@ -91,6 +91,8 @@ impl Member {
         options.core.replica_stall_millis = millis(config.settings.disk_probe_timeout);
         // A primary that has just taken over must not wait long for the one that it replaces.
         options.core.startup_grace_millis = options.core.replica_grace_millis;
+        // Nobody counts the ticks of a node, and each one wakes it.
+        options.tick_millis = 500;
         options.core.log.spare_segments = config.spare_segments();
         options.metrics = super::metrics::of_replica(locked.identity().cluster);
         options.core.step_down_millis = Some(millis(config.takeover));

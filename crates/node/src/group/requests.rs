@@ -8,7 +8,7 @@ use bytes::Bytes;
 use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_net::rpc::{ClientHandle, Reply, Services};
 use outrigger_net::transport::ConnectionId;
-use outrigger_replica::config::voters::VoterRequest;
+use outrigger_replica::config::voters::{VoterReply, VoterRequest};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -72,10 +72,25 @@ impl NodeRequests {
         self.tasks.spawn(async move { reply.send(&response.await) });
     }
 
-    /// Answers a candidate. The vote is only locked on other threads, because it waits for the
-    /// disk.
+    /// Answers a request on the network thread, unless it needs the disk or reveals a new
+    /// connection of the primary.
+    fn try_vote(&self, request: &VoterRequest, caller: ConnectionId) -> Option<VoterReply> {
+        let mut vote = self.local.vote.try_lock()?;
+        let host = vote.as_mut()?;
+        let is_primary = request.from == host.acceptor().accepted().config.primary;
+        if is_primary && *self.primary_connection.lock() != Some(caller) {
+            return None;
+        }
+        self.local.on_accepted(&host.acceptor().accepted().config);
+        host.try_handle(request)
+    }
+
+    /// Answers a candidate. Only other threads wait for the vote, because it waits for the disk.
     fn vote(&self, request: VoterRequest, reply: Reply<VoterRequest>) {
         *self.local.asked_at.lock() = Instant::now();
+        if let Some(vote) = self.try_vote(&request, reply.caller().id()) {
+            return reply.send(&Ok(vote));
+        }
         let (local, caller) = (Arc::clone(&self.local), reply.caller().clone());
         let connection = Arc::clone(&self.primary_connection);
         self.tasks.spawn(async move {

@@ -95,6 +95,18 @@ impl Voter {
         Ok(reply)
     }
 
+    /// Returns whether handling this request now may write the file.
+    #[must_use]
+    pub fn may_save(&self, now: Micros, request: &VoterRequest) -> bool {
+        match request.request {
+            PaxosRequest::Read => false,
+            PaxosRequest::Watch { commit } => {
+                self.next_commit_save <= now && self.commit.max(commit) > self.acceptor().commit()
+            }
+            _ => true,
+        }
+    }
+
     /// Records that the primary's connection to this voter has closed, which reveals a killed
     /// process at once.
     pub const fn primary_disconnected(&mut self) {
