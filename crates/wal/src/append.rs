@@ -444,13 +444,13 @@ impl Appender {
     }
 
     /// Takes pending blocks in order: at least one, and up to `max_bytes` of log space. Closes the
-    /// open block if no other block is pending. If there is nothing to take, the next caller must
-    /// poll the log.
-    pub(crate) fn take(&self, max_bytes: u64, taken: &mut Vec<PendingBlock>) {
+    /// open block if no other block is pending, unless it `is_held`. If there is nothing to take,
+    /// the next caller must poll the log.
+    pub(crate) fn take(&self, max_bytes: u64, is_held: bool, taken: &mut Vec<PendingBlock>) {
         let mut inner = self.inner.lock();
         let mut bytes = 0u64;
         loop {
-            if inner.pending.is_empty() {
+            if inner.pending.is_empty() && !is_held {
                 inner.close_block();
             }
             let extent = inner.pending.front().map(PendingBlock::extent);
@@ -555,7 +555,7 @@ mod tests {
         assert!(matches!(refused, Err(Error::NotPrimary)), "{refused:?}");
         assert_eq!(appender.end(), end);
         let mut taken = Vec::new();
-        appender.take(u64::MAX, &mut taken);
+        appender.take(u64::MAX, false, &mut taken);
         assert_eq!(taken.len(), 1, "records appended before the freeze are still taken");
         appender.thaw();
         assert!(appender.append_batch_in(epoch, &[b"second"]).is_ok());

@@ -495,7 +495,8 @@ impl<S: ReplicatedState> Shared<S> {
                     running.write(epoch, name, &command, deadline).await
                 }
                 _ if only_in.is_some() => return Err(WriteError::EpochEnded),
-                _ => self.forward_write(name, &command, deadline).await,
+                // Boxed, because this large future would otherwise be part of every write.
+                _ => Box::pin(self.forward_write(name, &command, deadline)).await,
             };
             let reason = match attempt {
                 Attempt::Replied(reply, token) => return Ok((reply, token)),

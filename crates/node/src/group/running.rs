@@ -61,7 +61,7 @@ impl<S: ReplicatedState> Running<S> {
     }
 
     pub(super) fn serving_epoch(&self) -> Option<Epoch> {
-        self.member.replica().status().serving_epoch
+        self.member.replica().serving_epoch()
     }
 
     /// Writes an encoded command, if this node is the primary of `epoch`.

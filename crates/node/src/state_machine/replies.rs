@@ -108,7 +108,8 @@ impl<R> Replies<R> {
 impl<R> ReplyTicket<'_, R> {
     /// Returns the reply; `None` if the command was not applied here.
     pub(crate) fn take(self) -> Option<WriteReply<R>> {
-        self.replies.waiting.lock().replies.get_mut(&self.number).and_then(Option::take)
+        let ticket = std::mem::ManuallyDrop::new(self);
+        ticket.replies.waiting.lock().replies.remove(&ticket.number).flatten()
     }
 }
 

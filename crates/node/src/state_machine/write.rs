@@ -110,16 +110,18 @@ pub(crate) async fn write<S: ReplicatedState>(
         Err(error) => return Attempt::NotWritten(error.to_string()),
     };
     let applied = async {
-        if pending.reached(level).await.is_committed() {
-            replica.applied(pending.end()).await.map_err(|error| error.to_string())
-        } else {
-            Err("another node has become the primary".to_owned())
+        if level > SyncLevel::Durable && !pending.reached(level).await.is_committed() {
+            return Err(ReplicaError::NotPrimary);
         }
+        pending.applied().await
     };
     // A primary that is cut off from the others waits until it can reach them again.
     match timeout_at(deadline, applied).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(reason)) => return Attempt::InDoubt(reason),
+        Ok(Ok(())) => {}
+        Ok(Err(ReplicaError::NotPrimary)) => {
+            return Attempt::InDoubt("the primary has stepped down".to_owned());
+        }
+        Ok(Err(error)) => return Attempt::InDoubt(error.to_string()),
         Err(_) => return Attempt::InDoubt("it was not committed in time".to_owned()),
     }
     match ticket.take() {

@@ -358,6 +358,11 @@ impl ReplicaCore {
         self.slots.set_free_bytes(free_bytes);
     }
 
+    /// Sets whether the next steps seal only full blocks, because more records are about to come.
+    pub const fn hold_open_block(&mut self, is_held: bool) {
+        self.log.hold_open_block(is_held);
+    }
+
     /// Sets whether a CPU is idle. The default is true.
     pub const fn set_cpu_idle(&mut self, is_idle: bool) {
         self.is_cpu_idle = is_idle;

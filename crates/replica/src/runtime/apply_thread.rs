@@ -37,14 +37,18 @@ struct QueueState {
     is_closed: bool,
     /// Whether the thread sleeps until it is woken.
     is_parked: bool,
+    /// Whether someone waits for the next run. The thread may be busy when it is told so.
+    is_awaited: bool,
+    /// Whether there was a run, and nobody waited for the last one.
+    may_batch: bool,
 }
 
 impl Queue {
-    /// Takes the queued blocks. Returns `None` once the queue is closed and empty. After a run
-    /// (`may_batch`), blocks are first collected for a moment.
-    fn take(&self, may_batch: bool) -> Option<Blocks> {
+    /// Takes the queued blocks. Returns `None` once the queue is closed and empty. While nobody
+    /// waits for them, blocks are first collected for a moment.
+    fn take(&self) -> Option<Blocks> {
         let mut state = self.state.lock();
-        if may_batch && !state.is_closed {
+        if state.may_batch && !state.is_awaited && !state.is_closed {
             self.changed.wait_for(&mut state, BATCH_DELAY);
         }
         while state.blocks.is_empty() {
@@ -55,6 +59,7 @@ impl Queue {
             self.changed.wait(&mut state);
             state.is_parked = false;
         }
+        state.may_batch = !std::mem::take(&mut state.is_awaited);
         Some(std::mem::take(&mut state.blocks))
     }
 
@@ -116,7 +121,10 @@ impl Applier {
     /// Wakes the thread: at once if someone waits for applied records (`is_awaited`), otherwise
     /// only if it sleeps.
     pub(super) fn wake(&self, is_awaited: bool) {
-        if is_awaited || self.queue.state.lock().is_parked {
+        let mut state = self.queue.state.lock();
+        state.is_awaited |= is_awaited;
+        if state.is_closed || (!state.blocks.is_empty() && (state.is_awaited || state.is_parked)) {
+            drop(state);
             self.queue.changed.notify_one();
         }
     }
@@ -154,9 +162,7 @@ impl ApplyLoop<'_> {
         let store = self.store;
         let mut last_checkpoint = store.checkpointed();
         let mut replay = Replay::new(self.workers);
-        let mut has_applied = false;
-        while let Some(blocks) = queue.take(has_applied) {
-            has_applied = true;
+        while let Some(blocks) = queue.take() {
             let Some(end) = blocks.last().map(Block::end) else { continue };
             let began = Instant::now();
             // A retry skips the blocks that are already applied.

@@ -4,12 +4,17 @@
 //! appended. Dropping a wait reports nothing.
 
 use std::fmt;
-use std::sync::atomic::AtomicU64;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use outrigger_wal::{AppendEpoch, Appender, Epoch, Error, Lsn, LsnRange, Watermark};
+use parking_lot::Mutex;
 
+use super::ReplicaError;
+use super::convoy::Convoy;
 use super::driver::Shared;
 use crate::core::{Input, Levels, SyncLevel};
 
@@ -23,6 +28,11 @@ pub(super) struct EpochHandle {
     pub(super) append_epoch: AppendEpoch,
     pub(super) commit: Arc<Watermark>,
     pub(super) levels: LevelMarks,
+    /// What the primary's own store has applied.
+    pub(super) applied: Arc<Watermark>,
+    pub(super) convoy: Mutex<Convoy>,
+    /// Whether the epoch has ended because the primary could not work.
+    pub(super) is_unfit: AtomicBool,
     /// Number of linearizable reads that have arrived.
     pub(super) reads: AtomicU64,
     /// Number of the last read for which the other replicas confirmed this primary. It counts
@@ -53,7 +63,7 @@ impl EpochHandle {
     /// Ends all waits of the epoch. Their outcome is in doubt: the records may survive or not.
     pub(super) fn end(&self) {
         let LevelMarks { local, received, applied } = &self.levels;
-        for mark in [&self.commit, &self.confirmed, local, received, applied] {
+        for mark in [&self.commit, &self.applied, &self.confirmed, local, received, applied] {
             mark.fail(Error::NotPrimary);
         }
     }
@@ -63,6 +73,7 @@ impl EpochHandle {
 pub(super) struct EpochProgress {
     pub(super) handle: Arc<EpochHandle>,
     pub(super) commit: Lsn,
+    pub(super) applied: Lsn,
     pub(super) levels: Levels,
     pub(super) confirmed: u64,
 }
@@ -71,6 +82,7 @@ impl EpochProgress {
     pub(super) fn notify(&self) {
         let handle = &self.handle;
         handle.commit.advance(self.commit);
+        handle.applied.advance(self.applied);
         handle.levels.advance(self.levels);
         if handle.confirmed.reached().0 < self.confirmed {
             handle.confirmed.advance(Lsn(self.confirmed));
@@ -171,6 +183,40 @@ impl PendingCommit {
         self.outcome(SyncLevel::Durable, ended.is_ok())
     }
 
+    /// Waits until the write is committed and this replica's store has applied it. That wakes the
+    /// task only once, and tasks that wait in this way share their syncs: the write may begin up to
+    /// 3 ms late while the one before it is under way.
+    ///
+    /// # Errors
+    /// The write may have taken effect in both cases:
+    /// - [`ReplicaError::NotPrimary`] if the epoch has ended before the commit, or because this
+    ///   replica could not work
+    /// - [`ReplicaError::Down`] if the replica has failed or was closed
+    ///
+    /// # Cancel safety
+    /// The same as for [`PendingCommit::committed`].
+    pub async fn applied(&self) -> Result<(), ReplicaError> {
+        let (handle, end) = (&*self.handle, self.range.end);
+        handle.convoy.lock().join(end);
+        let (mut wait, _place) = (handle.applied.wait(end), ConvoyPlace(self));
+        let in_epoch = poll_fn(|context| {
+            let polled = Pin::new(&mut wait).poll(context);
+            if polled.is_pending() && handle.convoy.lock().should_start(end, context.waker()) {
+                self.flush();
+            }
+            polled
+        });
+        if in_epoch.await.is_ok() {
+            return Ok(());
+        }
+        // After a switchover the store goes on, but that of an unfit primary may hang for good.
+        if !self.is_committed() || handle.is_unfit.load(Ordering::Acquire) {
+            return Err(ReplicaError::NotPrimary);
+        }
+        let applied = handle.shared.upgrade().ok_or(ReplicaError::NotPrimary)?.applied.wait(end);
+        applied.await.map(drop).map_err(|error| ReplicaError::Down(error.to_string()))
+    }
+
     /// Blocks until the outcome is known.
     ///
     /// If no other write is in flight, the calling thread performs this one itself. If the disk
@@ -269,6 +315,18 @@ impl PendingCommit {
             CommitOutcome::Accepted { epoch, end }
         } else {
             CommitOutcome::Committed { epoch, end }
+        }
+    }
+}
+
+/// Takes a writer out of the convoy, even if its wait is cancelled.
+struct ConvoyPlace<'a>(&'a PendingCommit);
+
+impl Drop for ConvoyPlace<'_> {
+    fn drop(&mut self) {
+        let starter = self.0.handle.convoy.lock().leave(self.0.range.end);
+        if let Some(starter) = starter {
+            starter.wake();
         }
     }
 }

@@ -19,6 +19,7 @@ mod checkpoint_thread;
 mod commit;
 mod config_store;
 mod connections;
+mod convoy;
 mod corruption;
 mod cpu_idle;
 mod disk_space;
@@ -454,6 +455,12 @@ impl Replica {
     #[must_use]
     pub fn status(&self) -> Status {
         self.shared.status()
+    }
+
+    /// Returns [`Status::serving_epoch`], without the cost of the whole status.
+    #[must_use]
+    pub fn serving_epoch(&self) -> Option<Epoch> {
+        self.shared.serving_epoch()
     }
 
     /// Returns the status of the streams to all mirrors. Empty unless this replica is primary.

@@ -118,6 +118,7 @@ pub struct Log {
     appender: Arc<Appender>,
     /// Whether blocks are sealed here (on a primary) or received (on a mirror).
     is_sealing: bool,
+    is_block_held: bool,
     /// The epoch whose first block is pending and not sealed yet.
     next_epoch: Option<EpochEntry>,
     epoch: Epoch,
@@ -170,6 +171,7 @@ impl Log {
             segment_bytes: recovered.segment_bytes,
             appender: Arc::new(appender),
             is_sealing: false,
+            is_block_held: false,
             next_epoch: None,
             epoch,
             epochs: recovered.epochs,
@@ -345,6 +347,12 @@ impl Log {
     /// Sets the commit LSN that the next sealed header carries. It never moves back.
     pub fn set_commit(&mut self, commit: Lsn) {
         self.commit = self.commit.max(commit);
+    }
+
+    /// Sets whether the open block stays open until it is full, although it could be written. An
+    /// owner that holds it has to poll the log again when it lets go.
+    pub const fn hold_open_block(&mut self, is_held: bool) {
+        self.is_block_held = is_held;
     }
 
     /// Sets the wall clock in microseconds. Headers carry it for information only.

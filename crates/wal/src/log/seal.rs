@@ -54,14 +54,18 @@ impl Log {
     fn take_due(&self, pending: &mut Vec<PendingBlock>) {
         let is_due = self.is_due();
         if is_due && !self.compression.seals_one_block_at_a_time() {
-            self.appender.take(self.options.max_write_bytes, pending);
+            self.appender.take(self.options.max_write_bytes, self.is_block_held, pending);
             return;
         }
         loop {
-            self.appender.take(1, pending);
+            self.appender.take(1, self.is_block_held, pending);
             let is_data = matches!(pending.last(), Some(PendingBlock::Data { .. }));
             let is_next = || {
-                if is_due { self.appender.has_pending() } else { self.appender.has_full_block() }
+                if is_due && !self.is_block_held {
+                    self.appender.has_pending()
+                } else {
+                    self.appender.has_full_block()
+                }
             };
             if is_data || !is_next() {
                 return;

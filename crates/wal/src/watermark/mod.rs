@@ -204,20 +204,22 @@ impl Future for Wait {
     type Output = Result<Lsn, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mark = Arc::clone(&self.mark);
-        if let Some(outcome) = mark.outcome(self.lsn) {
+        let Self { mark, lsn, key } = &mut *self;
+        if let Some(outcome) = mark.outcome(*lsn) {
+            // The thread that has ended the wait removes the task, so the drop needs no lock.
+            *key = None;
             return Poll::Ready(outcome);
         }
         let mut tasks = mark.tasks.lock();
-        if !self.key.is_some_and(|key| tasks.update_waker(key, context.waker())) {
-            self.key = Some(tasks.insert(self.lsn, context.waker().clone()));
+        if !key.is_some_and(|key| tasks.update_waker(key, context.waker())) {
+            *key = Some(tasks.insert(*lsn, context.waker().clone()));
             mark.update_lowest_task(&tasks);
         }
         drop(tasks);
         // Pairs with the fence of a thread that advances or fails the watermark: either that thread
         // sees this task, or this task sees the change.
         fence(Ordering::SeqCst);
-        mark.outcome(self.lsn).map_or(Poll::Pending, Poll::Ready)
+        mark.outcome(*lsn).map_or(Poll::Pending, Poll::Ready)
     }
 }
 

@@ -2,18 +2,19 @@
 //! for a disk or a peer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp};
 use outrigger_wal::format::Block;
 use outrigger_wal::recover::{RecoverOptions, recover};
 use outrigger_wal::{Error, Lsn, RunningHash, ShardId, Watermark};
+use parking_lot::Mutex;
 
 use super::super::commit::{EpochHandle, LevelMarks};
 use super::super::{BaseBackupNeed, Join};
 use super::{CallerWrite, DriverState, Shared};
-use crate::core::{Action, Event, Input, Role};
+use crate::core::{Action, Event, Fitness, Input, Role};
 
 /// Largest write that a waiting caller performs itself. A caller with more data can append the next
 /// records meanwhile.
@@ -114,12 +115,20 @@ impl Shared {
                     append_epoch: state.core.appender().append_epoch(),
                     commit: Arc::new(Watermark::new(state.core.commit())),
                     levels: LevelMarks::default(),
+                    applied: Arc::default(),
+                    convoy: Mutex::default(),
+                    is_unfit: AtomicBool::new(false),
                     reads: AtomicU64::new(0),
                     confirmed: Arc::default(),
                 }));
                 tracing::info!(%shard, ?event, "this replica is the primary");
             }
-            Event::SteppedDown { .. } => {
+            Event::SteppedDown { epoch, .. } => {
+                // ORDER: writers look at this as soon as the epoch ends.
+                if let Some(handle) = &*self.epoch_handle.lock() {
+                    let is_unfit = state.core.fitness() == Fitness::SteppedDown(*epoch);
+                    handle.is_unfit.store(is_unfit, Ordering::Release);
+                }
                 self.end_epoch();
                 tracing::warn!(%shard, ?event, "this primary has stepped down; any uncommitted \
                                                   writes are in doubt");

@@ -22,7 +22,7 @@ use outrigger_wal::disk::{
 };
 use outrigger_wal::format::{Block, CleanMark};
 use outrigger_wal::recover::SavedRange;
-use outrigger_wal::{CombiningLock, Error, Lsn, Micros, Watermark};
+use outrigger_wal::{CombiningLock, Epoch, Error, Lsn, Micros, Watermark};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
@@ -285,11 +285,12 @@ impl Shared {
                 has_more = has_more_events;
                 // Writers that wait for a commit are woken first. They have waited for a disk and a
                 // round trip.
-                if let Some(progress) = progress {
+                if let Some(progress) = &progress {
                     progress.notify();
                 }
                 if let Some((end, is_awaited)) = apply {
-                    self.applier.wake(is_awaited || self.applied.is_awaited(end));
+                    let has_writer = progress.is_some_and(|it| it.handle.applied.is_awaited(end));
+                    self.applier.wake(is_awaited || has_writer || self.applied.is_awaited(end));
                 }
                 if has_callbacks {
                     self.callbacks.run();
@@ -315,6 +316,9 @@ impl Shared {
         if events.is_empty() {
             events.push(Input::Tick);
         }
+        let handle = self.epoch_handle.lock().clone();
+        let convoy = || handle.as_ref().map(|handle| handle.convoy.lock());
+        let mut hold_deadline = None;
         for event in events.drain(..) {
             if let Input::Closed(link) = &event {
                 // ORDER: the connection is forgotten only when the core learns that it closed.
@@ -328,7 +332,9 @@ impl Shared {
                 self.metrics.fsync_seconds.record(took);
             }
             let mut actions = std::mem::take(&mut state.actions);
+            state.core.hold_open_block(convoy().is_some_and(|mut it| it.before_step(now)));
             state.core.step(now, event, &mut actions);
+            hold_deadline = convoy().and_then(|mut it| it.after_step(now, state.core.log().end()));
             // Messages to peers go first, because they take longer than the local disk.
             actions.sort_by_key(|action| !matches!(action, Action::Send { .. }));
             for action in actions.drain(..) {
@@ -338,6 +344,8 @@ impl Shared {
         }
         state.events = events;
         state.permits.clear();
+        let deadline = state.core.deadline().into_iter().chain(hold_deadline).min();
+        self.alarm.set(deadline, || self.timer.notify_one());
         self.publish(state)
     }
 
@@ -351,7 +359,6 @@ impl Shared {
             state.last_epoch = (last, state.last_epoch.1.saturating_add(1));
             self.epoch_changes.advance(Lsn(state.last_epoch.1));
         }
-        self.alarm.set(state.core.deadline(), || self.timer.notify_one());
         let update = std::mem::take(&mut state.status_update);
         {
             let mut status = self.status.lock();
@@ -378,7 +385,7 @@ impl Shared {
         let handle = committing_epoch.and_then(|_| self.epoch_handle.lock().clone())?;
         let DriverState { core, .. } = state;
         let (commit, levels, confirmed) = (core.commit(), core.levels(), core.confirmed_reads());
-        Some(EpochProgress { handle, commit, levels, confirmed })
+        Some(EpochProgress { handle, commit, applied: core.applied(), levels, confirmed })
     }
 
     fn notify_status(&self) {
@@ -415,6 +422,10 @@ impl Shared {
         let at_micros = self.now().0;
         let ticks = self.ticks.load(Ordering::Relaxed);
         Status { at_micros, ticks, ..self.status.lock().clone() }
+    }
+
+    pub(super) fn serving_epoch(&self) -> Option<Epoch> {
+        self.status.lock().serving_epoch
     }
 
     /// Returns the commit LSN as of the last step.
