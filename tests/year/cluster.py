@@ -8,7 +8,7 @@ from pathlib import Path
 
 from machines import Machine, shell, wait_until
 
-BOOK = Path(__file__).resolve().parents[2] / "docs/operations.md"
+BOOK = Path(__file__).resolve().parents[2] / "docs"
 
 
 def shape(line):
@@ -20,7 +20,8 @@ def shape(line):
 class Cluster:
     def __init__(self, program, random):
         self.program, self.random = program, random
-        runbook = BOOK.read_text().split("\n## Reference\n")[0]
+        pages = ("first-hour.md", "daily-work.md", "runbook.md")
+        runbook = "".join((BOOK / page).read_text() for page in pages)
         self.known = {shape(line) for line in re.findall(r"^outrigger (.*)", runbook, re.M)}
         shell("""mkdir -p bin /run/netns; mount -t tmpfs none /run/netns
             touch hosts; mount --bind hosts /etc/hosts; mount --bind /dev/null /etc/resolv.conf

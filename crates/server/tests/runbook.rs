@@ -572,7 +572,10 @@ const ELSEWHERE: [(&str, &str); 7] = [
 #[test]
 fn every_documented_command_is_tested() {
     let page = page();
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `outrigger "));
+    let rows = [include_str!("../../../docs/commands.md")]
+        .into_iter()
+        .flat_map(str::lines)
+        .filter_map(|line| line.strip_prefix("| `outrigger "));
     let verb = |row: &str| row.split([' ', '`']).next().unwrap_or_default().to_owned();
     let verbs: BTreeSet<_> = rows.map(verb).collect();
     assert!(verbs.len() > 15, "{verbs:?}");

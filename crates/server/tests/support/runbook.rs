@@ -1,6 +1,6 @@
-//! The runbooks `docs/operations.md` and `docs/backup.md`, as their tests run them.
+//! The situations of the book and of `docs/backup.md`, as their tests run them.
 //!
-//! A situation is a `###` heading before the reference; a command is a line of a `sh` block
+//! A situation is a heading; a command is a line of a `sh` block
 //! below it. `# exit N` after a command is the exit code that the page promises (default: 0). A
 //! line `# on HOST` names the host on which the following commands are typed. A test fails if it
 //! does not run every command of its situation.
@@ -23,10 +23,12 @@ pub(crate) struct Situation {
     commands: std::vec::IntoIter<Command>,
 }
 
-/// Returns the text of the page.
+/// Returns the pages that have situations as one text, whose headings are one level lower.
 pub(crate) fn page() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operations.md");
-    std::fs::read_to_string(path).expect("the page")
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let pages = ["first-hour.md", "daily-work.md", "runbook.md"]
+        .map(|name| std::fs::read_to_string(docs.join(name)).expect("the page"));
+    pages.concat().replace("\n## ", "\n### ")
 }
 
 /// Returns the text of the page about backups.
@@ -37,7 +39,7 @@ pub(crate) fn backup_page() -> String {
 
 /// Returns the situations of the runbook with their commands.
 pub(crate) fn situations(page: &str) -> Vec<(String, Vec<Command>)> {
-    let (runbook, _) = page.split_once("\n## Reference\n").expect("a runbook");
+    let (runbook, _) = page.split_once("\n## Reference\n").unwrap_or((page, ""));
     let parts = runbook.split("\n### ").skip(1).map(|part| {
         let (title, text) = part.split_once('\n').unwrap_or((part, ""));
         let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());

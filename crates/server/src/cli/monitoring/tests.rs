@@ -86,7 +86,7 @@ fn metrics_show_a_content_without_primary_and_clusters_without_agents() {
 
 #[test]
 fn the_book_explains_every_metric() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/monitoring.md");
     let book = std::fs::read_to_string(path).unwrap();
     for (name, help) in include_str!("metrics.txt").lines().filter_map(|it| it.split_once(' ')) {
         assert!(book.contains(&format!("| `{name}` | {help} |")), "{name}");
