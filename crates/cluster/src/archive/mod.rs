@@ -22,7 +22,9 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::coordinator::ClusterArchive;
 pub(crate) use self::instance::{InstanceArchive, Order};
-pub use self::settings::{ArchiveReport, ArchiveSettings, FollowSettings, ShardReport};
+pub use self::settings::{
+    ArchiveReport, ArchiveSettings, FollowSettings, ShardReport, VerificationReport,
+};
 
 const FILE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", version: 1 };
 

@@ -55,6 +55,27 @@ pub struct ShardReport {
     pub follow: FollowStatus,
 }
 
+/// What the coordinator's scheduled verification has found.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct VerificationReport {
+    /// When every needed object was last seen to exist, and none was known to be corrupt.
+    pub verified_at: Option<Time>,
+    /// When every object was last read, and found sound.
+    pub read_at: Option<Time>,
+    /// The oldest moment that the sound objects restore.
+    pub restorable_from: Option<Time>,
+    /// The newest such moment. [`ArchiveReport::restorable_until`] also counts later uploads.
+    pub sound_until: Option<Time>,
+    /// Whether later uploads are useless until a new snapshot is complete.
+    pub is_broken: bool,
+    /// The missing or corrupt objects whose loss no administrator has accepted.
+    pub lost_objects: u64,
+    /// The first of them.
+    pub loss: Option<Failure>,
+    /// The last error that kept a verification from finishing.
+    pub failure: Option<Failure>,
+}
+
 /// The status of a cluster's archive. The coordinator renews it once a second.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct ArchiveReport {
@@ -70,6 +91,9 @@ pub struct ArchiveReport {
     pub failure: Option<Failure>,
     /// Empty until the instances have answered under these settings.
     pub shards: Vec<ShardReport>,
+    /// Empty until the first snapshots are complete.
+    #[serde(default)]
+    pub verification: VerificationReport,
 }
 
 impl ArchiveReport {
@@ -82,6 +106,9 @@ impl ArchiveReport {
     /// Returns the newest moment to which all shards can be restored.
     #[must_use]
     pub fn restorable_until(&self) -> Option<Time> {
+        if self.verification.is_broken {
+            return self.verification.sound_until;
+        }
         self.shards.iter().map(|it| it.archive.restorable_until).min()?.min(self.layout_until)
     }
 
