@@ -168,6 +168,7 @@ fn a_founding() -> impl Strategy<Value = ClusterSpec> {
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
     (vec(a_host(), 0..4), vec(row, 0..4), any::<u64>(), settings).prop_map(
         |(hosts, rows, segment_bytes, settings)| ClusterSpec {
+            name: "sales".to_owned(),
             hosts,
             rows,
             segment_bytes,
@@ -369,6 +370,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
                 text: at.health_text.clone(),
             };
             ClusterState {
+                name: "sales".to_owned(),
                 cluster: ClusterId(cluster),
                 coordinator_epoch,
                 run_state: up,

@@ -14,6 +14,7 @@ fn a_created_cluster_has_its_hosts_instances_and_shards_and_runs() {
     let mut fleet = Fleet::with_cluster(4, 4, true);
     let state = fleet.state();
     assert_eq!(state.run_state, ClusterRunState::Running);
+    assert_eq!(state.name, "fleet");
     assert_eq!((state.hosts.len(), state.instances.len(), state.shards.len()), (5, 9, 5));
     for shard in 0..4 {
         assert_eq!(fleet.note(shard), "ok");

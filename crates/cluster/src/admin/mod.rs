@@ -160,6 +160,8 @@ pub enum RecoverMode {
 /// The hosts, instances and settings of a new cluster, or of an expansion.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct ClusterSpec {
+    /// The name of a new cluster. An expansion ignores it.
+    pub name: String,
     pub hosts: Vec<Host>,
     /// The instances, with the coordinator's own.
     pub rows: Vec<(Dbid, Instance)>,

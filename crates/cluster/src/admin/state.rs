@@ -14,6 +14,8 @@ use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterState {
     pub cluster: ClusterId,
+    /// The `name` of its cluster file.
+    pub name: String,
     pub coordinator_epoch: u64,
     /// Whether the cluster should run.
     pub run_state: ClusterRunState,

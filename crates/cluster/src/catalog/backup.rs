@@ -29,6 +29,7 @@ impl CatalogBackup {
     pub fn from_state(state: &CatalogState, voters: &[Vec<String>]) -> Self {
         let rows = CatalogState {
             cluster: state.cluster,
+            name: state.name.clone(),
             hosts: state.hosts.clone(),
             instances: state.instances.clone(),
             settings: state.settings.clone(),

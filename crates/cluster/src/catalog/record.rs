@@ -94,6 +94,8 @@ pub enum Change {
         key: String,
         value: u64,
     },
+    /// Names the cluster.
+    SetName(String),
     /// Starts or stops the cluster.
     SetRunState(ClusterRunState),
     /// Restores a recovered catalog as a whole, into an empty one.

@@ -142,6 +142,8 @@ impl ShardEntry {
 pub struct CatalogState {
     /// Identity of the cluster; `None` before it was created.
     pub cluster: Option<ClusterId>,
+    /// The name by which administrators know the cluster. Unlike its id, it need not be unique.
+    pub name: String,
     /// Shards by id.
     pub shards: BTreeMap<ShardId, ShardEntry>,
     /// Hosts by name.
@@ -238,6 +240,10 @@ impl CatalogState {
             Change::RemoveInstance { dbid } => self.remove_instance(at, *dbid),
             Change::Set { key, value } => {
                 self.settings.insert(key.clone(), *value);
+                Ok(())
+            }
+            Change::SetName(name) => {
+                self.name.clone_from(name);
                 Ok(())
             }
             Change::SetRunState(up) => {

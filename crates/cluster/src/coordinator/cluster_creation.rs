@@ -55,12 +55,14 @@ impl Coordinator {
             let text = "the cluster is being created already; try again later".to_owned();
             return self.deny(requester, text, out);
         }
+        let name = spec.name.clone();
         match self.creation_changes(spec) {
             Ok(mut changes) => {
                 if self.catalog.read(|state| state.cluster.is_none()) {
                     changes
                         .push(Change::CreateCluster { cluster: self.catalog.identity().cluster });
                 }
+                changes.push(Change::SetName(name));
                 changes.push(Change::SetRunState(ClusterRunState::Running));
                 self.submit_changes(
                     changes,
@@ -76,7 +78,7 @@ impl Coordinator {
 
     /// Returns the changes that create the missing hosts, instances and shards.
     pub(super) fn creation_changes(&mut self, spec: ClusterSpec) -> Result<Vec<Change>, String> {
-        let ClusterSpec { hosts, rows, segment_bytes, settings } = spec;
+        let ClusterSpec { hosts, rows, segment_bytes, settings, .. } = spec;
         let segment_bytes = if segment_bytes == 0 { DEFAULT_SEGMENT_BYTES } else { segment_bytes };
         if !is_segment_size(segment_bytes) {
             return Err(format!(

@@ -122,6 +122,6 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
         hosts: hosts.cloned().collect(),
         rows,
         segment_bytes: spec.segment_bytes,
-        settings: Vec::new(),
+        ..ClusterSpec::default()
     })
 }

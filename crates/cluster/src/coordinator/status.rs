@@ -32,6 +32,7 @@ impl Coordinator {
             let rows = state.instances.iter();
             ClusterState {
                 cluster: self.catalog.identity().cluster,
+                name: state.name.clone(),
                 coordinator_epoch: self.catalog.epoch_number(),
                 run_state: state.run_state.clone(),
                 shards: own.into_iter().chain(others).collect(),

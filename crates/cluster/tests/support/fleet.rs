@@ -153,7 +153,13 @@ pub(crate) fn cluster_spec(shards: i32, hosts: usize, mirrored: bool) -> Cluster
     let mut names: Vec<_> = (1..=hosts).map(host_of).collect();
     names.push("cdw".to_owned());
     let hosts = names.iter().map(|name| host(name)).collect();
-    ClusterSpec { hosts, rows, segment_bytes: 1 << 20, settings: Vec::new() }
+    ClusterSpec {
+        name: "fleet".to_owned(),
+        hosts,
+        rows,
+        segment_bytes: 1 << 20,
+        settings: Vec::new(),
+    }
 }
 
 pub(crate) fn own() -> ShardConfig {

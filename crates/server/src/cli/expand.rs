@@ -91,7 +91,7 @@ impl Expand {
         self.confirm.plan(&plan, client.json, "Expand the cluster?")?;
         claim_agents(client, &state, &hosts).await?;
         let segment_bytes = config.segment_bytes;
-        let founding = ClusterSpec { hosts, rows, segment_bytes, settings: Vec::new() };
+        let founding = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };
         let text = client.execute(&Request::Expand(founding)).await?;
         self.finish(&text).await
     }

@@ -475,6 +475,7 @@ impl<'a> ClusterCreation<'a> {
             (placed.dbid, row)
         });
         let spec = ClusterSpec {
+            name: self.config.name.clone(),
             hosts: hosts.collect(),
             rows: rows.collect(),
             segment_bytes: self.config.segment_bytes,

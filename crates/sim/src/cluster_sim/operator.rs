@@ -234,6 +234,7 @@ impl ClusterSim {
         let rejoin = self.control.plan.auto_rejoin_millis;
         let settings = rejoin.map(|millis| ("auto_rejoin".to_owned(), millis));
         ClusterSpec {
+            name: "simulated".to_owned(),
             hosts: hosts.collect(),
             rows: rows.collect(),
             segment_bytes: SEGMENT_BYTES,

@@ -104,6 +104,7 @@ pub(in crate::cli) fn healthy() -> ClusterState {
         refusal: None,
     };
     ClusterState {
+        name: "sales".to_owned(),
         cluster: ClusterId(5),
         coordinator_epoch: 2,
         run_state: ClusterRunState::Running,
