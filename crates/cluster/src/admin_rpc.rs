@@ -26,7 +26,7 @@ pub async fn ask_once(
 ) -> Result<Answer, RpcError> {
     let began = Instant::now();
     let connection = connect(cluster, address.to_owned(), max_wait).await;
-    exchange(connection, request, max_wait.saturating_sub(began.elapsed()))
+    exchange(cluster, connection, request, max_wait.saturating_sub(began.elapsed()))
         .await
         .map_err(|(_, error)| error)
 }
@@ -56,8 +56,8 @@ impl Failure {
             Self::Denied => "use the certificate of an administrator",
             Self::Agent => "name the coordinator's port, which is 7000 by default",
             Self::Refused | Self::Unreachable => {
-                "`outrigger state --cluster FILE.toml` asks the agents why, and `outrigger start \
-                 --cluster FILE.toml` starts it"
+                "check that --cluster FILE or `outrigger context` names your cluster; if it is \
+                 down, `outrigger start` starts it or says why it cannot"
             }
         }
     }
@@ -82,13 +82,29 @@ async fn connect(
     timeout(max_wait, cluster.connect(&target)).await.map_err(|_| late(max_wait))?
 }
 
+/// Returns `user@host` for this process. The environment is not asked, because it may be empty.
+fn local_user() -> String {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let (users, id) = (read("/etc/passwd"), rustix::process::getuid().as_raw().to_string());
+    let entry = users.lines().find(|line| line.split(':').nth(2) == Some(&id));
+    let user = entry.and_then(|line| line.split(':').next()).unwrap_or(&id);
+    format!("{user}@{}", read("/proc/sys/kernel/hostname").trim())
+}
+
 async fn exchange(
+    cluster: &RpcClient,
     connection: Result<RpcConnection, RpcError>,
     request: &Request,
     max_wait: Duration,
 ) -> Result<Answer, (Failure, RpcError)> {
     let connection = connection.map_err(|error| (Failure::Unreachable, error))?;
-    let answer = timeout(max_wait, connection.call(request)).await;
+    let call = async {
+        if cluster.tls().is_none() && request.change().is_some() {
+            connection.call(&Request::Introduce { administrator: local_user() }).await?;
+        }
+        connection.call(request).await
+    };
+    let answer = timeout(max_wait, call).await;
     match (answer.map_err(|_| (Failure::Unanswered, late(max_wait)))?, connection.refusal()) {
         (Ok(answer), _) => Ok(answer),
         (Err(error), Some(RefusalReason::Denied)) => Err((Failure::Denied, error)),
@@ -127,7 +143,7 @@ pub async fn ask(
         }
         let Ok(dialled) = timeout(DIAL_DELAY, dials.join_next()).await else { continue };
         let Some(Ok((connection, place, candidate))) = dialled else { break };
-        match exchange(connection, request, max_wait).await {
+        match exchange(cluster, connection, request, max_wait).await {
             Ok(answer @ Answer::Denied(_)) => {
                 first_refusal.get_or_insert(answer);
             }

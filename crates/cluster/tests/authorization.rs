@@ -97,6 +97,7 @@ fn the_certificate_decides_and_not_the_claimed_role() {
     let certificates = [
         (PeerIdentity::Operator(name()), Principal::Operator),
         (PeerIdentity::Client(name()), Principal::Client),
+        (PeerIdentity::Reader(name()), Principal::Client),
         (PeerIdentity::Host(name()), Principal::Agent),
         (PeerIdentity::Instance { id: InstanceId(1), host: name() }, Principal::Instance),
     ];

@@ -175,7 +175,7 @@ pub struct PendingWrite {
     /// `None` if the request could not be sent.
     response: Option<(Arc<RpcConnection>, PendingResponse)>,
     /// Why the write can never be sent.
-    encode_error: Option<String>,
+    refusal: Option<String>,
 }
 
 impl Client {
@@ -215,38 +215,28 @@ impl Client {
         changes: Vec<Change>,
     ) -> PendingWrite {
         let shared = &self.shared;
-        let refusal = self.check_owner(&changes).await.err();
+        let mut refusal = self.check_owner(&changes).await.err();
         let sequence = shared.next_sequence().await;
         let deadline = Instant::now() + shared.request_timeout;
-        let connection = shared.current_connection();
-        let connection = match connection {
-            Some(connection) => Some(connection),
-            None => shared.connection(deadline).await.ok(),
-        };
+        let connection = shared.connection(deadline).await;
+        if let Err(RequestError::Failed(text)) = &connection {
+            refusal.get_or_insert_with(|| format!("the write was not sent: {text}"));
+        }
         // After connecting, because a new connection reports the current map version.
         let map_version = shared.connector.map_version();
         let request =
             write_request(level, sequence.client, sequence.number, map_version, changes.clone());
-        let (body, encode_error) = match request.encode() {
+        let (body, refusal) = match request.encode() {
             _ if refusal.is_some() => (None, refusal),
             Ok(body) => (Some(body), None),
             Err(error) => (None, Some(error.to_string())),
         };
-        let response = connection.zip(body).and_then(|(connection, body)| {
+        let response = connection.ok().zip(body).and_then(|(connection, body)| {
             let response = connection.request(Service::Rows, body).ok()?;
             Some((connection, response))
         });
         let shared = Arc::clone(shared);
-        PendingWrite {
-            shared,
-            level,
-            changes,
-            sequence,
-            map_version,
-            deadline,
-            response,
-            encode_error,
-        }
+        PendingWrite { shared, level, changes, sequence, map_version, deadline, response, refusal }
     }
 
     /// Checks that a direct write goes to the shard that owns its rows. Without a coordinator, only
@@ -389,7 +379,7 @@ impl PendingWrite {
 
     /// Waits until the write reaches its sync level.
     async fn wait_ack(&mut self) -> Result<WriteAck, ClientError> {
-        if let Some(text) = self.encode_error.take() {
+        if let Some(text) = self.refusal.take() {
             return Err(ClientError::Refused(text));
         }
         let mut answer = match self.response.take() {

@@ -376,15 +376,12 @@ impl RequestHandler for Service {
         };
         self.requests_total.increment(1);
         let body_bytes = body.len();
-        let request = match Request::decode(body) {
+        let request = match Request::accept(body, caller.peer_identity()) {
             Ok(request) => request,
-            Err(error) => return respond(caller, op, &Answer::Failed { text: error.to_string() }),
+            Err(text) => return respond(caller, op, &Answer::Failed { text }),
         };
-        let is_write = matches!(
-            request,
-            Request::Write { .. } | Request::WriteAtLevel { .. } | Request::Settle { .. }
-        );
-        let admission = if is_write { &self.write_admission } else { &self.read_admission };
+        let admission =
+            if request.is_write() { &self.write_admission } else { &self.read_admission };
         let is_behind = caller.queued_bytes() > MAX_QUEUED_BYTES;
         let Some(permit) = admission.admit(caller.id()).filter(|_| !is_behind) else {
             return respond(caller, op, &Answer::Busy);

@@ -6,6 +6,7 @@
 //! - `outrigger:instance:ID`: an instance
 //! - `outrigger:operator:NAME`: an administrator
 //! - `outrigger:client:NAME`: a client
+//! - `outrigger:reader:NAME`: a client that only reads
 //!
 //! The certificate authority signs administrators, clients, and one certificate for each host. The
 //! host's certificate signs its agent and its instances. So an attacker who controls a host cannot
@@ -59,6 +60,8 @@ pub enum PeerIdentity {
     /// An administrator.
     Operator(String),
     Client(String),
+    /// A client that only reads. The service for rows refuses its writes.
+    Reader(String),
 }
 
 impl PeerIdentity {
@@ -84,8 +87,9 @@ impl PeerIdentity {
             }
             ("operator", None) => Ok(Self::Operator(value.to_owned())),
             ("client", None) => Ok(Self::Client(value.to_owned())),
+            ("reader", None) => Ok(Self::Reader(value.to_owned())),
             ("host" | "instance", None) => Err(format!("{name} must be signed by its host")),
-            ("operator" | "client", Some(host)) => {
+            ("operator" | "client" | "reader", Some(host)) => {
                 Err(format!("{name} is signed by host {host}, which may not sign it"))
             }
             _ => Err(format!("{name} has an unknown kind")),
@@ -100,6 +104,7 @@ impl PeerIdentity {
             Self::Instance { id, .. } => format!("{SCHEME}:instance:{id}"),
             Self::Operator(name) => format!("{SCHEME}:operator:{name}"),
             Self::Client(name) => format!("{SCHEME}:client:{name}"),
+            Self::Reader(name) => format!("{SCHEME}:reader:{name}"),
         }
     }
 
@@ -108,7 +113,8 @@ impl PeerIdentity {
         let (Self::Host(name)
         | Self::Instance { host: name, .. }
         | Self::Operator(name)
-        | Self::Client(name)) = self;
+        | Self::Client(name)
+        | Self::Reader(name)) = self;
         name.split_once('@').map(|(_, group)| group)
     }
 
@@ -166,6 +172,7 @@ impl fmt::Display for PeerIdentity {
             Self::Instance { id, host } => write!(f, "instance {id} of host {host}"),
             Self::Operator(name) => write!(f, "operator {name}"),
             Self::Client(name) => write!(f, "client {name}"),
+            Self::Reader(name) => write!(f, "read-only client {name}"),
         }
     }
 }
@@ -196,7 +203,9 @@ impl Principal {
                 Self::Instance
             }
             (Some(PeerIdentity::Host(_)), _) => Self::Agent,
-            (Some(PeerIdentity::Client(_)), _) | (None, Role::Client) => Self::Client,
+            (Some(PeerIdentity::Client(_) | PeerIdentity::Reader(_)), _) | (None, Role::Client) => {
+                Self::Client
+            }
         }
     }
 }
@@ -240,6 +249,7 @@ mod tests {
             (&instance, Some("outrigger:operator:ann")),
             ("outrigger:operator:ann", host),
             ("outrigger:client:app", host),
+            ("outrigger:reader:app", host),
             ("outrigger:instance:h1", host),
             ("outrigger:king:ann", None),
             ("outrigger:operator:", None),

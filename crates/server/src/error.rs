@@ -47,6 +47,9 @@ pub enum Error {
     /// The reader has closed our output. This has no message.
     #[error("the output was closed")]
     OutputClosed,
+    /// A dry run has shown its plan. This is no failure, and has no message.
+    #[error("this is a dry run")]
+    DryRun,
     /// Standard output cannot be written.
     #[error("standard output: cannot be written: {0}; check the free space of its disk")]
     Output(io::Error),
@@ -192,7 +195,7 @@ impl Error {
     /// Returns the message to print, or `None` if nobody reads it.
     pub fn message(&self) -> Option<String> {
         // The cause may have several lines.
-        (!matches!(self, Self::OutputClosed)).then(|| {
+        (!matches!(self, Self::OutputClosed | Self::DryRun)).then(|| {
             let text = self.to_string();
             text.lines()
                 .map(str::trim)
@@ -205,7 +208,7 @@ impl Error {
     /// Returns the exit code of the process.
     pub fn exit_code(&self) -> ExitCode {
         match self {
-            Self::OutputClosed => ExitCode::SUCCESS,
+            Self::OutputClosed | Self::DryRun => ExitCode::SUCCESS,
             Self::Interrupted { .. } => ExitCode::from(130),
             Self::Partial(_) => ExitCode::from(1),
             Self::Log { error, .. } if error.is_corruption() => ExitCode::from(1),

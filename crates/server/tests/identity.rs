@@ -19,6 +19,7 @@ use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::runbook::situation;
 use crate::support::{BINARY, agent, wait_until};
 
+const PRODUCTION: &str = "--coordinator sdw1:7000";
 const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
 
 fn production() -> Hosts {
@@ -139,10 +140,9 @@ fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
     let shared: String = copy.lines().zip(original.lines()).map(with_both).collect();
     std::fs::write(cluster.path("shared.toml"), shared).unwrap();
     cluster.expect_refusal("start --cluster shared.toml --new-id -a", "of the original");
-    cluster.expect_refusal("restart --cluster shared.toml -a", "stays out");
-    // The environment names production's coordinator.
+    cluster.expect_refusal(&format!("{PRODUCTION} restart --cluster shared.toml -a"), "stays out");
     for command in ["state", "start", "restart -a", "restart --content 0 -a", "recover -a"] {
-        cluster.expect_refusal(&format!("{command} --cluster copy.toml"), "stays out");
+        cluster.expect_refusal(&format!("{PRODUCTION} {command} --cluster copy.toml"), "stays out");
     }
     cluster.write(20);
     cluster.wait_in_sync();
@@ -156,7 +156,7 @@ fn the_file_of_another_cluster_changes_nothing_in_production() {
     let file = test.path("cluster.toml").display().to_string();
     let commands = ["restart -a --cluster", "add-mirrors -a --cluster", "expand -a"];
     for command in commands {
-        cluster.expect_refusal(&format!("{command} {file}"), "none of the agents");
+        cluster.expect_refusal(&format!("{PRODUCTION} {command} {file}"), "none of the agents");
     }
     (1..=3).for_each(|host| test.start_agent(host));
 
@@ -167,7 +167,11 @@ fn the_file_of_another_cluster_changes_nothing_in_production() {
     test.expect_refusal("init mixed.toml -a --timeout 10", "belongs to cluster");
 
     test.ask("init cluster.toml -a").ok();
-    cluster.expect_refusal(&format!("restart -a --cluster {file}"), "belongs to cluster");
+    cluster
+        .expect_refusal(&format!("{PRODUCTION} restart -a --cluster {file}"), "belongs to cluster");
+    // The environment still names production.
+    cluster.ask(&format!("stop -a --cluster {file}")).ok();
+    assert!(test.state().is_none());
     cluster.write(20);
     cluster.wait_in_sync();
 }

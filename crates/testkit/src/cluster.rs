@@ -152,6 +152,8 @@ impl Cluster {
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.spec.program);
         command.args(arguments).env("OUTRIGGER_COORDINATOR", self.coordinators.join(","));
+        // The contexts of the user are neither used nor changed.
+        command.env_remove("OUTRIGGER_CLUSTER").env("XDG_CONFIG_HOME", &self.spec.dir);
         match self.certificate() {
             Some(dir) => command.env("OUTRIGGER_TLS", dir),
             None => command.env_remove("OUTRIGGER_TLS"),

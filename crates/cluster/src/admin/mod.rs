@@ -4,6 +4,7 @@
 //! [`Operator`](outrigger_net::message::Role::Operator).
 
 mod caveat;
+mod change_text;
 mod diagnostics;
 mod journal;
 mod state;
@@ -131,6 +132,8 @@ pub enum Request {
         /// A random key, for this process of the coordinator only.
         key: u128,
     },
+    /// Name the administrator behind the next requests of a connection that has no certificate.
+    Introduce { administrator: String },
 }
 
 /// Whether a promotion may lose data.

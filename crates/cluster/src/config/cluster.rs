@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use outrigger_archive::{ArchiveError, ArchiveOptions, Location};
 use outrigger_net::frame::MAX_ADDRESSES;
+use outrigger_net::transport::join_address;
 use outrigger_node::settings::{Setting, archive};
 use outrigger_wal::format::{DEFAULT_SEGMENT_BYTES, is_segment_bytes};
 use serde::Deserialize;
@@ -164,6 +165,16 @@ impl ClusterConfig {
             );
         }
         Ok(())
+    }
+
+    /// Returns the addresses of the coordinator, and then those of the standby if there is one.
+    pub fn catalog_addresses(&self) -> impl Iterator<Item = Vec<String>> {
+        let names =
+            [&self.coordinator.host].into_iter().chain(self.standby.iter().map(|it| &it.host));
+        let hosts = names.filter_map(|name| self.hosts.iter().find(|host| host.name == *name));
+        hosts.map(|host| {
+            host.addresses.iter().map(|at| join_address(at, self.coordinator.port)).collect()
+        })
     }
 
     /// Returns the request for the planner.

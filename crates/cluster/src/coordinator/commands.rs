@@ -17,6 +17,7 @@ use super::event::{Action, Event};
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
 use crate::admin::{Answer, LossPolicy, Request};
+use crate::catalog::tables::Dbid;
 use crate::catalog::{CatalogError, Change};
 
 impl Coordinator {
@@ -39,6 +40,18 @@ impl Coordinator {
             self.deny(requester, "only an administrator may send this request".to_owned(), out);
             return;
         }
+        let entry = self.connections.administrator(requester).zip(request.change());
+        // Only an empty catalog can be restored, so nothing may be added before that.
+        let entry = entry.filter(|_| !matches!(request, Request::Restore { .. }));
+        let denials = self.counters.denials;
+        self.carry_out(requester, request, out);
+        // The entry does not wait for the outcome, which may come under another coordinator.
+        if let Some((name, change)) = entry.filter(|_| self.counters.denials == denials) {
+            self.add_history(Dbid(0), format!("{name} asked to {change}"), out);
+        }
+    }
+
+    fn carry_out(&mut self, requester: Requester, request: Request, out: &mut Vec<Action>) {
         match request {
             Request::Promote { shard, loss } => {
                 if let Err(text) = self.promote(requester, shard, loss, out) {
@@ -133,6 +146,8 @@ impl Coordinator {
                 self.submit_changes(vec![change], Some(requester), text, out);
             }
             Request::Expand(spec) => self.expand(requester, spec, out),
+            // The driver answers this itself, because a certificate takes precedence.
+            Request::Introduce { .. } => self.deny(requester, "no names are recorded", out),
             Request::HeartbeatKey { .. } => {
                 let text = "heartbeat keys require TLS".to_owned();
                 self.deny(requester, text, out);
@@ -155,6 +170,7 @@ impl Coordinator {
         denial: impl Into<Denial>,
         out: &mut Vec<Action>,
     ) {
+        self.counters.denials = self.counters.denials.saturating_add(1);
         self.respond(requester, &Answer::Denied(denial.into()), out);
     }
 

@@ -33,6 +33,7 @@ pub(super) struct Requester {
 #[derive(Debug)]
 struct Connection {
     peer: Peer,
+    administrator: Option<String>,
     last_received: Micros,
     last_sent: Micros,
     /// The last configuration version that was sent.
@@ -68,8 +69,20 @@ impl Connections {
 
     pub(super) fn insert(&mut self, link: LinkId, peer: Peer, now: Micros) {
         let (last_received, last_sent) = (now, now);
-        self.open
-            .insert(link, Connection { peer, last_received, last_sent, notified_version: None });
+        let (administrator, notified_version) = (None, None);
+        let connection =
+            Connection { peer, administrator, last_received, last_sent, notified_version };
+        self.open.insert(link, connection);
+    }
+
+    pub(super) fn set_administrator(&mut self, link: LinkId, name: String) {
+        self.open.entry(link).and_modify(|connection| connection.administrator = Some(name));
+    }
+
+    /// Returns who has sent a request that changes something: the name in the certificate, or
+    /// `user@host`.
+    pub(super) fn administrator(&self, requester: Requester) -> Option<String> {
+        self.open.get(&requester.link)?.administrator.clone()
     }
 
     pub(super) fn remove(&mut self, link: LinkId) -> Option<Peer> {

@@ -94,6 +94,11 @@ pub enum Input {
         /// The addresses; empty if it answers at all of them, or at none.
         addresses: Vec<String>,
     },
+    /// The name of the administrator whose requests arrive on a connection.
+    Administrator {
+        link: LinkId,
+        name: String,
+    },
     /// An entry for the history.
     Note {
         /// The instance that it is about.

@@ -168,6 +168,8 @@ pub struct Counters {
     pub conflicts: u64,
     /// Refused peers and messages.
     pub refusals: u64,
+    /// Denied requests.
+    pub denials: u64,
     /// Ignored reports.
     pub stale_reports: u64,
     /// Failover decisions made.
@@ -288,6 +290,7 @@ impl Coordinator {
             }
             Input::Closed(link) => self.link_closed(link, out),
             Input::Applied | Input::Tick => {}
+            Input::Administrator { link, name } => self.connections.set_administrator(link, name),
             Input::Note { dbid, text } => self.add_history(dbid, text, out),
             Input::AppendFailed { ticket, text } => self.append_failed(ticket, &text, out),
             Input::Voters(value) => self.voters_recorded(value, out),

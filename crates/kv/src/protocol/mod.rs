@@ -36,6 +36,7 @@ use codec::{
 };
 use levels::{put_consistency, put_sync_level, take_consistency, take_sync_level};
 use outrigger_net::codec::{CodecError, FieldReader, FieldWriter};
+use outrigger_net::peer_identity::PeerIdentity;
 use outrigger_replica::runtime::SyncLevel;
 
 use crate::buckets::{BUCKETS, Bucket, Buckets, bucket_of};
@@ -353,6 +354,22 @@ pub struct ReplicaJoin {
 }
 
 impl Request {
+    /// Whether the request appends to a log.
+    pub(crate) const fn is_write(&self) -> bool {
+        matches!(self, Self::Write { .. } | Self::WriteAtLevel { .. } | Self::Settle { .. })
+    }
+
+    /// Decodes a request, and checks that the sender's certificate allows it.
+    pub(crate) fn accept(body: Bytes, sender: Option<&PeerIdentity>) -> Result<Self, String> {
+        let request = Self::decode(body).map_err(|error| error.to_string())?;
+        match sender {
+            Some(reader @ PeerIdentity::Reader(_)) if request.is_write() => {
+                Err(format!("the certificate of {reader} allows no writes"))
+            }
+            _ => Ok(request),
+        }
+    }
+
     /// Encodes the request.
     ///
     /// # Errors

@@ -25,7 +25,7 @@ const MAX_BUSY_ANSWERS: usize = 1024;
 pub(super) const SMALL_BYTES: u64 = 64 << 10;
 
 pub(super) struct ClientConnection {
-    connection: ClientHandle,
+    pub(super) connection: ClientHandle,
     requests: AtomicUsize,
     bytes: AtomicU64,
     /// How often the client was told to retry since it last read its answers.

@@ -141,9 +141,9 @@ impl Router {
         if !client.accepts_request() {
             return;
         }
-        let request = match Request::decode(body.clone()) {
+        let request = match Request::accept(body.clone(), client.connection.peer_identity()) {
             Ok(request) => request,
-            Err(error) => return client.answer(op, &Answer::Failed { text: error.to_string() }),
+            Err(text) => return client.answer(op, &Answer::Failed { text }),
         };
         if request == Request::BucketMap {
             return client.answer(op, &merge::bucket_map(&self.routes.current()));

@@ -13,6 +13,7 @@ use std::time::Duration;
 use super::outbox::Shared;
 use super::{ConnectionId, TransportConfig};
 use crate::message::{Message, Role};
+use crate::peer_identity::PeerIdentity;
 
 /// A client may wait for an answer for some time, so its connection is idle only after this.
 const CLIENT_IDLE_AFTER: Duration = Duration::from_secs(30);
@@ -27,9 +28,9 @@ pub(super) enum PeerClass {
 
 impl PeerClass {
     /// Returns the class by the certificate, whatever the peer states.
-    pub(super) const fn from_certificate(identity: &crate::peer_identity::PeerIdentity) -> Self {
+    pub(super) const fn from_certificate(identity: &PeerIdentity) -> Self {
         match identity {
-            crate::peer_identity::PeerIdentity::Client(_) => Self::Client,
+            PeerIdentity::Client(_) | PeerIdentity::Reader(_) => Self::Client,
             _ => Self::Cluster,
         }
     }

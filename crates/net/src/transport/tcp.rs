@@ -26,7 +26,7 @@ const PROBES: u32 = 3;
 /// Options of TCP sockets, in addition to `TCP_NODELAY`, which is always set. Zero leaves a value
 /// to the kernel.
 ///
-/// The defaults are for 10 Gbit/s within one data centre. `docs/operations.md` explains them, and
+/// The defaults are for 10 Gbit/s within one data centre. `docs/tuning.md` explains them, and
 /// has values for other links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -32,7 +32,7 @@ const CA_DAYS: u32 = 3650;
 /// The subject of a certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subject {
-    /// `host`, `operator` or `client`.
+    /// `host`, `operator`, `client` or `reader`.
     pub kind: &'static str,
     /// The name in the certificate: of a host, an operator or a client.
     pub name: String,

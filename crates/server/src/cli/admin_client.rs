@@ -3,10 +3,11 @@
 //!
 //! A refusal becomes an error with its original text.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::error::ErrorKind;
+use clap::{ArgMatches, Args, Command, FromArgMatches, arg};
 use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request};
 use outrigger_cluster::admin_rpc::ask;
 use outrigger_cluster::catalog::tables::HistoryEntry;
@@ -16,6 +17,7 @@ use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::ShardId;
 use serde_json::json;
 
+use super::context::{ClusterOptions, Context};
 use super::page::Page;
 use crate::Error;
 use crate::output::{confirm, print_json, print_line};
@@ -28,21 +30,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default time without progress after which an operation is given up.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Address of a cluster.
-#[derive(Debug, Args)]
-pub(super) struct CoordinatorAddress {
-    /// Address of the coordinator; with the standby's after a comma, the active one is used
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        env = "OUTRIGGER_COORDINATOR",
-        global = true,
-        required = false,
-        default_value = "127.0.0.1:7000"
-    )]
-    pub(super) coordinator: String,
-}
 
 /// Time limits.
 #[derive(Clone, Copy, Debug, Args)]
@@ -75,26 +62,28 @@ pub fn parse_seconds(text: &str) -> Result<f64, String> {
 }
 
 /// Options and requests of every command that talks to a coordinator.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug)]
 pub(super) struct AdminClient {
-    #[command(flatten)]
-    pub(super) address: CoordinatorAddress,
-    #[command(flatten)]
+    pub(super) address: Context,
     pub(super) timeouts: Timeouts,
-    /// Print one JSON object
-    #[arg(long)]
     pub(super) json: bool,
-    // It keeps to the cluster that answered first.
-    #[command(flatten)]
+    /// It keeps to the cluster that answered first.
     pub(super) cluster: Caller,
+    dry_run: DryRun,
 }
 
-/// The user's certificate from the global option `--tls`, and the client that presents it. Only the
-/// commands that contain this load the certificate.
+/// The user's certificate, and the client that presents it.
 #[derive(Clone, Debug)]
 pub(super) struct Caller {
     pub(super) certificates: Certificates,
     pub(super) client: RpcClient,
+}
+
+impl Caller {
+    pub(super) fn load(tls: Option<&Path>) -> Result<Self, Error> {
+        let certificates = Certificates::load(tls, ProcessKind::Command)?;
+        Ok(Self { client: certificates.client(), certificates })
+    }
 }
 
 impl std::ops::Deref for Caller {
@@ -105,13 +94,17 @@ impl std::ops::Deref for Caller {
     }
 }
 
-impl FromArgMatches for Caller {
+impl FromArgMatches for AdminClient {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let dir = matches.try_get_one::<PathBuf>("tls").ok().flatten().map(PathBuf::as_path);
-        let certificates = Certificates::load(dir, ProcessKind::Command).map_err(|error| {
-            clap::Error::raw(clap::error::ErrorKind::InvalidValue, format!("{error}\n"))
-        })?;
-        Ok(Self { client: certificates.client(), certificates })
+        let invalid = |error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error}\n"));
+        let address = ClusterOptions::from_arg_matches(matches)?.resolve().map_err(invalid)?;
+        Ok(Self {
+            cluster: Caller::load(address.tls.as_deref()).map_err(invalid)?,
+            address,
+            timeouts: Timeouts::from_arg_matches(matches)?,
+            json: matches.get_flag("json"),
+            dry_run: DryRun { is_set: matches!(matches.try_get_one("dry-run"), Ok(Some(true))) },
+        })
     }
 
     fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
@@ -119,13 +112,13 @@ impl FromArgMatches for Caller {
     }
 }
 
-impl Args for Caller {
+impl Args for AdminClient {
     fn augment_args(command: Command) -> Command {
-        command
+        Timeouts::augment_args(command).arg(arg!(--json "Print JSON").global(true))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        command
+        Self::augment_args(command)
     }
 }
 
@@ -133,9 +126,21 @@ impl AdminClient {
     /// Sends a request to the coordinator.
     ///
     /// # Errors
-    /// The coordinator cannot be reached.
+    /// The coordinator cannot be reached. A dry run never gets past a request that changes
+    /// something, even where its command has no plan to show.
     pub(super) async fn ask(&self, request: &Request) -> Result<Answer, Error> {
+        self.dry_run.stop(self, request.change()).await?;
+        self.send(request).await
+    }
+
+    async fn send(&self, request: &Request) -> Result<Answer, Error> {
         Ok(ask(&self.cluster, &self.address.coordinator, request, self.timeouts.response()).await?)
+    }
+
+    /// Returns the name for a plan. The coordinator is asked, because an address may lead to
+    /// another cluster than the user thinks.
+    async fn name(&self) -> String {
+        self.state().await.map_or_else(|_| self.address.label(), |state| state.name)
     }
 
     /// Repeats a request while the coordinator is not ready for it, within the time of an answer.
@@ -158,8 +163,11 @@ impl AdminClient {
     /// # Errors
     /// The coordinator cannot be reached, or refuses.
     pub(super) async fn state(&self) -> Result<ClusterState, Error> {
-        match self.ask(&Request::State).await? {
-            Answer::State(state) => Ok(state),
+        match self.send(&Request::State).await? {
+            Answer::State(state) => {
+                self.address.refresh(&state);
+                Ok(state)
+            }
             answer => Err(answer_error(answer)),
         }
     }
@@ -221,22 +229,89 @@ fn answer_text(answer: Answer) -> String {
     }
 }
 
+/// The option of a command that changes something without asking first.
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct DryRun {
+    /// Show the plan and change nothing
+    #[arg(id = "dry-run", long, global = true)]
+    pub(super) is_set: bool,
+}
+
+impl DryRun {
+    /// Ends a dry run with these steps as its plan, if there are any.
+    pub(super) async fn stop(
+        self,
+        client: &AdminClient,
+        steps: impl IntoIterator<Item = String>,
+    ) -> Result<(), Error> {
+        let steps = Vec::from_iter(steps).join("; ");
+        if !self.is_set || steps.is_empty() {
+            return Ok(());
+        }
+        self.stop_for(&client.name().await, &steps, client.json)
+    }
+
+    /// Like [`Self::stop`], where no coordinator can tell the name. It is empty outside a cluster.
+    pub(super) fn stop_for(self, name: &str, steps: &str, json: bool) -> Result<(), Error> {
+        self.stop_with(name, Page::default().line(format!("plan: {steps}")), json)
+    }
+
+    fn stop_with(self, name: &str, plan: &Page, json: bool) -> Result<(), Error> {
+        if !self.is_set {
+            return Ok(());
+        }
+        if json {
+            let lines: Vec<_> = plan.text().lines().map(str::to_owned).collect();
+            print_json(&json!({ "cluster": name, "plan": lines, "details": plan.json() }))?;
+        } else {
+            print_plan(name, plan.clone().line("this is a dry run; nothing was changed"))?;
+        }
+        Err(Error::DryRun)
+    }
+}
+
+fn print_plan(name: &str, plan: &Page) -> Result<(), Error> {
+    if !name.is_empty() {
+        print_line(format_args!("cluster {name}"))?;
+    }
+    plan.print(false)
+}
+
 /// Asks for confirmation before anything is changed.
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct Confirm {
     /// Do not ask for confirmation
     #[arg(short = 'a', long = "yes")]
     yes: bool,
+    #[command(flatten)]
+    pub(super) dry_run: DryRun,
 }
 
 impl Confirm {
-    /// Shows a plan and asks whether to carry it out.
+    /// Shows a plan below the name of its cluster, and asks whether to carry it out.
     ///
     /// # Errors
-    /// The answer was no, or there is no terminal to ask on. Nothing was changed.
-    pub(super) fn plan(self, plan: &Page, json: bool, question: &str) -> Result<(), Error> {
+    /// This is a dry run, the answer was no, or there is no terminal to ask on.
+    pub(super) async fn plan(
+        self,
+        plan: &Page,
+        client: &AdminClient,
+        question: &str,
+    ) -> Result<(), Error> {
+        self.plan_for(&client.name().await, plan, client.json, question)
+    }
+
+    /// Like [`Self::plan`], where no coordinator can tell the name.
+    pub(super) fn plan_for(
+        self,
+        name: &str,
+        plan: &Page,
+        json: bool,
+        question: &str,
+    ) -> Result<(), Error> {
+        self.dry_run.stop_with(name, plan, json)?;
         if self.yes {
-            return if json { Ok(()) } else { plan.print(false) };
+            return if json { Ok(()) } else { print_plan(name, plan) };
         }
         if json {
             return Err(Error::refused(
@@ -244,7 +319,7 @@ impl Confirm {
                         skip the question",
             ));
         }
-        plan.print(false)?;
+        print_plan(name, plan)?;
         if confirm(question)? {
             Ok(())
         } else {

@@ -6,6 +6,7 @@ use clap::{Args, value_parser};
 use outrigger_cluster::config::{self, ClusterConfig};
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
 
+use super::admin_client::DryRun;
 use crate::output::print_line;
 use crate::{Error, Verdict};
 
@@ -27,6 +28,9 @@ pub(super) struct Cert {
     /// Create a certificate for a client that reads and writes rows
     #[arg(long, value_name = "NAME")]
     client: Vec<String>,
+    /// Create a certificate for a client that only reads
+    #[arg(long, value_name = "NAME")]
+    reader: Vec<String>,
     /// Confine the new certificates to one group or cluster. They get no rights in any other that
     /// trusts this authority; an administrator's certificate without a group works in all
     #[arg(long, value_name = "NAME")]
@@ -34,9 +38,11 @@ pub(super) struct Cert {
     /// Days until the new certificates expire
     #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = value_parser!(u32).range(1..=3650))]
     days: u32,
-    /// Revoke all certificates of a party: host-NAME, operator-NAME or client-NAME
+    /// Revoke all certificates of a party: host-NAME, operator-NAME, client-NAME or reader-NAME
     #[arg(long, value_name = "PARTY")]
     revoke: Vec<String>,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 impl Cert {
@@ -46,13 +52,24 @@ impl Cert {
             let cluster: ClusterConfig = config::read(file)?;
             hosts.extend(cluster.hosts.iter().map(|host| host.name().to_owned()));
         }
+        let suffix = &self.group.map_or_else(String::new, |group| format!("@{group}"));
+        let named = |kind, names: Vec<String>| {
+            names.into_iter().map(move |name| Subject { kind, name: name + suffix })
+        };
+        let all = named("host", hosts)
+            .chain(named("operator", self.operator))
+            .chain(named("client", self.client))
+            .chain(named("reader", self.reader));
+        let revoked = self.revoke.iter().map(|party| format!("revoke {party}"));
+        let steps = revoked.chain(all.clone().map(|party| format!("sign {}", party.directory())));
+        self.dry_run.stop_for("", &Vec::from_iter(steps).join("; "), false)?;
         let authority = CertificateAuthority::open(&self.dir)?;
         for party in &self.revoke {
             if !authority.revoke(party)? {
                 return Err(Error::path(
                     party,
                     "has no certificate from this authority",
-                    "give the name of its directory: host-NAME, operator-NAME or client-NAME",
+                    "give the name of its directory, such as host-NAME or client-NAME",
                 ));
             }
             print_line(format_args!(
@@ -60,13 +77,6 @@ impl Cert {
                  it takes effect within a second"
             ))?;
         }
-        let suffix = &self.group.map_or_else(String::new, |group| format!("@{group}"));
-        let named = |kind, names: Vec<String>| {
-            names.into_iter().map(move |name| Subject { kind, name: name + suffix })
-        };
-        let all = named("host", hosts)
-            .chain(named("operator", self.operator))
-            .chain(named("client", self.client));
         for party in all {
             let directory = authority.sign(&party, self.days)?;
             let use_it =

@@ -88,7 +88,7 @@ impl Expand {
         let mut plan = Page::default();
         plan.line(format!("{} new hosts, mirroring {mirroring}", fresh.len()));
         plan.rows("instances", "", PLAN, rows.iter().map(plan_row).collect());
-        self.confirm.plan(&plan, client.json, "Expand the cluster?")?;
+        self.confirm.plan(&plan, client, "Expand the cluster?").await?;
         claim_agents(client, &state, &hosts).await?;
         let segment_bytes = config.segment_bytes;
         let founding = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };

@@ -1,12 +1,14 @@
 //! `outrigger group`: commands for a group of nodes, which has no coordinator.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use outrigger_node::group::admin::{GroupState, NodeReport};
 use outrigger_node::group::{MemberKind, NodeRole};
 use outrigger_node::process;
 use outrigger_wal::Lsn;
 
-use super::admin_client::{Caller, Timeouts};
+use super::admin_client::{Caller, DryRun, Timeouts};
 use super::page::{Cell, Label, Page, Row};
 use crate::{Error, Verdict};
 
@@ -25,8 +27,10 @@ pub(super) struct Group {
     #[arg(long, value_name = "HOST:PORT,...", env = "OUTRIGGER_PEERS", value_delimiter = ',')]
     #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")]
     peers: Vec<String>,
+    #[arg(from_global)]
+    tls: Option<PathBuf>,
     #[command(flatten)]
-    caller: Caller,
+    dry_run: DryRun,
     #[command(flatten)]
     timeouts: Timeouts,
     /// Print one JSON object
@@ -76,15 +80,17 @@ enum Verb {
 
 impl Group {
     pub(super) fn run(self) -> Result<Verdict, Error> {
+        let caller = Caller::load(self.tls.as_deref())?;
         let limit = self.timeouts.stall();
         let runtime = process::runtime()?;
-        let state = runtime.block_on(GroupState::read(&self.peers, self.caller.tls()))?;
+        let state = runtime.block_on(GroupState::read(&self.peers, caller.tls()))?;
+        let plan = |steps: String| self.dry_run.stop_for("", &steps, self.json);
         let done = match self.verb {
             Verb::State => return print_state(&state, self.json),
             Verb::Init => {
+                plan(format!("found a group of {}", self.peers.join(", ")))?;
                 runtime.block_on(state.init(limit))?;
-                let group =
-                    runtime.block_on(GroupState::read(&self.peers, self.caller.tls()))?.newest;
+                let group = runtime.block_on(GroupState::read(&self.peers, caller.tls()))?.newest;
                 let (id, members) = (group.group().unwrap_or_default(), group.members.join(", "));
                 match state.newest.group() {
                     None => format!("founded group {id} of {members}"),
@@ -96,6 +102,7 @@ impl Group {
                 let to = to.ok_or_else(|| {
                     Error::refused("no mirror is in sync; see `outrigger group state`")
                 })?;
+                plan(format!("make {to} the primary"))?;
                 runtime.block_on(state.switch_over(&to, limit))?;
                 format!("{to} is the primary")
             }
@@ -109,6 +116,7 @@ impl Group {
                 )));
             }
             Verb::ForcePrimary { address, .. } => {
+                plan(format!("make {address} the primary, and lose the writes that it lacks"))?;
                 format!("{address}: {}", runtime.block_on(state.force_primary(&address, limit))?)
             }
             Verb::AddNode { address, witness, read_replica } => {
@@ -117,10 +125,12 @@ impl Group {
                     (_, true) => MemberKind::ReadReplica,
                     _ => MemberKind::Replica,
                 };
+                plan(format!("add {address} to the group"))?;
                 runtime.block_on(state.add_node(address.clone(), kind, limit))?;
                 format!("{address} is a member; `outrigger group state` shows when it is ready")
             }
             Verb::RemoveNode { address } => {
+                plan(format!("remove {address} from the group"))?;
                 runtime.block_on(state.remove_node(address.clone(), limit))?;
                 format!("{address} was removed from the group")
             }

@@ -13,7 +13,7 @@ use outrigger_wal::{Lsn, ShardId};
 use serde::Serialize;
 
 use super::admin_client::{Caller, Timeouts};
-use super::hosts::hosts_from_file;
+use super::context::Context;
 use crate::launcher::{ClusterRestore, EarlierRestore, create_cluster, plan_cluster};
 use crate::output::{Lines, confirm, print_error, print_json, print_line};
 use crate::{Error, Verdict};
@@ -34,8 +34,8 @@ pub(super) struct Init {
     yes: bool,
     #[command(flatten)]
     timeouts: Timeouts,
-    #[command(flatten)]
-    caller: Caller,
+    #[arg(from_global)]
+    tls: Option<PathBuf>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -124,6 +124,7 @@ struct FatalJson<'a> {
 impl Init {
     pub(super) fn run(self, request: Option<RestoreRequest>) -> Result<Verdict, Error> {
         let (config, layout) = plan_cluster(&self.file)?;
+        let caller = Caller::load(self.tls.as_deref())?;
         let follow = config.follow().map(|from| RestoreRequest {
             from,
             to: Target::Latest,
@@ -137,8 +138,7 @@ impl Init {
         }
         let (runtime, request) = (outrigger_node::process::runtime()?, request.or(follow));
         let prepare = |request: RestoreRequest| {
-            let found =
-                EarlierRestore::find(&self.caller, &config, &request, self.timeouts.response());
+            let found = EarlierRestore::find(&caller, &config, &request, self.timeouts.response());
             let earlier = match runtime.block_on(found) {
                 // A dry run needs no agents.
                 Err(_) if self.dry_run => EarlierRestore::default(),
@@ -170,29 +170,33 @@ impl Init {
         if !self.yes && !confirm("Create this cluster?")? {
             return Ok(Verdict::Wrong);
         }
-        let hosts: Vec<_> =
-            hosts_from_file(&self.file)?.1.into_iter().map(|(_, row)| row).collect();
+        let mut context = Context::from_file(&self.file)?;
+        let hosts = context.hosts_of_file()?;
         let places = layout.instances.iter().map(|placed| &placed.location);
         let ports: Vec<_> = places.map(|place| (place.host.as_str(), place.port)).collect();
         runtime.block_on(super::network_check::check(
-            &self.caller,
+            &caller,
             &hosts,
             &ports,
             self.timeouts.stall(),
         ))?;
         let (show_progress, timeout) = (!self.json, self.timeouts.stall());
         let address = match &restore {
-            Some(restore) => runtime.block_on(restore.run(&self.caller, show_progress, timeout))?,
+            Some(restore) => runtime.block_on(restore.run(&caller, show_progress, timeout))?,
             None => runtime.block_on(create_cluster(
-                &self.caller,
+                &caller,
                 &config,
                 &layout,
                 show_progress,
                 timeout,
             ))?,
         };
+        context.tls = self.tls;
+        let saved = context.make_current(&config.name).unwrap_or_else(|error| {
+            format!("name it with --cluster, because no context was saved: {error}")
+        });
         if !self.json {
-            print_line(format_args!("connect to {address}"))?;
+            print_line(format_args!("{saved}\nconnect to {address}"))?;
         }
         Ok(Verdict::Good)
     }

@@ -12,8 +12,7 @@ use outrigger_node::process;
 use outrigger_replica::runtime::SyncLevel;
 use outrigger_wal::ShardId;
 
-use super::admin_client::Caller;
-use super::{CoordinatorAddress, Timeouts};
+use super::admin_client::{AdminClient, DryRun};
 use crate::load::{self, LoadOptions};
 use crate::output::{Lines, print_bytes, print_line};
 use crate::{Error, Verdict};
@@ -40,11 +39,9 @@ pub(super) struct Kv {
     )]
     at: Vec<String>,
     #[command(flatten)]
-    address: CoordinatorAddress,
+    dry_run: DryRun,
     #[command(flatten)]
-    timeouts: Timeouts,
-    #[command(flatten)]
-    caller: Caller,
+    admin: AdminClient,
 }
 
 #[derive(Debug, Subcommand)]
@@ -63,13 +60,12 @@ enum Verb {
     Get {
         /// Key of the row
         key: String,
-        /// Consistency of the read: `local`, `lsn=LSN`, `token=TOKEN` or `linearizable` [default:
-        /// what the primary has committed]
+        /// Consistency of the read: `local`, `lsn=LSN`, `token=TOKEN` or `linearizable`
         ///
         /// With --direct and --at the instance at that address answers itself, whether primary or
         /// mirror; only `linearizable` needs the primary.
-        #[arg(long, value_name = "LEVEL")]
-        read: Option<ReadConsistency>,
+        #[arg(long, value_name = "LEVEL", default_value = "linearizable")]
+        read: ReadConsistency,
     },
     /// Delete a row; prints the epoch and LSN of the commit
     Delete {
@@ -149,18 +145,9 @@ fn parse_rate(text: &str) -> Result<f64, String> {
 
 impl Kv {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let reads_any_replica = matches!(
-            &self.verb,
-            Verb::Get {
-                read: Some(
-                    ReadConsistency::Local
-                        | ReadConsistency::AtLeast(_)
-                        | ReadConsistency::Token(_)
-                ),
-                ..
-            }
-        );
-        let time_limit = self.timeouts.response();
+        let reads_any_replica =
+            matches!(&self.verb, Verb::Get { read, .. } if *read != ReadConsistency::Linearizable);
+        let time_limit = self.admin.timeouts.response();
         let route = match self.shard {
             Some(shard) if self.direct && reads_any_replica && !self.at.is_empty() => {
                 Route::AnyReplica { shard: ShardId(shard), addresses: self.at }
@@ -170,14 +157,21 @@ impl Kv {
             }
             _ => Route::ByKey,
         };
-        let coordinators = self.address.coordinator.split(',').map(str::to_owned).collect();
+        let coordinators = self.admin.address.coordinator.split(',').map(str::to_owned).collect();
         let client = Client::new(ClientOptions {
             coordinators,
             route,
             request_timeout: time_limit,
-            tls: self.caller.tls().cloned(),
+            tls: self.admin.cluster.tls().cloned(),
         })?;
         let runtime = process::runtime()?;
+        let change = match &self.verb {
+            Verb::Put { key, .. } => Some(format!("write the row {key:?}")),
+            Verb::Delete { key, .. } => Some(format!("delete the row {key:?}")),
+            Verb::Load { file, .. } => Some(format!("store the rows of {}", file.display())),
+            Verb::Get { .. } | Verb::Scan { .. } | Verb::Count => None,
+        };
+        runtime.block_on(self.dry_run.stop(&self.admin, change))?;
         let read = |request| runtime.block_on(client.read(&request)).map_err(client_error);
         let write = |change, sync: SyncArg| {
             let written = runtime.block_on(async {
@@ -203,7 +197,7 @@ impl Kv {
                 write(Change::Put { key: key.into(), value: value.into() }, sync)
             }
             Verb::Delete { key, sync } => write(Change::Delete { key: key.into() }, sync),
-            Verb::Get { key, read: wanted } => {
+            Verb::Get { key, read: consistency } => {
                 let missing = Error::Partial(match self.shard {
                     Some(shard) => {
                         format!("no row {key:?} in content {shard}; another content may have it")
@@ -213,13 +207,7 @@ impl Kv {
                 let key = key.into();
                 // The server has to answer before this client gives up.
                 let at_most = u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
-                let request = match wanted {
-                    None => Request::Get { key },
-                    Some(wanted) => {
-                        Request::Read { key, consistency: wanted, timeout_millis: at_most }
-                    }
-                };
-                match read(request)? {
+                match read(Request::Read { key, consistency, timeout_millis: at_most })? {
                     Answer::Value(Some(value)) => {
                         print_bytes(&[&value, &b"\n"[..]].concat())?;
                         Ok(Verdict::Good)

@@ -4,7 +4,6 @@
 //! starts the other instances. A refusal is printed with its reason (exit code 2). An interrupted
 //! command resumes when it is run again.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -16,7 +15,7 @@ use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
-use super::hosts::{ask_host, check_same_cluster, hosts_from_file};
+use super::hosts::{ask_host, check_same_cluster};
 use super::page::Page;
 use super::readdress::{Machines, readdress};
 use super::rolling_restart::restart;
@@ -36,14 +35,12 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 pub(super) struct Start {
     /// Give the hosts the addresses in the cluster file first; whatever runs is stopped for that
-    #[arg(long, requires = "cluster")]
+    #[arg(long)]
     readdress: bool,
     /// Like --readdress, for copies of a cluster's machines: they become a cluster with its own id
     /// and without an archive
-    #[arg(long, requires = "cluster", conflicts_with = "readdress")]
+    #[arg(long, conflicts_with = "readdress")]
     new_id: bool,
-    #[command(flatten)]
-    agents: Agents,
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
@@ -70,40 +67,9 @@ pub(super) struct Restart {
     #[arg(long, value_name = "HOST", conflicts_with = "shard")]
     host: Option<String>,
     #[command(flatten)]
-    agents: Agents,
-    #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
     client: AdminClient,
-}
-
-/// The agents to use when no coordinator answers.
-#[derive(Debug, Args)]
-pub(super) struct Agents {
-    /// Agents of the coordinator's and the standby's hosts, for when no coordinator answers
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    agent: Vec<String>,
-    /// Cluster file that lists the agents
-    #[arg(long, value_name = "FILE.toml", conflicts_with = "agent")]
-    cluster: Option<PathBuf>,
-}
-
-impl Agents {
-    /// Returns the agents that were named.
-    ///
-    /// # Errors
-    /// The cluster file cannot be read.
-    pub(super) fn hosts(&self) -> Result<Vec<tables::Host>, Error> {
-        if let Some(path) = &self.cluster {
-            return Ok(hosts_from_file(path)?.1.into_iter().map(|(_, row)| row).collect());
-        }
-        let named = self.agent.iter().map(|address| tables::Host {
-            name: address.clone(),
-            agent_addresses: vec![address.clone()],
-            ..tables::Host::default()
-        });
-        Ok(named.collect())
-    }
 }
 
 /// Returns the coordinator and standby instances on a host, and whether each of them runs.
@@ -201,7 +167,7 @@ impl Start {
     pub(super) fn run(mut self) -> Result<Verdict, Error> {
         if self.readdress || self.new_id {
             let machines = if self.new_id { Machines::Copied } else { Machines::Moved };
-            let hosts = self.agents.hosts()?;
+            let hosts = self.client.address.hosts_of_file()?;
             process::runtime()?.block_on(readdress(
                 &mut self.client,
                 self.confirm,
@@ -209,12 +175,15 @@ impl Start {
                 machines,
             ))?;
         }
-        process::runtime()?.block_on(start(&self.client, &self.agents))
+        process::runtime()?.block_on(async {
+            self.confirm.dry_run.stop(&self.client, Request::Start.change()).await?;
+            start(&self.client).await
+        })
     }
 }
 
-async fn start(client: &AdminClient, agents: &Agents) -> Result<Verdict, Error> {
-    let hosts = agents.hosts()?;
+async fn start(client: &AdminClient) -> Result<Verdict, Error> {
+    let hosts = client.address.agents();
     match client.state().await {
         Ok(state) => check_same_cluster(client, &state, &hosts).await?,
         Err(error) if hosts.is_empty() => return Err(no_coordinator_error(&error)),
@@ -406,7 +375,7 @@ impl Stop {
             };
             let mut plan = Page::default();
             plan.line(what);
-            self.confirm.plan(&plan, self.client.json, "Stop?")?;
+            self.confirm.plan(&plan, &self.client, "Stop?").await?;
             stop(&self.client, self.host.as_deref()).await
         })
     }
@@ -525,7 +494,7 @@ impl Restart {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         process::runtime()?.block_on(async {
             let (client, confirm) = (&self.client, self.confirm);
-            let named = self.agents.hosts()?;
+            let named = self.client.address.agents();
             if !named.is_empty() {
                 check_same_cluster(client, &client.state().await?, &named).await?;
             }
@@ -539,7 +508,7 @@ impl Restart {
             }
             let mut plan = Page::default();
             plan.line("plan: stop everything cleanly and start it again");
-            self.confirm.plan(&plan, self.client.json, "Restart?")?;
+            self.confirm.plan(&plan, &self.client, "Restart?").await?;
             let state = self.client.state().await?;
             stop(&self.client, None).await?;
             let catalogs = pairs(&state).into_iter().filter(|pair| pair.shard == CATALOG);

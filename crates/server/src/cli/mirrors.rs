@@ -57,10 +57,6 @@ pub(super) struct AddMirrors {
     /// are all on the next host
     #[arg(long)]
     spread: bool,
-    /// Cluster file with hosts, ports and directories; without it they are derived from the
-    /// existing instances
-    #[arg(long, value_name = "FILE.toml")]
-    cluster: Option<PathBuf>,
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
@@ -94,11 +90,11 @@ impl AddMirrors {
     async fn add(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let state = client.state().await?;
-        check_file_is_of_cluster(client, &state, self.cluster.as_deref()).await?;
+        check_file_is_of_cluster(client, &state, self.client.address.file.as_deref()).await?;
         let mut before = existing_layout(&state);
         let mut mirroring = if self.spread { Mirroring::Spread } else { Mirroring::Group };
         let mut hosts = Vec::new();
-        if let Some(path) = &self.cluster {
+        if let Some(path) = &self.client.address.file {
             let (config, listed) = hosts_from_file(path)?;
             let shape = config.layout_request();
             if !self.spread && shape.mirroring != Mirroring::None {
@@ -121,7 +117,7 @@ impl AddMirrors {
         let mut plan = Page::default();
         plan.line(format!("mirroring {mirroring}"));
         plan.rows("mirrors", "", PLAN, rows.iter().map(|(_, row)| plan_row(row)).collect());
-        self.confirm.plan(&plan, client.json, "Add these mirrors?")?;
+        self.confirm.plan(&plan, client, "Add these mirrors?").await?;
         claim_agents(client, &state, &hosts).await?;
         let ids: Vec<_> = rows.iter().map(|(_, row)| (row.instance, FULL)).collect();
         client.execute(&Request::AddReplicas { hosts, rows }).await?;
@@ -256,7 +252,7 @@ impl MoveMirrors {
         plan.rows("moves", "", MOVES, planned.iter().map(move_row).collect());
         plan.line("each old mirror is deleted once its new one is in sync");
         warn_of_lost_commits(&mut plan, &state, planned.iter().map(|one| one.old));
-        self.confirm.plan(&plan, client.json, "Move these mirrors?")?;
+        self.confirm.plan(&plan, client, "Move these mirrors?").await?;
         let undo_file = write_undo_file(path, &planned)?;
         if !rows.is_empty() {
             client.execute(&Request::AddReplicas { hosts: Vec::new(), rows }).await?;

@@ -8,6 +8,7 @@ mod backup;
 mod catalog;
 mod cert;
 mod compare;
+mod context;
 mod data_owner;
 mod expand;
 mod group;
@@ -39,12 +40,10 @@ mod version;
 mod votes;
 mod wal;
 
-use std::path::PathBuf;
-
 use clap::{Parser, Subcommand};
 use outrigger_cluster::config::{AgentConfig, ClusterConfig, ConfigFile, key_help};
 
-use self::admin_client::{CoordinatorAddress, Timeouts};
+use self::admin_client::Timeouts;
 use crate::{Error, Verdict};
 
 pub use self::admin_client::parse_seconds;
@@ -59,12 +58,10 @@ pub use self::admin_client::parse_seconds;
                   interrupted."
 )]
 pub(crate) struct Arguments {
-    /// Directory with your certificate, from `outrigger cert`; without it connections are not
-    /// encrypted
-    #[arg(long, value_name = "DIR", env = "OUTRIGGER_TLS", global = true)]
-    tls: Option<PathBuf>,
     #[command(subcommand)]
     verb: Verb,
+    #[command(flatten)]
+    cluster: context::ClusterOptions,
 }
 
 #[derive(Debug, Subcommand)]
@@ -134,6 +131,8 @@ enum Verb {
     Catalog(catalog::Catalog),
     /// Show and change the cluster's settings
     Config(settings::Settings),
+    /// Save, choose and list the clusters that you work with
+    Context(context::Contexts),
     /// Show and change a group of nodes: an embedder's server that needs no coordinator
     Group(group::Group),
     /// Read and write rows
@@ -190,6 +189,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Top(top) => top.run(),
         Verb::Catalog(catalog) => catalog.run(),
         Verb::Config(settings) => settings.run(),
+        Verb::Context(contexts) => contexts.run(),
         Verb::Group(group) => group.run(),
         Verb::Kv(kv) => kv.run(),
         Verb::Cert(cert) => cert.run(),
@@ -214,7 +214,8 @@ mod tests {
 
     #[test]
     fn conflicting_options_are_refused() {
-        let parse = |line: &str| Arguments::try_parse_from(line.split(' ')).map(|_| ());
+        let parse =
+            |line: &str| Arguments::command().try_get_matches_from(line.split(' ')).map(|_| ());
         for line in [
             "outrigger state -e -m",
             "outrigger recover -F --differential",
@@ -226,10 +227,8 @@ mod tests {
             "outrigger promote --content 0 --old-primary-is-fenced",
             "outrigger promote --accept-data-loss -a",
             "outrigger backup configure --keep 1m -a",
-            "outrigger start --agent a:1 --cluster c.toml",
             "outrigger catalog pg_class",
             "outrigger config --set fts_probe_interval",
-            "outrigger activate-standby",
         ] {
             assert!(parse(line).is_err(), "{line}");
         }

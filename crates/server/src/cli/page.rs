@@ -178,7 +178,6 @@ impl Page {
     }
 
     /// Returns the page as text, without a final line break.
-    #[cfg(test)]
     pub(super) fn text(&self) -> String {
         self.render(Colours::Off)
     }

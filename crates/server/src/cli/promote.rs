@@ -57,7 +57,11 @@ impl Promote {
                 }
             }
             plan.line("every commit after the end of that replica's log is lost");
-            self.confirm.plan(&plan, self.client.json, "Accept the loss of these commits?")?;
+            runtime.block_on(self.confirm.plan(
+                &plan,
+                &self.client,
+                "Accept the loss of these commits?",
+            ))?;
         }
         let request = Request::Promote { shard, loss };
         match runtime.block_on(self.client.ask_until_ready(&request))? {

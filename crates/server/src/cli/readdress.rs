@@ -85,8 +85,15 @@ pub(super) async fn readdress(
         let mut plan = Page::default();
         plan.line("plan: give these machines a new cluster id, and detach them from their archive");
         plan.line("this cannot be undone; if the cluster has merely moved, use --readdress");
-        confirm.plan(&plan, client.json, "Are these machines copies?")?;
+        confirm.plan_for(
+            &client.address.label(),
+            &plan,
+            client.json,
+            "Are these machines copies?",
+        )?;
     }
+    let plan = "stop all instances, record the addresses of the file, and start them again";
+    confirm.dry_run.stop_for(&client.address.label(), plan, client.json)?;
     client.cluster.client = client.cluster.for_cluster(cluster);
     client.address.coordinator = coordinators(&new).join(",");
     let takes_part = agents.iter().all(|agent| agent.machine.stays_out.is_none());
@@ -135,7 +142,8 @@ pub(super) async fn readdress(
     }
     let address = &client.address.coordinator;
     print_error(format_args!(
-        "the new addresses are recorded; set OUTRIGGER_COORDINATOR={address}"
+        "the new addresses are recorded; save them with `outrigger context save NAME --cluster \
+         FILE`, or set OUTRIGGER_COORDINATOR={address}"
     ));
     Ok(())
 }

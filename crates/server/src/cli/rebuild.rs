@@ -84,8 +84,9 @@ impl Rebuild {
                 self.from.join(", ")
             ));
             let is_quiet = !matches!(self.progress, ProgressArg::Text);
-            self.confirm.plan(&plan, is_quiet, "Rebuild this replica?")?;
+            self.confirm.plan_for("", &plan, is_quiet, "Rebuild this replica?")?;
         }
+        self.confirm.dry_run.stop_for("", &format!("rebuild {}", dir.display()), false)?;
         let options = Options {
             from: self.from,
             mode: match self.mode {

@@ -27,8 +27,8 @@ impl RemoveHost {
             "the cluster forgets host {host}; empty its directories before the machine is used \
              again, and delete it from the cluster file"
         ));
-        confirm.plan(&plan, client.json, "Remove the host?")?;
         process::runtime()?.block_on(async {
+            confirm.plan(&plan, &client, "Remove the host?").await?;
             let text = client.execute(&Request::RemoveHost { host }).await?;
             let state = wait_for_voters(&client, are_voters_hosts).await?;
             client.print_done(&format!("{text}; {}", state.vote_count()))?;

@@ -44,7 +44,7 @@ pub(super) async fn restart(
         }
         plan.line(format!("plan: restart dbid {dbid} of content {shard} on {}", it.row.host));
     }
-    confirm.plan(&plan, client.json, "Restart?")?;
+    confirm.plan(&plan, client, "Restart?").await?;
     for it in &selected {
         let was_primary = is(&client.state().await?, it, |it| it.is_primary());
         if it.row.shard == CATALOG {

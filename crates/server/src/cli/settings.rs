@@ -8,7 +8,7 @@ use outrigger_cluster::settings;
 use outrigger_node::process;
 use outrigger_node::settings::Setting;
 
-use super::admin_client::AdminClient;
+use super::admin_client::{AdminClient, DryRun};
 use super::page::{Cell, Label, Page, Row};
 use crate::{Error, Verdict};
 
@@ -20,6 +20,8 @@ pub(super) struct Settings {
     /// Change a setting, then show all of them. Instances read theirs when they start
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_assignment)]
     set: Vec<(String, u64)>,
+    #[command(flatten)]
+    dry_run: DryRun,
     #[command(flatten)]
     client: AdminClient,
 }
@@ -34,8 +36,9 @@ fn parse_assignment(text: &str) -> Result<(String, u64), String> {
 impl Settings {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let state = process::runtime()?.block_on(async {
-            for (key, value) in &self.set {
-                let request = Request::Set { key: key.clone(), value: *value };
+            let requests = self.set.into_iter().map(|(key, value)| Request::Set { key, value });
+            self.dry_run.stop(&self.client, requests.clone().filter_map(|it| it.change())).await?;
+            for request in requests {
                 self.client.execute(&request).await?;
             }
             self.client.state().await

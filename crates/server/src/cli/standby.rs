@@ -50,7 +50,8 @@ pub(super) struct RemoveStandby {
 #[derive(Debug, Args)]
 pub(super) struct ActivateStandby {
     /// Address of the standby; with --force also of a coordinator that has lost its majority
-    #[arg(long, value_name = "HOST:PORT")]
+    /// [default: the standby of the cluster's file or context]
+    #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
     standby: String,
     /// Activate it even if it may lack changes; the possible loss is reported
     #[arg(long)]
@@ -89,7 +90,7 @@ impl InitStandby {
         let instance = row.instance;
         let rows = with_dbids(&state, vec![row]);
         check_data_dirs(client, &state, &[], &rows).await?;
-        self.confirm.plan(&plan, client.json, "Create this standby?")?;
+        self.confirm.plan(&plan, client, "Create this standby?").await?;
         client.execute(&Request::AddReplicas { hosts: Vec::new(), rows }).await?;
         let show = if client.json { ProgressMode::Hidden } else { ProgressMode::Bars };
         let ends = follow(client, &[(instance, INCREMENTAL)], show).await?;
@@ -188,7 +189,7 @@ impl RemoveStandby {
             standby.host(),
             standby.data_dir()
         ));
-        self.confirm.plan(&plan, client.json, "Remove the standby?")?;
+        self.confirm.plan(&plan, client, "Remove the standby?").await?;
         client.execute(&Request::DropReplicas { dbids: vec![dbid] }).await?;
         let mut page = Page::default();
         wait_until_removed(client, &[dbid], &mut page).await?;
@@ -203,7 +204,13 @@ impl ActivateStandby {
         process::runtime()?.block_on(self.activate())
     }
 
-    async fn activate(self) -> Result<Verdict, Error> {
+    async fn activate(mut self) -> Result<Verdict, Error> {
+        if self.standby.is_empty() {
+            // A file does not know who has which role by now, so nothing is forced on its word.
+            let known = self.client.address.standby.clone().filter(|_| !self.force);
+            let cause = "give the address of the process to activate".to_owned();
+            self.standby = known.ok_or(Error::Option { option: "--standby", cause })?;
+        }
         let client = &self.client;
         let mut plan = Page::default();
         plan.line(format!("plan: make the process at {} the coordinator", self.standby));
@@ -213,7 +220,12 @@ impl ActivateStandby {
                        received are lost",
             );
         }
-        self.confirm.plan(&plan, client.json, "Activate the standby?")?;
+        self.confirm.plan_for(
+            &client.address.label(),
+            &plan,
+            client.json,
+            "Activate the standby?",
+        )?;
         let request = Request::Activate { force: self.force };
         let time_limit = client.timeouts.stall();
         // A coordinator that is forced still answers in its old epoch for a moment.

@@ -8,7 +8,7 @@ use outrigger_node::process;
 use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
-use super::admin_client::AdminClient;
+use super::admin_client::{AdminClient, DryRun};
 use super::page::{Label, Page, Row};
 use crate::output::print_error;
 use crate::{Error, Verdict};
@@ -25,6 +25,8 @@ pub(super) struct Votes {
     #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
     take: Vec<String>,
     #[command(flatten)]
+    dry_run: DryRun,
+    #[command(flatten)]
     client: AdminClient,
 }
 
@@ -33,8 +35,12 @@ impl Votes {
         let client = &self.client;
         let state = process::runtime()?.block_on(async {
             let given = self.give.iter().map(|host| (host, true));
-            for (host, votes) in given.chain(self.take.iter().map(|host| (host, false))) {
-                client.execute(&Request::SetVote { host: host.clone(), votes }).await?;
+            let changes = given.chain(self.take.iter().map(|host| (host, false)));
+            let request = |host: &str, votes| Request::SetVote { host: host.to_owned(), votes };
+            let steps = changes.clone().filter_map(|(host, votes)| request(host, votes).change());
+            self.dry_run.stop(client, steps).await?;
+            for (host, votes) in changes {
+                client.execute(&request(host, votes)).await?;
                 let has_vote = |state: &ClusterState| state.votes.iter().any(|at| at.host == *host);
                 wait_for_voters(client, |state| has_vote(state) == votes).await?;
             }

@@ -142,6 +142,7 @@ impl Hosts {
         let mut command = Command::new("sh");
         command.args(["-c", &self.localize(line)]).current_dir(self.home.path());
         command.env("PATH", format!("{directory}:{path}"));
+        command.env("XDG_CONFIG_HOME", self.path("config"));
         command.env("OUTRIGGER_COORDINATOR", self.localize("sdw1:7000,sdw2:7000"));
         command
     }

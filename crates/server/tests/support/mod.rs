@@ -59,7 +59,8 @@ impl CommandResult {
 
 pub(crate) fn run(arguments: &[&str]) -> CommandResult {
     let mut command = Command::new(BINARY);
-    command.args(arguments);
+    // No context is read or saved.
+    command.args(arguments).env("XDG_CONFIG_HOME", "/dev/null");
     run_command(command)
 }
 

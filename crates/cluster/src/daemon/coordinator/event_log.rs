@@ -20,8 +20,8 @@ pub(super) struct EventLog {
     pub(super) is_stale: bool,
     /// Whether this process's log ends below the durable floor that the voters have recorded.
     pub(super) is_below_floor: bool,
-    /// Whether an administrator has asked this standby to become the coordinator.
-    pub(super) is_activation_requested: bool,
+    /// The administrator who has asked this standby to become the coordinator.
+    pub(super) activated_by: Option<String>,
     pub(super) certificates: BTreeMap<String, CertificateEnd>,
     /// The newest known configuration of the catalog.
     config: Option<ShardConfig>,
@@ -39,7 +39,7 @@ impl EventLog {
             journal: Journal::default(),
             is_stale: false,
             is_below_floor: false,
-            is_activation_requested: false,
+            activated_by: None,
             certificates: BTreeMap::new(),
             config: None,
             replaced: None,
@@ -110,13 +110,12 @@ impl EventLog {
     fn take_activation(&mut self, state: &ClusterState) -> Option<Notice> {
         let is_primary = self.config.as_ref()?.primary == self.own;
         let row = |id| state.instances.iter().find(|at| at.row.instance == id);
-        let is_requested = std::mem::take(&mut self.is_activation_requested);
+        let administrator = self.activated_by.take();
         let replaced = self.replaced.take_if(|_| is_primary)?;
         let (old, new) = (row(replaced)?, row(self.own)?);
-        let cause = if is_requested {
-            "an administrator ran `outrigger activate-standby`"
-        } else {
-            "the old one no longer served"
+        let cause = match administrator {
+            Some(name) => format!("{name} ran `outrigger activate-standby`"),
+            None => "the old one no longer served".to_owned(),
         };
         let text = format!(
             "standby activated: {} replaces {} as the coordinator: {cause}",
@@ -178,7 +177,7 @@ impl EventLog {
             None if self.is_below_floor => {
                 "its catalog lacks changes that the voters have seen under its name, as after its \
                  disk was rolled back or a copy of it ran; activate the standby, or else see \
-                 \"Copies of machines\" in docs/operations.md for `outrigger rebuild-catalog`"
+                 \"Copies of machines\" in docs/repairs.md for `outrigger rebuild-catalog`"
                     .to_owned()
             }
             None => "it does not serve before a majority of the agents has answered it".to_owned(),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use outrigger_net::handshake::{LocalIdentity, check_hello, naming};
 use outrigger_net::message::{Capabilities, Envelope, History, Message, RefusalReason, Role};
-use outrigger_net::peer_identity::PeerIdentity;
+use outrigger_net::peer_identity::{MAX_NAME_BYTES, PeerIdentity};
 use outrigger_net::rpc::{Call, ConnectionHandle, ConnectionHandler, Naming, Reply};
 use outrigger_net::transport::ConnectionId;
 use outrigger_node::host::{HANG_LIMIT, ReplicaHost};
@@ -29,6 +29,7 @@ use crate::EVENT_TARGET;
 use crate::admin::{Answer, CertificateEnd, Notice, Request};
 use crate::archive::ClusterArchive;
 use crate::catalog::Catalog;
+use crate::catalog::tables::Dbid;
 use crate::coordinator::{
     Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoordinatorEvent, Input,
 };
@@ -102,6 +103,8 @@ pub(super) struct EventLoop {
     pub(super) standby_clients: BTreeSet<LinkId>,
     /// The role and the names in the `Hello` of each connection.
     pub(super) greetings: BTreeMap<LinkId, (Role, Naming)>,
+    /// The names that administrators without a certificate have stated.
+    pub(super) introductions: BTreeMap<LinkId, String>,
     pub(super) events: UnboundedSender<LoopEvent>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) identity: CoordinatorIdentity,
@@ -301,10 +304,11 @@ impl EventLoop {
                 self.connections.remove(&link);
                 self.standby_clients.remove(&link);
                 self.greetings.remove(&link);
+                self.introductions.remove(&link);
                 self.step_coordinator(Input::Closed(link));
             }
             LoopEvent::Activated(reply, answer) => {
-                self.event_log.is_activation_requested &= matches!(answer, Answer::Done { .. });
+                self.event_log.activated_by.take_if(|_| !matches!(answer, Answer::Done { .. }));
                 reply.send(&answer);
             }
             LoopEvent::PartitionMap(request) => {
@@ -325,13 +329,25 @@ impl EventLoop {
     ) -> bool {
         let is_serving = self.coordinator.serving().is_some();
         let is_standby_client = self.standby_clients.contains(&link);
+        let administrator = match (reply.caller().peer_identity(), self.introductions.get(&link)) {
+            (Some(PeerIdentity::Operator(name)), _) | (_, Some(name)) => name.clone(),
+            _ => "an administrator".to_owned(),
+        };
+        if request.change().is_some() {
+            self.step_coordinator(Input::Administrator { link, name: administrator.clone() });
+        }
         let answer = match (request, reply.caller().peer_identity()) {
+            (Request::Introduce { administrator }, _) => {
+                let name = administrator.chars().filter(char::is_ascii_graphic);
+                self.introductions.insert(link, name.take(MAX_NAME_BYTES).collect());
+                Answer::Done { text: String::new() }
+            }
             // A coordinator whose majority is lost for good is forced like a standby.
             (Request::Activate { force }, _) if force || is_standby_client => {
                 // The end of the present epoch must not close this connection.
                 self.connections.remove(&link);
                 self.standby_clients.insert(link);
-                self.event_log.is_activation_requested = true;
+                self.event_log.activated_by = Some(administrator);
                 let (voters, events) = (Arc::clone(&self.voter_client), self.events.clone());
                 tokio::spawn(async move {
                     let outcome = voters.activate(force).await;
@@ -342,6 +358,8 @@ impl EventLoop {
             }
             (Request::CreateRestorePoint(name), _) => {
                 let Some(creation) = self.archive.create_point(name.clone()) else { return false };
+                let text = format!("{administrator} asked to create the restore point {name}");
+                self.step_coordinator(Input::Note { dbid: Dbid(0), text });
                 tokio::spawn(async move {
                     reply.send(&match creation.await {
                         Ok(time) => Answer::Done {

@@ -137,6 +137,7 @@ pub fn run(
         connections: BTreeMap::new(),
         event_log,
         standby_clients: BTreeSet::new(),
+        introductions: BTreeMap::new(),
         greetings: BTreeMap::new(),
         agents: AgentConnections::new(client.clone(), events.clone()),
         map_requests: MapRequests::default(),

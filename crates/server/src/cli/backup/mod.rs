@@ -152,7 +152,11 @@ impl Backup {
                 let archive = source.open()?;
                 let plan = history_loss::of_deletion(&Inventory::read(&archive)?, &name)
                     .ok_or_else(|| Error::Partial(format!("there is no restore point {name}")))?;
-                confirm.plan(&plan, source.client.json, "Delete the restore point?")?;
+                process::runtime()?.block_on(confirm.plan(
+                    &plan,
+                    &source.client,
+                    "Delete the restore point?",
+                ))?;
                 archive.delete_point(&name)?;
                 source.client.print_done(&format!("the restore point {name} is deleted"))?;
             }

@@ -86,7 +86,7 @@ impl Configure {
             || before.as_ref().is_some_and(|it| history_loss::is_shorter(&options, &it.options));
         let wanted = ArchiveSettings { location, options, follow, was_shortened };
         if let Some(plan) = history_loss::of_change(before.as_ref(), &wanted).await {
-            self.confirm.plan(&plan, client.json, "Change the archive?")?;
+            self.confirm.plan(&plan, client, "Change the archive?").await?;
         }
         set(client, &wanted).await?;
         let (address, max_wait) = (&client.address.coordinator, client.timeouts.stall());
@@ -138,7 +138,7 @@ impl Promote {
                  moment ({until}) may be lost"
             ));
         }
-        self.confirm.plan(&plan, client.json, "Promote this site?")?;
+        self.confirm.plan(&plan, client, "Promote this site?").await?;
         follow.mode = if self.force { FollowMode::PromoteNow } else { FollowMode::Promote };
         set(client, &settings).await?;
         let (mut reached, mut moved) = (None, Instant::now());

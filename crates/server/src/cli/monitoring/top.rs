@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use super::overview::Overview;
 use super::rates::Rates;
 use super::screen::Screen;
-use crate::cli::admin_client::{AdminClient, CoordinatorAddress, parse_seconds};
+use crate::cli::admin_client::{AdminClient, parse_seconds};
 use crate::colour::Colours;
 use crate::output::{print_json, print_line};
 use crate::{Error, Verdict};
@@ -102,9 +102,8 @@ impl Top {
     async fn ask(&self, rates: &mut Rates) -> Result<Overview, Error> {
         let mut asked = JoinSet::new();
         for (at, address) in self.client.address.coordinator.split(',').enumerate() {
-            let address = CoordinatorAddress { coordinator: address.to_owned() };
-            let client =
-                AdminClient { address, cluster: self.client.cluster.clone(), ..self.client };
+            let mut client = self.client.clone();
+            client.address.coordinator = address.to_owned();
             asked.spawn(async move {
                 let diagnostics = async { Ok(client.diagnostics().await.unwrap_or_default()) };
                 let history = client.history(HISTORY_ENTRIES.into());

@@ -33,7 +33,6 @@ use tokio::time::{Instant, sleep};
 use self::agent_survey::AgentSurvey;
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::hosts::ask_host;
-use super::lifecycle::Agents;
 use super::state::replicas::CATALOG;
 use crate::{Error, Verdict};
 
@@ -44,8 +43,6 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Args)]
 pub(super) struct RebuildCatalog {
-    #[command(flatten)]
-    agents: Agents,
     /// Host for the coordinator [default: the old one]
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
@@ -78,7 +75,7 @@ impl RebuildCatalog {
     }
 
     async fn rebuild(self) -> Result<Verdict, Error> {
-        let named = self.agents.hosts()?;
+        let named = self.client.address.agents();
         if named.is_empty() {
             return Err(Error::Option {
                 option: "--agent",
@@ -98,7 +95,12 @@ impl RebuildCatalog {
         let dirs = vec![(plan.coordinator.instance, plan.coordinator.data_dir.clone())];
         let host = survey.host(&plan.coordinator.host)?;
         ask_host(&self.client, host, &AgentRequest::CheckNewDirs { dirs }).await?;
-        self.confirm.plan(&report::plan(&plan), self.client.json, "Rebuild the catalog?")?;
+        self.confirm.plan_for(
+            &self.client.address.label(),
+            &report::plan(&plan),
+            self.client.json,
+            "Rebuild the catalog?",
+        )?;
 
         let shown = plan.caveats.clone();
 

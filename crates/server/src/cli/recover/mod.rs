@@ -67,9 +67,6 @@ pub(super) struct Recover {
     /// names
     #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',', conflicts_with_all = ["full", "differential", "input"])]
     onto: Vec<String>,
-    /// Cluster file with the hosts for -p and -i that the catalog does not know yet
-    #[arg(long, value_name = "FILE.toml")]
-    cluster: Option<PathBuf>,
     /// File with the instances to recover, one per line: `[I|D|F|][HOST|]ADDRESS|PORT|DATADIR`,
     /// optionally followed by the new place
     #[arg(short = 'i', long = "input", value_name = "FILE", conflicts_with_all = ["full", "differential", "shard"])]
@@ -110,7 +107,7 @@ impl Recover {
 
     async fn recover(self) -> Result<Verdict, Error> {
         let state = self.client.state().await?;
-        check_file_is_of_cluster(&self.client, &state, self.cluster.as_deref()).await?;
+        check_file_is_of_cluster(&self.client, &state, self.client.address.file.as_deref()).await?;
         if self.rebalance {
             return self.rebalance(state).await;
         }
@@ -146,7 +143,7 @@ impl Recover {
         }
         if plan.changes_something() {
             check_data_dirs(&self.client, &state, &plan.hosts, &plan.rows).await?;
-            self.confirm.plan(&plan.page(&state), self.client.json, "Recover these segments?")?;
+            self.confirm.plan(&plan.page(&state), &self.client, "Recover these segments?").await?;
         }
         let verdict = self.execute(&state, plan).await?;
         if is_for_all && let Some(before) = hung_standby(&state) {
@@ -169,7 +166,7 @@ impl Recover {
             return Err(Error::Option { option: "--content", cause });
         }
         let mut known: Vec<_> = state.hosts.iter().map(|at| at.host.name.clone()).collect();
-        if let Some(path) = &self.cluster {
+        if let Some(path) = &self.client.address.file {
             known.extend(hosts_from_file(path)?.1.into_iter().map(|(_, host)| host.name));
         }
         self.onto
@@ -281,7 +278,7 @@ impl Recover {
             };
             plan.line(format!("content {}: {way}", pair.shard));
         }
-        self.confirm.plan(&plan, self.client.json, "Rebalance these segments?")?;
+        self.confirm.plan(&plan, &self.client, "Rebalance these segments?").await?;
         let wanted: Vec<_> =
             switched.iter().filter(|pair| pair.is_synchronized()).map(|pair| pair.shard).collect();
         let begun = self.client.history(1).await?.last().map_or(0, |entry| entry.at);

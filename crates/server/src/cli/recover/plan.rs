@@ -65,7 +65,7 @@ impl Plan {
             None => Self::from_failed(recover, &pairs),
         };
         let mut known = Vec::new();
-        if let Some(path) = &recover.cluster {
+        if let Some(path) = &recover.client.address.file {
             known = hosts_from_file(path)?.1;
         }
         if !recover.onto.is_empty() {

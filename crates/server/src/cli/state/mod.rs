@@ -22,7 +22,6 @@ use serde_json::{Map, Value, json};
 
 use super::admin_client::AdminClient;
 use super::hosts::is_same_cluster;
-use super::lifecycle::Agents;
 use super::page::{Page, Row};
 use crate::output::print_json;
 use crate::{Error, Verdict};
@@ -31,8 +30,6 @@ use crate::{Error, Verdict};
 pub(super) struct State {
     #[command(flatten)]
     view: View,
-    #[command(flatten)]
-    agents: Agents,
     #[command(flatten)]
     client: AdminClient,
 }
@@ -108,10 +105,10 @@ impl State {
         let (state, corrupt_ranges) = runtime.block_on(async {
             let state = self.client.state().await;
             if state.is_err() {
-                without_coordinator::print(&self.client, self.agents.hosts()?).await?;
+                without_coordinator::print(&self.client, self.client.address.agents()).await?;
             }
             let state = state?;
-            if !is_same_cluster(&self.client, &state, &self.agents.hosts()?).await? {
+            if !is_same_cluster(&self.client, &state, &self.client.address.agents()).await? {
                 crate::output::print_error(format_args!(
                     "warning: none of the agents that were named answers for cluster {}, which is \
                      shown here",

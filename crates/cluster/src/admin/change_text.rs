@@ -1,0 +1,52 @@
+//! What a request changes, in the words of the history and of a dry run.
+
+use outrigger_node::settings::Setting;
+
+use super::{LossPolicy, Request};
+
+impl Request {
+    /// Returns what the request changes, in words that follow "asked to". A request that only
+    /// reads has none.
+    #[must_use]
+    pub fn change(&self) -> Option<String> {
+        Some(match self {
+            Self::Diagnostics
+            | Self::State
+            | Self::LookUp { .. }
+            | Self::CheckVotes
+            | Self::History { .. }
+            | Self::HeartbeatKey { .. }
+            | Self::Introduce { .. } => return None,
+            Self::Promote { shard, loss: LossPolicy::None } => {
+                format!("promote the mirror of content {shard}")
+            }
+            Self::Promote { shard, .. } => {
+                format!("promote the mirror of content {shard}, even if commits are lost")
+            }
+            Self::CreateCluster(_) => "create the cluster".to_owned(),
+            Self::RecoverReplicas { .. } => "recover failed replicas".to_owned(),
+            Self::Rebalance => "restore the preferred roles".to_owned(),
+            Self::Switchover { shard } => format!("switch content {shard} over"),
+            Self::StopReplica { dbid } => format!("stop dbid {dbid}"),
+            Self::Start => "start the cluster".to_owned(),
+            Self::Stop { host: None } => "stop the cluster".to_owned(),
+            Self::Stop { host: Some(host) } => format!("stop host {host}"),
+            Self::Readdress { .. } => "change the addresses of the hosts".to_owned(),
+            Self::AddReplicas { rows, .. } => format!("add {} replicas", rows.len()),
+            Self::DropReplicas { dbids } => format!("remove {} replicas", dbids.len()),
+            Self::RemoveHost { host } => format!("remove host {host}"),
+            Self::SetVote { host, votes: true } => format!("give host {host} a vote"),
+            Self::SetVote { host, votes: false } => format!("take the vote of host {host}"),
+            Self::Set { key, value } => {
+                let setting = Setting::find(crate::settings::table(), key);
+                format!("set {key} to {}", setting.map_or(value.to_string(), |it| it.text(*value)))
+            }
+            Self::Expand(_) => "expand the cluster".to_owned(),
+            Self::Activate { .. } => "activate the standby".to_owned(),
+            Self::Restore { .. } => "rebuild the catalog".to_owned(),
+            Self::SetArchiveSettings(_) => "change the settings of the archive".to_owned(),
+            Self::CreateRestorePoint(name) => format!("create the restore point {name}"),
+            Self::RestorePartitionMap(_) => "assign the restored rows to contents".to_owned(),
+        })
+    }
+}

@@ -1,0 +1,308 @@
+//! Which cluster a command means, and `outrigger context`, which saves that under a name.
+//!
+//! Each context is a file of its own, so that commands for different clusters never write the same
+//! one.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use clap::{Args, Subcommand};
+use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::catalog::tables::Host;
+use outrigger_cluster::config::{self, ClusterConfig};
+use outrigger_cluster::placement::CATALOG;
+use outrigger_node::process;
+use outrigger_wal::disk::{plain, private};
+use serde::{Deserialize, Serialize};
+
+use super::admin_client::{AdminClient, DryRun};
+use super::hosts::hosts_from_file;
+use super::page::{Label, Page, Row};
+use crate::output::print_error;
+use crate::{Error, Verdict};
+
+/// The file that holds the name of the current context.
+const CURRENT: &str = "current";
+const COLUMNS: &[Label] =
+    &[("Context", "name"), ("Current", "current"), ("Coordinator and standby", "addresses")];
+
+// The options that name a cluster. Clap would take a doc comment for that of the program.
+#[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Naming the cluster")]
+pub(super) struct ClusterOptions {
+    /// Its file, or a saved context [default: `OUTRIGGER_CLUSTER`, or the current context]
+    #[arg(long, value_name = "FILE|CONTEXT", global = true)]
+    cluster: Option<PathBuf>,
+    /// Directory with your certificate [default: that of the context, or no encryption]
+    #[arg(long, value_name = "DIR", env = "OUTRIGGER_TLS", hide_env_values = true, global = true)]
+    pub(super) tls: Option<PathBuf>,
+    /// Use these addresses for coordinator and standby, as `OUTRIGGER_COORDINATOR` does
+    #[arg(long, value_name = "HOST:PORT,...", global = true)]
+    coordinator: Option<String>,
+    /// Use these agents when no coordinator answers
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', global = true)]
+    agent: Vec<String>,
+}
+
+/// How to reach a cluster.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Context {
+    /// The name of the cluster; empty if only addresses were given.
+    pub(super) name: String,
+    /// The addresses of the coordinator and its standby, separated by commas.
+    pub(super) coordinator: String,
+    /// Those of the standby alone.
+    pub(super) standby: Option<String>,
+    pub(super) tls: Option<PathBuf>,
+    /// The addresses of each host's agent.
+    agents: BTreeMap<String, Vec<String>>,
+    /// The cluster file, if one was named.
+    #[serde(skip)]
+    pub(super) file: Option<PathBuf>,
+    /// The saved context from which the coordinator's addresses came.
+    #[serde(skip)]
+    saved_as: Option<String>,
+}
+
+impl ClusterOptions {
+    /// Finds the cluster that the options, the environment or the current context name.
+    pub(super) fn resolve(self) -> Result<Context, Error> {
+        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+        let mut inherited = variable("OUTRIGGER_COORDINATOR");
+        let mut context = match self.cluster.or(variable("OUTRIGGER_CLUSTER").map(PathBuf::from)) {
+            Some(named) => {
+                let context = Context::named(&named)?;
+                // During a drill the variable may still name production.
+                let is_known = |address| context.coordinator.split(',').any(|it| it == address);
+                if !inherited.iter().flat_map(|list| list.split(',')).any(is_known) {
+                    inherited = None;
+                }
+                context
+            }
+            None if self.coordinator.is_some() || inherited.is_some() => Context::default(),
+            None => current().and_then(|name| Context::if_usable(&name)).unwrap_or(Context {
+                coordinator: "127.0.0.1:7000".to_owned(),
+                ..Context::default()
+            }),
+        };
+        if let Some(addresses) = self.coordinator.or(inherited) {
+            (context.coordinator, context.saved_as) = (addresses, None);
+        }
+        if !self.agent.is_empty() {
+            context.agents = self.agent.into_iter().map(|at| (at.clone(), vec![at])).collect();
+        }
+        Ok(Context { tls: self.tls.or(context.tls), ..context })
+    }
+}
+
+impl Context {
+    fn named(named: &Path) -> Result<Self, Error> {
+        let name = named.to_string_lossy();
+        if !named.is_file() && parse_name(&name).is_ok() {
+            return Self::load(&name);
+        }
+        let context = Self::from_file(named)?;
+        // All administrators share the file, so it names no certificate.
+        Ok(Self { tls: Self::if_usable(&context.name).and_then(|saved| saved.tls), ..context })
+    }
+
+    pub(super) fn from_file(path: &Path) -> Result<Self, Error> {
+        let config: ClusterConfig = config::read(path)?;
+        let agents = config.hosts.iter().map(|host| (host.name().to_owned(), host.agent.clone()));
+        let places: Vec<_> = config.catalog_addresses().map(|list| list.join(",")).collect();
+        Ok(Self {
+            coordinator: places.join(","),
+            standby: places.get(1).cloned(),
+            agents: agents.collect(),
+            name: config.name,
+            file: Some(path.to_owned()),
+            ..Self::default()
+        })
+    }
+
+    /// Returns this context with the name and the addresses that the coordinator reports.
+    fn with_state(&self, state: &ClusterState) -> Self {
+        let catalog = state.shards.iter().find(|it| it.shard == CATALOG);
+        let mut rows: Vec<_> =
+            state.instances.iter().filter(|it| it.row.shard == CATALOG).collect();
+        rows.sort_by_key(|it| catalog.is_none_or(|shard| shard.primary != it.row.instance));
+        let places: Vec<_> = rows.iter().map(|it| it.row.addresses.join(",")).collect();
+        let hosts = state.hosts.iter().map(|it| it.host.clone());
+        Self {
+            name: state.name.clone(),
+            coordinator: places.join(","),
+            standby: places.get(1).cloned(),
+            agents: hosts.map(|host| (host.name, host.agent_addresses)).collect(),
+            ..self.clone()
+        }
+    }
+
+    /// Keeps the saved context true when the standby moves, or hosts come and go.
+    pub(super) fn refresh(&self, state: &ClusterState) {
+        // It is read again, because the options of this command must not be saved.
+        if let Some(name) = &self.saved_as
+            && let Ok(saved) = Self::load(name)
+            && let present = saved.with_state(state)
+            && (present.name == saved.name && !present.coordinator.is_empty())
+            && present != saved
+        {
+            // A context that is read-only still works as it is.
+            drop(present.save(name));
+        }
+    }
+
+    /// Returns the hosts whose agents can be asked without a coordinator.
+    pub(super) fn agents(&self) -> Vec<Host> {
+        let host = |(name, agent_addresses)| Host { name, agent_addresses, ..Host::default() };
+        self.agents.clone().into_iter().map(host).collect()
+    }
+
+    /// Returns the hosts of the cluster file, for a command that needs one.
+    pub(super) fn hosts_of_file(&self) -> Result<Vec<Host>, Error> {
+        let cause = "this needs the cluster file".to_owned();
+        let file = self.file.as_ref().ok_or(Error::Option { option: "--cluster", cause })?;
+        Ok(hosts_from_file(file)?.1.into_iter().map(|(_, row)| row).collect())
+    }
+
+    /// Returns what to call the cluster while no coordinator tells its name.
+    pub(super) fn label(&self) -> String {
+        if self.name.is_empty() { format!("at {}", self.coordinator) } else { self.name.clone() }
+    }
+
+    fn load(name: &str) -> Result<Self, Error> {
+        let path = path_of(name);
+        let text = fs::read_to_string(&path).map_err(|cause| {
+            let cause = format!("is neither a cluster file nor a saved context: {cause}");
+            Error::path(name, cause, "see `outrigger context list`")
+        })?;
+        let context = toml::from_str(&text).map_err(|it| Error::config(path, 0, it.message()))?;
+        Ok(Self { saved_as: Some(name.to_owned()), ..context })
+    }
+
+    /// Loads a context that nobody has asked for, and that therefore must not fail a command.
+    fn if_usable(name: &str) -> Option<Self> {
+        let context = Self::load(name).ok()?;
+        if let Some(dir) = context.tls.as_ref().filter(|dir| !dir.exists()) {
+            let dir = dir.display();
+            print_error(format_args!("warning: context {name} is ignored, because {dir} is gone"));
+            return None;
+        }
+        Some(context)
+    }
+
+    fn save(mut self, name: &str) -> Result<(), Error> {
+        self.tls = self.tls.map(|dir| std::path::absolute(&dir).unwrap_or(dir));
+        write(&path_of(name), &toml::to_string(&self).map_err(Error::refused)?)
+    }
+
+    /// Saves this as the current context, and returns a message about that.
+    pub(super) fn make_current(self, name: &str) -> Result<String, Error> {
+        let old = Self::load(name).ok().filter(|old| old.coordinator != self.coordinator);
+        let old = old.map(|old| format!(", no longer {}", old.coordinator)).unwrap_or_default();
+        let done = format!("the current context is {name}: {}{old}", self.coordinator);
+        self.save(name)?;
+        write(&directory().join(CURRENT), name)?;
+        Ok(match env::var("OUTRIGGER_CLUSTER").or(env::var("OUTRIGGER_COORDINATOR")) {
+            Ok(value) => format!("{done}; the environment overrides it with {value}"),
+            Err(_) => done,
+        })
+    }
+}
+
+fn directory() -> PathBuf {
+    let named = env::var_os("XDG_CONFIG_HOME").filter(|it| !it.is_empty()).map(PathBuf::from);
+    named.unwrap_or_else(|| env::home_dir().unwrap_or("/".into()).join(".config")).join("outrigger")
+}
+
+fn path_of(name: &str) -> PathBuf {
+    directory().join(format!("{name}.toml"))
+}
+
+fn current() -> Option<String> {
+    fs::read_to_string(directory().join(CURRENT)).ok().map(|name| name.trim().to_owned())
+}
+
+fn write(path: &Path, text: &str) -> Result<(), Error> {
+    let new = path.with_extension(std::process::id().to_string());
+    fs::create_dir_all(directory())
+        .and_then(|()| private::write(&new, text))
+        .and_then(|()| plain::replace(&new, path).map_err(std::io::Error::other))
+        .map_err(|cause| Error::file("cannot be written", path, cause))
+}
+
+fn parse_name(name: &str) -> Result<String, &'static str> {
+    let is_valid = outrigger_net::peer_identity::is_valid_name(name);
+    is_valid.then(|| name.to_owned()).ok_or("use letters, digits, '.', '_' and '-'")
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Contexts {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    dry_run: DryRun,
+    #[command(flatten)]
+    client: AdminClient,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Show the saved contexts
+    List,
+    /// Save the addresses of a running cluster and your certificate as the current context
+    Save(Named),
+    /// Choose the context of commands that name no cluster
+    Use(Named),
+    /// Forget a context; its cluster is not touched
+    Delete(Named),
+}
+
+#[derive(Debug, Args)]
+struct Named {
+    /// Name of the context
+    #[arg(value_parser = parse_name)]
+    name: String,
+}
+
+impl Contexts {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        let Self { verb, dry_run, client } = self;
+        let (name, context) = match &verb {
+            Verb::List => return list().print(client.json).map(|()| Verdict::Good),
+            Verb::Save(Named { name }) => {
+                (name, client.address.with_state(&process::runtime()?.block_on(client.state())?))
+            }
+            Verb::Use(Named { name }) | Verb::Delete(Named { name }) => {
+                (name, Context::load(name)?)
+            }
+        };
+        if matches!(verb, Verb::Delete(_)) {
+            dry_run.stop_for(&context.name, &format!("forget context {name}"), client.json)?;
+            let path = path_of(name);
+            fs::remove_file(&path)
+                .map_err(|cause| Error::file("cannot be removed", &path, cause))?;
+            client.print_done(&format!("context {name} is deleted"))?;
+        } else {
+            dry_run.stop_for(
+                &context.name,
+                &format!("make context {name} current"),
+                client.json,
+            )?;
+            client.print_done(&context.make_current(name)?)?;
+        }
+        Ok(Verdict::Good)
+    }
+}
+
+fn list() -> Page {
+    let files = fs::read_dir(directory()).into_iter().flatten().flatten();
+    let mut files: Vec<_> = files.map(|file| file.file_name()).collect();
+    files.sort();
+    let rows = files.iter().filter_map(|file| {
+        let name = file.to_str()?.strip_suffix(".toml")?;
+        let addresses = Context::load(name).map_or_else(|it| it.to_string(), |it| it.coordinator);
+        Some(Row::new([name.into(), (current().as_deref() == Some(name)).into(), addresses.into()]))
+    });
+    Page::default().rows("contexts", "", COLUMNS, rows.collect()).clone()
+}
