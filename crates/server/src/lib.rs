@@ -21,7 +21,7 @@ mod wait_progress;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::FromArgMatches;
 use mimalloc::MiMalloc;
 
 pub use cli::parse_seconds;
@@ -35,7 +35,7 @@ pub type Allocator = MiMalloc;
 #[must_use]
 pub fn main() -> ExitCode {
     // `parse` would add the usage to the error of a certificate that cannot be loaded.
-    let arguments = cli::Arguments::from_arg_matches(&cli::Arguments::command().get_matches());
+    let arguments = cli::Arguments::from_arg_matches(&cli::command().get_matches());
     report(cli::run(arguments.unwrap_or_else(|error| error.exit())))
 }
 
@@ -44,7 +44,7 @@ pub fn main() -> ExitCode {
 #[must_use]
 pub fn is_server_command() -> bool {
     let command = std::env::args_os().nth(1).unwrap_or_default();
-    cli::Arguments::command().find_subcommand(command).is_some()
+    cli::command().find_subcommand(command).is_some()
 }
 
 /// Prints the error of a command, if there is one, and returns the exit code.

@@ -1,13 +1,42 @@
-//! `outrigger completions` and `outrigger man-pages`, made from the definition of the commands.
+//! The list of verbs in `--help`, completions and manual pages, made from the commands' definition.
 
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory};
+use clap::{Args, Command, CommandFactory};
 use clap_complete::Shell;
 
 use super::Arguments;
 use crate::output::print_bytes;
 use crate::{Error, Verdict};
+
+/// The groups of verbs, each with the verb that begins it.
+const HEADINGS: [(&str, &str); 7] = [
+    ("state", "Daily work"),
+    ("start", "Running a cluster"),
+    ("init", "Building a cluster"),
+    ("promote", "Emergencies"),
+    ("catalog", "Inspection"),
+    ("demo", "Other tools"),
+    ("agent", "Daemons, which systemd and the agents start"),
+];
+
+/// Returns the command line with headings in its list of verbs, which clap has only for options.
+pub(crate) fn command() -> Command {
+    let (command, mut list) = (Arguments::command(), String::new());
+    let (title, literal) =
+        (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set()) {
+        let (name, about) = (verb.get_name(), verb.get_about().unwrap_or_default());
+        if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| *first == name) {
+            list.push_str(&format!("\n{title}{heading}:{title:#}\n"));
+        }
+        list.push_str(&format!("  {literal}{name:16}{literal:#} {about}\n"));
+    }
+    command.help_template(format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n{list}\n{title}Options:{title:#}\n\
+         {{options}}{{after-help}}"
+    ))
+}
 
 #[derive(Debug, Args)]
 pub(super) struct Completions {

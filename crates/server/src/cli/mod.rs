@@ -47,6 +47,7 @@ use self::admin_client::Timeouts;
 use crate::{Error, Verdict};
 
 pub use self::admin_client::parse_seconds;
+pub(crate) use self::manual::command;
 
 /// A key-value server on a replicated write-ahead log, with automatic failover
 #[derive(Debug, Parser)]
@@ -64,93 +65,118 @@ pub(crate) struct Arguments {
     cluster: context::ClusterOptions,
 }
 
+// `--help` keeps this order, and inserts the headings of `manual`.
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Run the agent of a host, which starts and watches the host's instances
-    #[command(after_long_help = key_help(&AgentConfig::keys()))]
-    Agent(process::Agent),
-    /// Create a cluster from its file; --dry-run only shows the plan
-    #[command(after_long_help = key_help(&ClusterConfig::keys()))]
-    Init(init::Init),
-    /// Create a new cluster from an archive; repeat the command after an interruption
-    Restore(init::Restore),
-    /// Restore one data directory for an agent
-    #[command(hide = true, name = outrigger_cluster::archive::restore::COMMAND)]
-    RestoreContent(process::Process),
-    /// Configure, list, verify and read the archive; name restore points; promote a second site
-    #[command(subcommand)]
-    Backup(backup::Backup),
-    /// Start a cluster
-    Start(lifecycle::Start),
-    /// Stop a cluster, or the instances of one host
-    Stop(lifecycle::Stop),
-    /// Restart a cluster, one content or one host
-    Restart(lifecycle::Restart),
-    /// Swap the roles of a content's primary and mirror, without a failed write
-    Switchover(switchover::Switchover),
-    /// Show the release of every process, and the protocols that it speaks
-    Version(version::Version),
-    /// Run a coordinator
-    Coordinator(process::Process),
-    /// Run an instance: the primary or a mirror of one content
-    Instance(process::Process),
-    /// Rebuild a stopped instance from its primary
-    #[command(hide = true)]
-    Rebuild(rebuild::Rebuild),
-    /// Promote the mirror of a content to primary
-    Promote(promote::Promote),
-    /// Check that the primary and the mirrors of a content are equal, while the cluster runs
-    Compare(compare::Compare),
-    /// Recover failed instances, and wait until they are in sync
-    Recover(recover::Recover),
-    /// Add a mirror to every content of a running cluster that has none
-    AddMirrors(mirrors::AddMirrors),
-    /// Move mirrors; an old mirror is removed only when the new one is in sync
-    MoveMirrors(mirrors::MoveMirrors),
-    /// Add hosts, with their primaries and mirrors
-    Expand(expand::Expand),
-    /// Remove a host that has no instances any more, with its vote
-    RemoveHost(remove_host::RemoveHost),
-    /// Show which agents vote, and give or take votes
-    Votes(votes::Votes),
-    /// Create a standby coordinator on another host
-    InitStandby(standby::InitStandby),
-    /// Remove the standby coordinator and its data
-    RemoveStandby(standby::RemoveStandby),
-    /// Promote the standby to coordinator
-    ActivateStandby(standby::ActivateStandby),
-    /// Rebuild a lost catalog from what agents, instances and voters still hold
-    RebuildCatalog(rebuild_catalog::RebuildCatalog),
     /// Show the state of the cluster
     State(state::State),
     /// Watch the cluster live: contents, hosts, lag, rates, problems and history
     ///
     /// Without a terminal, or with --json, this prints one view and exits.
     Top(monitoring::top::Top),
-    /// Show a table of the catalog, with WarehousePG's columns
-    Catalog(catalog::Catalog),
+    /// Recover failed instances, and wait until they are in sync
+    Recover(recover::Recover),
+    /// Swap the roles of a content's primary and mirror, without a failed write
+    Switchover(switchover::Switchover),
+    /// Configure, verify and read the archive, and manage a second site
+    #[command(subcommand)]
+    Backup(backup::Backup),
+    /// Read and write rows
+    Kv(kv::Kv),
+    /// Start a cluster
+    Start(lifecycle::Start),
+    /// Stop a cluster, or the instances of one host
+    Stop(lifecycle::Stop),
+    /// Restart a cluster, one content or one host
+    Restart(lifecycle::Restart),
     /// Show and change the cluster's settings
     Config(settings::Settings),
     /// Save, choose and list the clusters that you work with
     Context(context::Contexts),
-    /// Show and change a group of nodes: an embedder's server that needs no coordinator
-    Group(group::Group),
-    /// Read and write rows
-    Kv(kv::Kv),
+    /// Create a cluster from its file, and make it the current context
+    #[command(after_long_help = key_help(&ClusterConfig::keys()))]
+    Init(init::Init),
     /// Create certificates for hosts, administrators and clients
     Cert(cert::Cert),
-    /// Run a small cluster, kill a part of it under load, and show that no row is lost
-    Demo(crate::demo::Demo),
+    /// Add hosts, with their primaries and mirrors
+    Expand(expand::Expand),
+    /// Add or move mirrors; also spelled add-mirrors and move-mirrors
+    #[command(subcommand)]
+    Mirrors(Mirrors),
+    /// Create, remove or activate the standby; also spelled init-standby and so on
+    #[command(subcommand)]
+    Standby(Standby),
+    /// Remove a host that has no instances any more, with its vote
+    RemoveHost(remove_host::RemoveHost),
+    /// Show which agents vote, and give or take votes
+    Votes(votes::Votes),
+    /// Replace a failed primary by hand; for one that works, use `switchover`
+    Promote(promote::Promote),
+    /// Create a new cluster from an archive; repeat the command after an interruption
+    Restore(init::Restore),
+    /// Rebuild a lost catalog from what agents, instances and voters still hold
+    RebuildCatalog(rebuild_catalog::RebuildCatalog),
+    /// Show a table of the catalog, with WarehousePG's columns
+    Catalog(catalog::Catalog),
+    /// Show the release of every process, and the protocols that it speaks
+    Version(version::Version),
+    /// Check that the replicas of a content are equal, while the cluster runs
+    Compare(compare::Compare),
     /// Inspect a log
     #[command(subcommand)]
     Wal(wal::Wal),
     /// Inspect a store
     #[command(subcommand)]
     Store(store::Store),
+    /// Run a small cluster, kill a part of it under load, and show that no row is lost
+    Demo(crate::demo::Demo),
+    /// Show and change a group of nodes: an embedder's server that needs no coordinator
+    Group(group::Group),
     /// Print the script that completes these commands in a shell
     Completions(manual::Completions),
     /// Write a manual page for each command
     ManPages(manual::ManPages),
+    /// Run the agent of a host, which starts and watches the host's instances
+    #[command(after_long_help = key_help(&AgentConfig::keys()))]
+    Agent(process::Agent),
+    /// Run a coordinator
+    Coordinator(process::Process),
+    /// Run an instance: the primary or a mirror of one content
+    Instance(process::Process),
+    /// Rebuild a stopped instance from its primary, as `recover` has an agent do
+    Rebuild(rebuild::Rebuild),
+    /// Restore one data directory for an agent
+    #[command(hide = true, name = outrigger_cluster::archive::restore::COMMAND)]
+    RestoreContent(process::Process),
+    // The names that WarehousePG's administrators know.
+    #[command(hide = true)]
+    AddMirrors(mirrors::AddMirrors),
+    #[command(hide = true)]
+    MoveMirrors(mirrors::MoveMirrors),
+    #[command(hide = true)]
+    InitStandby(standby::InitStandby),
+    #[command(hide = true)]
+    RemoveStandby(standby::RemoveStandby),
+    #[command(hide = true)]
+    ActivateStandby(standby::ActivateStandby),
+}
+
+#[derive(Debug, Subcommand)]
+enum Mirrors {
+    /// Add a mirror to every content of a running cluster that has none
+    Add(mirrors::AddMirrors),
+    /// Move mirrors; an old mirror is removed only when the new one is in sync
+    Move(mirrors::MoveMirrors),
+}
+
+#[derive(Debug, Subcommand)]
+enum Standby {
+    /// Create a standby coordinator on another host
+    Init(standby::InitStandby),
+    /// Remove the standby coordinator and its data
+    Remove(standby::RemoveStandby),
+    /// Promote the standby to coordinator
+    Activate(standby::ActivateStandby),
 }
 
 /// Runs a command.
@@ -176,14 +202,14 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Restart(restart) => restart.run(),
         Verb::Switchover(switchover) => switchover.run(),
         Verb::Version(version) => version.run(),
-        Verb::AddMirrors(add) => add.run(),
-        Verb::MoveMirrors(moves) => moves.run(),
+        Verb::Mirrors(Mirrors::Add(it)) | Verb::AddMirrors(it) => it.run(),
+        Verb::Mirrors(Mirrors::Move(it)) | Verb::MoveMirrors(it) => it.run(),
         Verb::Expand(expand) => expand.run(),
         Verb::RemoveHost(remove) => remove.run(),
         Verb::Votes(votes) => votes.run(),
-        Verb::InitStandby(init) => init.run(),
-        Verb::RemoveStandby(remove) => remove.run(),
-        Verb::ActivateStandby(activate) => activate.run(),
+        Verb::Standby(Standby::Init(it)) | Verb::InitStandby(it) => it.run(),
+        Verb::Standby(Standby::Remove(it)) | Verb::RemoveStandby(it) => it.run(),
+        Verb::Standby(Standby::Activate(it)) | Verb::ActivateStandby(it) => it.run(),
         Verb::RebuildCatalog(rebuild) => rebuild.run(),
         Verb::State(state) => state.run(),
         Verb::Top(top) => top.run(),

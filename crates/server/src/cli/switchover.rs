@@ -30,7 +30,7 @@ impl Switchover {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let (shard, mut plan) = (ShardId(self.shard), Page::default());
         plan.line(format!("plan: the primary and the mirror of content {shard} swap their roles"));
-        self.confirm.plan(&plan, &self.client, "Switch over?").await?;
+        process::runtime()?.block_on(self.confirm.plan(&plan, &self.client, "Switch over?"))?;
         let primary = process::runtime()?.block_on(switch_over(&self.client, shard))?;
         self.client.print_done(&format!("content {shard}: {primary} is the primary"))?;
         Ok(Verdict::Good)
