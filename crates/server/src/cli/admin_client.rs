@@ -103,7 +103,7 @@ impl FromArgMatches for AdminClient {
             address,
             timeouts: Timeouts::from_arg_matches(matches)?,
             json: matches.get_flag("json"),
-            dry_run: DryRun { is_set: matches!(matches.try_get_one("dry-run"), Ok(Some(true))) },
+            dry_run: DryRun::from_arg_matches(matches)?,
         })
     }
 
@@ -230,11 +230,30 @@ fn answer_text(answer: Answer) -> String {
 }
 
 /// The option of a command that changes something without asking first.
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct DryRun {
-    /// Show the plan and change nothing
-    #[arg(id = "dry-run", long, global = true)]
     pub(super) is_set: bool,
+}
+
+// A derived parser would take the flag out of the matches before `AdminClient` has seen it.
+impl FromArgMatches for DryRun {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self { is_set: matches!(matches.try_get_one("dry-run"), Ok(Some(true))) })
+    }
+
+    fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
+        Ok(())
+    }
+}
+
+impl Args for DryRun {
+    fn augment_args(command: Command) -> Command {
+        command.arg(arg!(--"dry-run" "Show the plan and change nothing").global(true))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
 }
 
 impl DryRun {

@@ -31,7 +31,7 @@ const COLUMNS: &[Label] =
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Naming the cluster")]
 pub(super) struct ClusterOptions {
-    /// Its file, or a saved context [default: `OUTRIGGER_CLUSTER`, or the current context]
+    /// Cluster file or saved context [default: `OUTRIGGER_CLUSTER`, or the current context]
     #[arg(long, value_name = "FILE|CONTEXT", global = true)]
     cluster: Option<PathBuf>,
     /// Directory with your certificate [default: that of the context, or no encryption]
