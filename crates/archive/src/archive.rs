@@ -22,6 +22,8 @@ const READ_OBJECTS: usize = 16;
 const READ_BYTES: u64 = 16 << 20;
 const MAX_PAYLOAD_BYTES: u64 = MAX_OBJECT_BYTES - ENVELOPE_BYTES;
 const MAX_SWAP_ATTEMPTS: usize = 20;
+/// The finding for a manifest whose copy is newer.
+pub(crate) const OUTDATED: &str = "was replaced by an older version";
 
 /// A safety rule of the archive. The simulator finds a violation without any one of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,6 +53,11 @@ pub(crate) struct ObjectRef {
 /// snapshot contains, and a chunk with a known hash is not uploaded again.
 pub(crate) fn content_hash(payload: &[u8]) -> [u8; 32] {
     digest(&SHA256, payload).as_ref().try_into().unwrap_or_default()
+}
+
+/// Returns what stands for a name in large sets, to save memory.
+pub(crate) fn name_hash(name: &str) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(name.as_bytes())
 }
 
 impl ObjectRef {
@@ -87,8 +94,17 @@ impl Archive {
     /// [`ArchiveError::Config`] if the location is not valid.
     #[cfg(feature = "directory")]
     pub fn open(location: &crate::options::Location) -> Result<Self> {
+        Self::open_with_timeout(location, crate::backend::TIMEOUT)
+    }
+
+    /// As [`Self::open`]. A request fails once the store has been silent for `timeout`.
+    ///
+    /// # Errors
+    /// The same.
+    #[cfg(feature = "directory")]
+    pub fn open_with_timeout(location: &crate::Location, timeout: std::time::Duration) -> Result<Self> {
         location.check()?;
-        let backend = crate::backend::Backend::open(&location.url)?;
+        let backend = crate::backend::Backend::open(&location.url, timeout)?;
         Ok(Self::new(Arc::new(backend), location.key_file.clone()))
     }
 
@@ -110,7 +126,7 @@ impl Archive {
     }
 
     /// Ends all work of this handle and its clones.
-    pub(crate) fn interrupt(&self) {
+    pub fn interrupt(&self) {
         self.is_interrupted.store(true, Ordering::Relaxed);
         self.objects.interrupt();
     }
@@ -183,6 +199,21 @@ impl Archive {
             .map(|(stored, object)| checked(&object, self.payload(&object.name, stored?)?))
     }
 
+    /// As [`Objects::read_many`], for a reader without the key: returns the objects as an
+    /// unencrypted archive would hold them. A corrupt one is empty.
+    ///
+    /// # Errors
+    /// An object cannot be read, or the key is wrong.
+    pub fn read_decrypted(&self, names: &[(&str, u64)]) -> Result<Vec<Option<Bytes>>> {
+        let keys = self.keys()?;
+        let decrypt = |name, stored| match keys.open(name, stored) {
+            Err(ArchiveError::Corrupt { .. }) => Ok(Bytes::new()),
+            payload => Keys::read(None)?.seal(name, payload?.into()),
+        };
+        let all = self.objects.read_many(names).into_iter().zip(names);
+        all.map(|(stored, (name, _))| stored?.map(|it| decrypt(name, it)).transpose()).collect()
+    }
+
     pub(crate) fn read_index<T: DeserializeOwned>(&self, object: &ObjectRef) -> Result<T> {
         decode_index(&object.name, &checked(object, self.read_unlisted(&object.name)?)?)
     }
@@ -214,7 +245,7 @@ impl Archive {
         let copy = self.read_copy::<T>(&copy_of(name))?.0.map_err(|error| findings.push(error));
         let main = self.read_copy::<T>(name)?.0.map_err(|error| findings.push(error));
         if matches!((&copy, &main), (Ok(copy), Ok(main)) if copy.0 > main.0) {
-            findings.push(ArchiveError::corrupt(name, "was replaced by an older version"));
+            findings.push(ArchiveError::corrupt(name, OUTDATED));
         }
         Ok(copy.into_iter().chain(main).max_by_key(|found| found.0).map(|found| found.1))
     }
@@ -261,7 +292,8 @@ impl Archive {
         write("second", Condition::Always)?;
         let is_ignored =
             write("third", Condition::Absent)? || write("third", Condition::Unchanged(outdated))?;
-        self.objects.delete(vec![name.to_owned()])?;
+        // Only retention needs the right to delete.
+        drop(self.objects.delete(vec![name.to_owned()]));
         if is_ignored {
             let cause = "the object store ignores If-None-Match or If-Match, so an old primary \
                          could corrupt the archive; upgrade it, or use another one";

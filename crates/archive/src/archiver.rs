@@ -30,8 +30,10 @@ const TICK: Duration = Duration::from_millis(100);
 /// The interval in the first rounds of an archive, so that it is soon restorable.
 const START_INTERVAL: Duration = Duration::from_millis(250);
 const START_TIME: Duration = Duration::from_secs(10);
-/// The longest pause of maintenance that keeps failing, in rounds of the uploader.
-const MAX_PAUSE_ROUNDS: u64 = 16;
+/// The longest pause after a failed round, so that a long interval does not prolong an outage.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest pause of maintenance that keeps failing.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit of the last upload.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -244,6 +246,8 @@ impl Shared {
                 due_at = began
                     + if is_new {
                         START_INTERVAL.min(self.options.interval)
+                    } else if result.is_err() {
+                        RETRY_INTERVAL.min(self.options.interval)
                     } else {
                         self.options.interval
                     };
@@ -308,20 +312,24 @@ impl Shared {
     /// Looks for work after each round of the uploader.
     fn maintain(&self) {
         let mut maintenance = Maintenance::new(self.archive.clone(), self.options.clone());
-        let (mut due_round, mut pause_rounds) = (1, 1);
+        let (mut due_round, mut due_at) = (1, Instant::now());
         loop {
             let mut state = self.state.lock();
+            self.changed.wait_while_until(&mut state, |it| !it.is_stopping, due_at);
             self.changed.wait_while(&mut state, |it| it.rounds < due_round && !it.is_stopping);
             if state.is_stopping {
                 return;
             }
-            let round = state.rounds;
+            let (round, began) = (state.rounds, Instant::now());
             let manifest = state.manifest.clone();
             drop(state);
             let is_due = manifest.is_some_and(|it| maintenance.is_due(&self.source, &it));
             let result = if is_due { maintenance.round(&self.source) } else { Ok(false) };
-            pause_rounds = if result.is_ok() { 1 } else { MAX_PAUSE_ROUNDS.min(2 * pause_rounds) };
-            due_round = round + pause_rounds;
+            // A failed attempt may have read the whole state, or listed every object.
+            if result.is_err() {
+                due_at = Instant::now() + began.elapsed().clamp(RETRY_INTERVAL, MAX_PAUSE);
+            }
+            due_round = round + u64::from(result.is_ok());
             self.notify(|state| {
                 state.is_urgent |= matches!(result, Ok(true));
                 let error = result.as_ref().err().filter(|_| !state.is_stopping);

@@ -210,8 +210,8 @@ impl Archive {
             period.layout.shards.insert(shard);
             manifest.periods.push(Period { is_open: true, ..period });
             Ok(())
-        })
-        .map(drop)
+        })?;
+        self.mark_home()
     }
 
     /// Records the present layout for the coordinator of `epoch`, with a cut if all shards answer.

@@ -16,6 +16,9 @@ pub enum ArchiveError {
     /// A request failed. A write may still take effect.
     #[error("the archive is not available: {0}; check its address, credentials and free space")]
     Unavailable(String),
+    /// Retention cannot delete what has expired. Uploads do not depend on that.
+    #[error("only retention fails, because expired objects cannot be deleted: {0}")]
+    Undeletable(String),
     /// The location has no archive.
     #[error(
         "there is no archive at this location; check the URL, and mount a directory on all hosts"
@@ -57,6 +60,11 @@ pub enum ArchiveError {
 }
 
 impl ArchiveError {
+    /// Returns the name of the object that is missing or corrupt.
+    pub(crate) fn object(&self) -> Option<&str> {
+        if let Self::Corrupt { object, .. } = self { Some(object) } else { None }
+    }
+
     pub(crate) fn corrupt(object: &str, cause: impl Into<String>) -> Self {
         Self::Corrupt { object: object.to_owned(), cause: cause.into() }
     }

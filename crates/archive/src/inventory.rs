@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::archive::Archive;
+use crate::archive::{Archive, OUTDATED};
 use crate::clock::merged;
 use crate::cluster_manifest::{self, ClusterManifest, Layout, Period, RestorePoint};
 use crate::error::{ArchiveError, Result};
@@ -47,6 +47,11 @@ impl ShardPlan {
             timeline: window.timeline.number,
             snapshot: window.snapshot.clone(),
         }
+    }
+
+    /// Returns whether this manifest still names all that the plan needs.
+    pub(crate) fn is_kept_by(&self, manifest: &Manifest) -> bool {
+        manifest.windows().any(|it| *it.snapshot == self.snapshot && it.contains(self.end))
     }
 
     /// Returns the size of the snapshot plus the log space to replay, in bytes.
@@ -94,7 +99,7 @@ pub struct Inventory {
     pub(crate) cluster: ClusterManifest,
     pub(crate) shards: BTreeMap<i32, Manifest>,
     /// The manifests and copies that are missing or corrupt.
-    lost: Vec<String>,
+    pub(crate) lost: Vec<String>,
 }
 
 impl Inventory {
@@ -124,10 +129,12 @@ impl Inventory {
             .ok_or(ArchiveError::NoArchive)?;
         // The manifests above may be older than a point that was created meanwhile.
         cluster.points.retain(|point| before.points.contains(point));
-        let lost = findings.iter().filter_map(|finding| match finding {
-            ArchiveError::Corrupt { object, .. } => Some(object.clone()),
-            _ => None,
-        });
+        if archive.is_copy() {
+            // A manifest and its second copy were read at different moments, too.
+            findings.retain(|it| !matches!(it, ArchiveError::Corrupt { cause, .. } if cause == OUTDATED));
+            shards.values_mut().try_for_each(|manifest| archive.end_at_copied(manifest))?;
+        }
+        let lost = findings.iter().filter_map(ArchiveError::object).map(str::to_owned);
         Ok(Self { archive: archive.clone(), cluster, shards, lost: lost.collect() })
     }
 
@@ -213,6 +220,14 @@ impl Inventory {
         merged(self.cluster.timed_periods().flat_map(of_period))
     }
 
+    /// Describes those times.
+    #[must_use]
+    pub fn describe_restorable(&self) -> String {
+        let ranges: Vec<_> =
+            self.restorable().iter().map(|it| format!("{} to {}", it.start(), it.end())).collect();
+        if ranges.is_empty() { "nothing".to_owned() } else { ranges.join(", and ") }
+    }
+
     /// Plans the restore of a target.
     ///
     /// # Errors
@@ -290,10 +305,7 @@ impl Inventory {
     pub fn can_continue(&self, earlier: &Plan, target: &Target, fresh: &Plan) -> bool {
         let ends = |plan: &Plan| Vec::from_iter(plan.shards.iter().map(|it| it.end));
         let is_recent = *target == Target::Latest && fresh.time.since(earlier.time) <= MAX_PLAN_AGE;
-        let is_kept = |plan: &ShardPlan| {
-            let mut windows = self.shards.get(&plan.shard).into_iter().flat_map(Manifest::windows);
-            windows.any(|it| *it.snapshot == plan.snapshot && it.contains(plan.end))
-        };
+        let is_kept = |plan: &ShardPlan| self.shards.get(&plan.shard).is_some_and(|it| plan.is_kept_by(it));
         (is_recent || ends(earlier) == ends(fresh)) && earlier.shards.iter().all(is_kept)
     }
 
@@ -304,19 +316,17 @@ impl Inventory {
     }
 
     fn lacks(&self, target: &Target) -> ArchiveError {
-        let ranges: Vec<_> =
-            self.restorable().iter().map(|it| format!("{} to {}", it.start(), it.end())).collect();
         let mut shards = self.cluster.periods.iter().flat_map(|period| &period.layout.shards);
         let empty =
             shards.find(|it| self.shards.get(it).is_none_or(|it| it.windows().next().is_none()));
-        match (ranges.is_empty(), empty) {
+        match (self.restorable().is_empty(), empty) {
             (true, Some(shard)) => not_archived(*shard),
             (true, None) => {
                 ArchiveError::NotRestorable("the archive has no moment of all contents".to_owned())
             }
             (false, _) => ArchiveError::NotRestorable(format!(
                 "the archive cannot restore {target}; it has {}",
-                ranges.join(", and ")
+self.describe_restorable()
             )),
         }
     }

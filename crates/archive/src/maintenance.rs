@@ -4,9 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use xxhash_rust::xxh3::xxh3_64;
-
-use crate::archive::{Archive, ObjectRef, Rule};
+use crate::archive::{Archive, ObjectRef, Rule, name_hash};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
@@ -162,7 +160,7 @@ impl Maintenance {
 
     /// Deletes the objects of earlier generations that this manifest does not name.
     fn delete_garbage(&self, manifest: &Manifest) -> Result<()> {
-        // Hashes need less memory than names. A collision only spares garbage.
+        // A collision of hashes only spares garbage.
         let mut needed = BTreeSet::new();
         // A corrupt index may name any object up to its own generation.
         let mut spared = 0;
@@ -174,7 +172,7 @@ impl Maintenance {
                 }
                 listed => listed?,
             };
-            needed.extend(listed.iter().chain([index]).map(|it| xxh3_64(it.name.as_bytes())));
+            needed.extend(listed.iter().chain([index]).map(|it| name_hash(&it.name)));
             Ok::<_, ArchiveError>(())
         };
         let mut indexes = BTreeSet::new();
@@ -200,11 +198,14 @@ impl Maintenance {
             self.archive.objects.list(&directory, &mut |name| {
                 let is_old = Manifest::generation_of(&name)
                     .is_some_and(|it| spared < it && it < manifest.generation);
-                if is_old && !needed.contains(&xxh3_64(name.as_bytes())) {
+                if is_old && !needed.contains(&name_hash(&name)) {
                     garbage.push(name);
                 }
             })?;
         }
-        self.archive.objects.delete(garbage)
+        self.archive.objects.delete(garbage).map_err(|error| match error {
+            ArchiveError::Unavailable(cause) => ArchiveError::Undeletable(cause),
+            error => error,
+        })
     }
 }

@@ -46,11 +46,16 @@ pub trait Objects: Send + Sync {
         names.iter().map(|(name, _)| Ok(self.read(name)?.map(|(bytes, _)| bytes))).collect()
     }
 
-    /// Passes the names of all objects below a directory to `found`.
+    /// Passes the names of all objects below a directory to `found`, possibly more than once.
     fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()>;
 
     /// Deletes objects. Missing ones are no error.
     fn delete(&self, names: Vec<String>) -> Result<()>;
+
+    /// Returns a value that a copy of the archive would not have, if the store can tell.
+    fn place(&self) -> Option<u64> {
+        None
+    }
 
     /// Lets all requests fail at once from now on, also those in progress.
     fn interrupt(&self) {}

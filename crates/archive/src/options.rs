@@ -70,6 +70,7 @@ impl Location {
 
 /// The options for writing an archive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default)]
 #[non_exhaustive]
 pub struct ArchiveOptions {
     /// The pause between two uploads of log. Default 5 s.
@@ -78,6 +79,8 @@ pub struct ArchiveOptions {
     pub keep: Duration,
     /// The number of snapshots that stay, with the log after them, however old. Default 2.
     pub keep_snapshots: usize,
+    /// The pause between two readings of every object by a coordinator. Default 7 days.
+    pub verify_interval: Duration,
     /// Log that is uploaded without waiting for the interval, in bytes. Default 16 MiB.
     pub object_bytes: u64,
     /// Log between two snapshots, in bytes, unless half of the state is more. Default 256 MiB.
@@ -93,6 +96,7 @@ impl Default for ArchiveOptions {
             interval: Duration::from_secs(5),
             keep: Duration::from_secs(14 * 86_400),
             keep_snapshots: 2,
+            verify_interval: Duration::from_secs(7 * 86_400),
             object_bytes: 16 << 20,
             snapshot_bytes: 256 << 20,
             index_entries: 256,
@@ -110,6 +114,8 @@ impl ArchiveOptions {
             "the interval of the archive must be between 100ms and 1h"
         } else if self.keep < Duration::from_secs(1) || self.keep_snapshots == 0 {
             "an archive must keep at least 1s and one snapshot"
+        } else if self.verify_interval < Duration::from_secs(1) {
+            "the interval of verifications must be at least 1s"
         } else if self.object_bytes == 0 || self.index_entries == 0 {
             "objects and indexes of an archive cannot be empty"
         } else if self.index_entries > MAX_LOG_INDEX_ENTRIES {

@@ -78,7 +78,8 @@ impl FromStr for Target {
         if !text.starts_with(|c: char| c.is_ascii_digit()) {
             return Self::check_name(text).map(|()| Self::Name(text.to_owned()));
         }
-        let parse = |format| chrono::DateTime::parse_from_str(text, format).ok();
+        let zoned = text.strip_suffix("UTC").map_or(text.to_owned(), |time| format!("{time}Z"));
+        let parse = |format| chrono::DateTime::parse_from_str(&zoned, format).ok();
         let time = ["%FT%T%.f%#z", "%F %T%.f%#z"].into_iter().find_map(parse);
         let micros = time.and_then(|time| time.timestamp_micros().try_into().ok());
         micros.map(|micros| Self::Time(Time(micros))).ok_or_else(|| {
@@ -122,7 +123,7 @@ mod tests {
     fn a_time_needs_its_zone() {
         let time = Target::Time(Time(86_400_500_000));
         for text in
-            [&time.to_string(), "1970-01-02 01:00:00.5+01", "1970-01-01T18:30:00.500000000-05:30"]
+            [&time.to_string(), "1970-01-02 00:00:00.5 UTC", "1970-01-02 01:00:00.5+01", "1970-01-01T18:30:00.500000000-05:30"]
         {
             assert_eq!(text.parse::<Target>().unwrap(), time, "{text}");
         }

@@ -186,6 +186,10 @@ impl Timeline {
             && self.tip.repeated.is_bounded()
     }
 
+    pub(crate) fn restores_its_end(&self) -> bool {
+        self.windows().any(|it| it.end == self.tip.lsn)
+    }
+
     pub(crate) fn windows(&self) -> impl DoubleEndedIterator<Item = Window<'_>> {
         // The first and the last extent of each part of the log that has no hole.
         let runs = self.extents.chunk_by(|one, next| one.to == next.from);

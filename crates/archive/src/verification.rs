@@ -1,23 +1,27 @@
-//! The verification of an archive: every object is read, and the running hashes are followed.
+//! The verification of an archive: its objects are read, and the running hashes are followed.
 //!
 //! The result is an inventory without the corrupt objects, so it plans only sound restores.
+//!
+//! Retention may delete an object while it is looked for. A manifest gives an object up before
+//! that, and never names it again. So a finding counts only if a manifest that was read afterwards
+//! still names the object.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use outrigger_replica::store::KeyRange;
 use outrigger_wal::disk::plain::remove_all;
 
-use crate::archive::Archive;
+use crate::archive::{Archive, name_hash};
 use crate::error::{ArchiveError, Result};
 use crate::inventory::{Inventory, ShardPlan};
 use crate::log_reader::for_each_block;
 use crate::manifest::Manifest;
 use crate::restore::{self, OpenStore};
-use crate::timeline::{Snapshot, Timeline, Tip};
+use crate::timeline::{Extent, Snapshot, Timeline, Tip};
 
-/// How often a shard is checked while its retention deletes what the check looks for.
-const MAX_ATTEMPTS: usize = 5;
+/// Limits the passes over the manifests. Each one reads only what the earlier ones have not seen.
+const MAX_PASSES: usize = 5;
 
 /// The result of [`verify`].
 #[derive(Debug)]
@@ -27,6 +31,10 @@ pub struct Verification {
     pub findings: Vec<ArchiveError>,
     /// The sound part of the archive.
     pub sound: Inventory,
+    /// The shards whose latest state is lost.
+    pub(crate) broken: Vec<i32>,
+    /// The objects that the store has listed.
+    pub(crate) listed: usize,
 }
 
 /// Reads all objects of an archive. `progress` gets the bytes of each.
@@ -34,103 +42,143 @@ pub struct Verification {
 /// # Errors
 /// The archive cannot be read, or the key is wrong. Corruption is a finding.
 pub fn verify(archive: &Archive, progress: &mut dyn FnMut(u64)) -> Result<Verification> {
-    let mut findings = Vec::new();
-    let mut sound = Inventory::check(archive, &mut findings)?;
-    for manifest in sound.shards.values_mut() {
-        for attempt in 1..=MAX_ATTEMPTS {
-            let mut check = ShardCheck {
-                archive,
-                log: manifest.log,
-                progress,
-                findings: Vec::new(),
-                chunks: BTreeMap::new(),
+    check(archive, Depth::Contents, &mut BTreeSet::new(), progress)
+}
+
+/// Which log objects and chunks are read. Manifests and indexes always are.
+#[derive(Clone, Copy)]
+pub(crate) enum Depth<'a> {
+    /// Those that a listing lacks, and those with these hashes of their names.
+    Existence { suspects: &'a BTreeSet<u64> },
+    Contents,
+}
+
+/// Verifies an archive. `read` gathers the sound objects, so a repeated call continues.
+pub(crate) fn check(
+    archive: &Archive,
+    depth: Depth<'_>,
+    read: &mut BTreeSet<u64>,
+    progress: &mut dyn FnMut(u64),
+) -> Result<Verification> {
+    let (mut earlier, mut passes) = (BTreeMap::new(), 0);
+    loop {
+        let mut findings = Vec::new();
+        let mut sound = Inventory::check(archive, &mut findings)?;
+        let (mut found, mut broken, mut listed) = (BTreeMap::new(), Vec::new(), 0);
+        for manifest in sound.shards.values_mut() {
+            let trusted = match depth {
+                Depth::Existence { suspects } => &archive.listing(manifest.shard)? - suspects,
+                Depth::Contents => BTreeSet::new(),
             };
+            listed += trusted.len();
+            let (log, found, indexes) = (manifest.log, &mut found, BTreeMap::new());
+            let mut check = ShardCheck { archive, log, progress, trusted, read, found, indexes };
+            let was_whole = manifest.current.restores_its_end();
             manifest.timelines_mut().try_for_each(|timeline| check.timeline(timeline))?;
-            if !check.findings.is_empty() && attempt < MAX_ATTEMPTS {
-                let newer = archive.manifest(manifest.shard)?;
-                if newer.generation > manifest.generation {
-                    *manifest = newer;
-                    continue;
-                }
+            if was_whole && !manifest.current.restores_its_end() {
+                broken.push(manifest.shard);
             }
-            findings.append(&mut check.findings);
-            break;
         }
+        passes += 1;
+        // The copy of a new manifest follows it within a moment.
+        let is_confirmed = found.keys().all(|name| earlier.contains_key(name))
+            && (findings.is_empty() || passes > 1);
+        if is_confirmed || passes == MAX_PASSES {
+            findings.extend(found.keys().filter_map(|name| earlier.remove(name)));
+            return Ok(Verification { findings, sound, broken, listed });
+        }
+        earlier = found;
     }
-    Ok(Verification { findings, sound })
 }
 
 struct ShardCheck<'a> {
     archive: &'a Archive,
     log: u128,
     progress: &'a mut dyn FnMut(u64),
-    findings: Vec<ArchiveError>,
-    /// Whether each chunk or index that was read is sound. Snapshots share them.
-    chunks: BTreeMap<String, bool>,
+    /// The objects that count as sound without being read.
+    trusted: BTreeSet<u64>,
+    read: &'a mut BTreeSet<u64>,
+    found: &'a mut BTreeMap<String, ArchiveError>,
+    /// Whether the snapshot with each index is sound. Snapshots may share one.
+    indexes: BTreeMap<String, bool>,
 }
 
 impl ShardCheck<'_> {
-    /// Turns corruption into a finding.
-    fn sound<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
-        match result {
-            Err(finding @ ArchiveError::Corrupt { .. }) => {
-                self.findings.push(finding);
-                Ok(None)
-            }
-            result => result.map(Some),
+    /// Records the result of reading an object, and turns corruption into a finding.
+    fn record<T>(&mut self, name: &str, result: Result<T>) -> Result<Option<T>> {
+        if let Err(finding @ ArchiveError::Corrupt { .. }) = result {
+            self.found.insert(name.to_owned(), finding);
+            return Ok(None);
         }
+        self.read.extend(result.is_ok().then(|| name_hash(name)));
+        result.map(Some)
+    }
+
+    fn is_unknown(&self, name: &str) -> bool {
+        let hash = name_hash(name);
+        !(self.trusted.contains(&hash) || self.read.contains(&hash) || self.found.contains_key(name))
     }
 
     /// Removes what is corrupt from a timeline.
     fn timeline(&mut self, timeline: &mut Timeline) -> Result<()> {
-        let (archive, mut extents) = (self.archive, Vec::new());
-        for extent in std::mem::take(&mut timeline.extents) {
-            extents.extend(self.sound(archive.expand(&extent))?.unwrap_or_default());
-        }
-        let payloads = archive.read_each(extents.iter().map(|it| it.object.clone()).collect());
         let mut tip = Tip::default();
-        for (extent, payload) in extents.into_iter().zip(payloads) {
-            if tip.lsn != extent.from {
-                tip = Tip { lsn: extent.from, ..Tip::default() };
-            }
-            (self.progress)(extent.object.bytes);
-            let read = payload.and_then(|it| {
-                for_each_block(&extent.object.name, it, self.log, &mut tip, |_| Ok(()))
-            });
-            timeline.extents.extend(self.sound(read)?.map(|()| extent));
+        // Objects outside of an index are read together, as those of an index are.
+        let extents = std::mem::take(&mut timeline.extents);
+        for group in extents.chunk_by(|one, next| !one.is_index && !next.is_index) {
+            let mut objects = match group {
+                [index] if index.is_index => {
+                    self.record(&index.object.name, self.archive.expand(index))?.unwrap_or_default()
+                }
+                _ => group.to_vec(),
+            };
+            self.read_log(&objects, &mut tip)?;
+            let lost = objects.extract_if(.., |it| self.found.contains_key(&it.object.name)).count();
+            let is_whole = lost == 0 && !objects.is_empty();
+            timeline.extents.extend_from_slice(if is_whole { group } else { &objects });
         }
         for snapshot in std::mem::take(&mut timeline.snapshots) {
-            let known = self.chunks.get(&snapshot.index.name).copied();
+            let known = self.indexes.get(&snapshot.index.name).copied();
             let is_sound = known.map_or_else(|| self.is_sound(&snapshot), Ok)?;
-            self.chunks.insert(snapshot.index.name.clone(), is_sound);
-            if is_sound {
-                timeline.snapshots.push(snapshot);
+            self.indexes.insert(snapshot.index.name.clone(), is_sound);
+            timeline.snapshots.extend(is_sound.then_some(snapshot));
+        }
+        Ok(())
+    }
+
+    fn read_log(&mut self, extents: &[Extent], tip: &mut Tip) -> Result<()> {
+        let new: Vec<_> = extents.iter().filter(|it| self.is_unknown(&it.object.name)).collect();
+        let payloads = self.archive.read_each(new.iter().map(|it| it.object.clone()).collect());
+        for (Extent { from, object, .. }, payload) in new.into_iter().zip(payloads) {
+            if tip.lsn != *from {
+                *tip = Tip { lsn: *from, ..Tip::default() };
             }
+            let read =
+                payload.and_then(|it| for_each_block(&object.name, it, self.log, tip, |_| Ok(())));
+            self.record(&object.name, read)?.inspect(|()| (self.progress)(object.bytes));
         }
         Ok(())
     }
 
     fn is_sound(&mut self, snapshot: &Snapshot) -> Result<bool> {
         let archive = self.archive;
-        let Some(chunks) = self.sound(archive.chunks(snapshot))? else {
+        let Some(chunks) = self.record(&snapshot.index.name, archive.chunks(snapshot))? else {
             return Ok(false);
         };
         let objects = || chunks.iter().map(|chunk| &chunk.object);
-        let new = objects().filter(|it| !self.chunks.contains_key(&it.name));
+        let new = objects().filter(|it| self.is_unknown(&it.name));
         let new: BTreeMap<_, _> = new.map(|it| (&it.name, it)).collect();
         let new: Vec<_> = new.into_values().cloned().collect();
         for (payload, object) in archive.read_each(new.clone()).zip(new) {
-            (self.progress)(object.bytes);
-            let is_sound = self.sound(payload)?.is_some();
-            self.chunks.insert(object.name, is_sound);
+            self.record(&object.name, payload)?.inspect(|_| (self.progress)(object.bytes));
         }
-        Ok(objects().all(|it| self.chunks.get(&it.name) == Some(&true)))
+        Ok(objects().all(|it| !self.found.contains_key(&it.name)))
     }
 }
 
 impl Verification {
     /// Restores every sound snapshot in `scratch`, and replays the log after it. The result must
-    /// equal the next snapshot. Returns the number of restores.
+    /// equal the next snapshot. Returns the number of restores, without those that retention has
+    /// overtaken.
     ///
     /// # Errors
     /// A restore fails. States that differ are a finding.
@@ -141,29 +189,28 @@ impl Verification {
             let mut replayed = None;
             for (index, window) in timeline.windows().enumerate() {
                 let plan = |lsn| ShardPlan::new(manifest, &window, timeline.tip.position(lsn));
-                let dir = scratch.join(restores.to_string());
-                let store = restore::into_directory(
-                    archive,
-                    &plan(window.snapshot.at),
-                    &dir,
-                    open,
-                    &mut |_| {},
-                )?;
-                let found = store.hash(&KeyRange::all())?;
-                if replayed.is_some_and(|(at, hash)| at == found.at && hash != found.hash) {
-                    let cause =
-                        "has another state than the snapshot before it with the log between them";
-                    self.findings.push(ArchiveError::corrupt(&window.snapshot.index.name, cause));
-                }
-                let next = timeline
-                    .snapshots
-                    .get(index + 1)
-                    .map_or(window.end, |it| it.at.min(window.end));
-                restore::replay(archive, &plan(next), &*store, &mut |_| {})?;
-                replayed = Some(store.hash(&KeyRange::all()).map(|it| (it.at, it.hash))?);
-                drop(store);
+                let Snapshot { at, index: object, .. } = window.snapshot;
+                let next = timeline.snapshots.get(index + 1);
+                let end = plan(next.map_or(window.end, |it| it.at.min(window.end)));
+                let (dir, before) = (scratch.join("restore"), replayed.take());
+                let store = restore::into_directory(archive, &plan(*at), &dir, open, &mut |_| {});
+                let result = store.and_then(|store| {
+                    let found = store.hash(&KeyRange::all())?;
+                    if before.is_some_and(|(at, hash)| at == found.at && hash != found.hash) {
+                        let cause = "has another state than the snapshot before it with the log \
+                                     between them";
+                        self.findings.push(ArchiveError::corrupt(&object.name, cause));
+                    }
+                    restore::replay(archive, &end, &*store, &mut |_| {})?;
+                    replayed = Some(store.hash(&KeyRange::all()).map(|it| (it.at, it.hash))?);
+                    Ok(())
+                });
                 remove_all(&dir).map_err(ArchiveError::local)?;
-                restores += 1;
+                match result {
+                    Ok(()) => restores += 1,
+                    Err(_) if !end.is_kept_by(&archive.manifest(end.shard)?) => {}
+                    Err(error) => return Err(error),
+                }
             }
         }
         Ok(restores)

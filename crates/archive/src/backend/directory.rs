@@ -1,15 +1,17 @@
-//! Writes to an archive in a directory. Only the owner can read them, also if the directory itself
-//! is open to others.
+//! The files of an archive in a directory. Only the owner can read them, also if the directory
+//! itself is open to others.
 //!
 //! Compare-and-swap needs no lock, so that a suspended process delays no other one.
 //! A writer stages its file, removes the staged files of all others, compares, and renames. Of two
 //! writers, the one that lists later either removes the other's file, or sees its result.
 
 use std::fs;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
+use bytes::Bytes;
+use futures_util::{Stream, stream};
 use outrigger_wal::disk::{DiskError, plain, private};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -18,6 +20,18 @@ use crate::objects::{CLUSTER_MANIFEST, Condition, MAX_OBJECT_BYTES, Version};
 /// Returns the version of a file with these contents. Times and inodes of files can repeat.
 pub(super) fn version(bytes: &[u8]) -> Version {
     Version { tag: Some(xxh3_128(bytes).to_string()), generation: None }
+}
+
+/// Reads a file one MiB at a time, in another thread, because a mount may hang.
+pub(super) fn parts(file: fs::File, size: u64) -> impl Stream<Item = io::Result<Bytes>> {
+    stream::try_unfold(file.take(size), async |mut rest| {
+        let read = move || {
+            let mut part = vec![0; usize::try_from(rest.limit().min(1 << 20)).unwrap_or(0)];
+            rest.read_exact(&mut part)?;
+            Ok((!part.is_empty()).then(|| (part.into(), rest)))
+        };
+        tokio::task::spawn_blocking(read).await?
+    })
 }
 
 /// Writes an object below `root`, atomically and durably. Returns whether the condition held.
@@ -34,6 +48,11 @@ pub(super) fn write(
     let staged = if let Condition::Unchanged(_) = condition {
         path.with_file_name(format!("{random:032x}.staged"))
     } else {
+        // Only the probe of a new archive creates the root. If an upload did so after the archive
+        // was moved away, moving it back would put it inside the new directory.
+        if *condition != Condition::Always {
+            fs::metadata(root)?;
+        }
         plain::make_dir(path.parent().unwrap_or(root)).map_err(io::Error::other)?;
         // The listings of `object_store` leave out names of this form.
         root.join(format!("{name}#{random}"))
@@ -111,6 +130,14 @@ mod tests {
         let unchanged = Condition::Unchanged(version(b""));
         assert!(write(dir.path(), "manifest", b"new", &unchanged).unwrap());
         assert!(foreign.exists());
+    }
+
+    #[test]
+    fn an_upload_does_not_create_an_archive_that_was_moved_away() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("moved");
+        write(&root, "log/object", b"", &Condition::Absent).unwrap_err();
+        assert!(!root.exists());
     }
 
     #[test]

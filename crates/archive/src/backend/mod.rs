@@ -1,10 +1,20 @@
 //! Directories and object stores, through the crate `object_store`.
+//!
+//! A request is given up when the store is silent, not when it takes long. It is then repeated with
+//! a new client, which also has the credentials and certificates as they are by then.
 
+#[cfg(feature = "cloud")]
+mod aws;
 #[cfg(feature = "cloud")]
 mod cloud;
 mod directory;
+#[cfg(test)]
+mod tests;
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future, stream};
@@ -12,68 +22,56 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
 
+use crate::archive::name_hash;
 use crate::error::{ArchiveError, Result};
 use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects, Version};
 use crate::redact;
 
+/// The silence after which a request fails, unless the caller chooses another limit.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(12);
+/// A client is replaced at this age, so that new credentials are in use before the old ones end.
+const MAX_CLIENT_AGE: Duration = Duration::from_secs(300);
+/// The range of the extra time for each MiB of an upload, whose progress the client does not show.
+const MIN_PACE: Duration = Duration::from_millis(500);
+const MAX_PACE: Duration = Duration::from_secs(128);
+/// The extra time for each object of a deletion. One request deletes up to a thousand.
+const DELETION_TIME: Duration = Duration::from_millis(30);
+
+type Store = Arc<dyn ObjectStore>;
+
 pub(crate) struct Backend {
-    store: PrefixStore<Box<dyn ObjectStore>>,
+    url: String,
+    connect: Arc<dyn Fn() -> Result<Store> + Send + Sync>,
+    /// The client, and when it was made.
+    client: Mutex<Option<(Store, Instant)>>,
     directory: Option<PathBuf>,
+    timeout: Duration,
+    /// The extra time for each MiB of the next upload.
+    pace: Mutex<Duration>,
     /// `None` only while this is dropped.
     runtime: Option<Runtime>,
     is_interrupted: watch::Sender<bool>,
 }
 
-impl Backend {
-    pub(crate) fn open(url: &str) -> Result<Self> {
-        let invalid = |cause: &dyn std::fmt::Display| {
-            ArchiveError::Config(format!("{url}: {}", redact::message(&cause.to_string())))
-        };
-        let (scheme, rest) = url.split_once("://").unwrap_or_default();
-        let prefix = rest.split_once('/').unwrap_or_default().1;
-        let prefix = Path::parse(prefix).map_err(|cause| invalid(&cause))?;
-        let store: Box<dyn ObjectStore> = match scheme {
-            "file" => Box::new(LocalFileSystem::new().with_fsync(true)),
-            #[cfg(feature = "cloud")]
-            _ => cloud::client(scheme, url).map_err(|cause| invalid(&cause))?,
-            #[cfg(not(feature = "cloud"))]
-            _ => return Err(invalid(&"build this program with the feature `cloud`")),
-        };
-        let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build();
-        Ok(Self {
-            store: PrefixStore::new(store, prefix),
-            directory: (scheme == "file").then(|| rest.into()),
-            runtime: Some(runtime.map_err(ArchiveError::local)?),
-            is_interrupted: watch::Sender::new(false),
-        })
-    }
+/// One attempt at a request.
+struct Attempt<'a> {
+    store: Store,
+    /// Tells that a part of the answer has arrived, so that the time limit begins again.
+    progress: &'a Notify,
+}
 
-    fn run<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let interrupted = || ArchiveError::Unavailable("the request was interrupted".to_owned());
-        let mut is_interrupted = self.is_interrupted.subscribe();
-        self.runtime.as_ref().ok_or_else(interrupted)?.block_on(async {
-            tokio::select! {
-                biased;
-                _ = is_interrupted.wait_for(|it| *it) => Err(interrupted()),
-                result = request => result,
-            }
-        })
-    }
-
-    /// Works on files in another thread, so that a hanging mount can be interrupted.
-    fn run_blocking<T: Send + 'static>(
+impl Attempt<'_> {
+    async fn fetch(
         &self,
-        work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-    ) -> Result<T> {
-        self.run(async {
-            tokio::task::spawn_blocking(work).await.map_err(unavailable)?.map_err(unavailable)
-        })
-    }
-
-    async fn fetch(&self, name: &str, max_bytes: u64) -> Result<Option<(Bytes, Version)>> {
+        name: &str,
+        max_bytes: u64,
+    ) -> Result<Option<(Bytes, Version)>> {
         let found = match self.store.get(&name.into()).await {
             Err(Error::NotFound { .. }) => return Ok(None),
             found => found.map_err(unavailable)?,
@@ -81,18 +79,123 @@ impl Backend {
         let version =
             Version { tag: found.meta.e_tag.clone(), generation: found.meta.version.clone() };
         // LIMIT: the empty object fails its checksum, and so counts as corrupt.
-        if found.meta.size > max_bytes.min(MAX_OBJECT_BYTES) {
+        let size = found.meta.size;
+        if size > max_bytes.min(MAX_OBJECT_BYTES) {
             return Ok(Some((Bytes::new(), version)));
         }
-        Ok(Some((found.bytes().await.map_err(unavailable)?, version)))
+        let parts = match found.payload {
+            // The stream of `object_store` would change threads for every 8 KiB.
+            object_store::GetResultPayload::File(file, _) => directory::parts(file, size).map(|it| it.map_err(unavailable)).boxed(),
+            _ => found.into_stream().map(|it| it.map_err(unavailable)).boxed(),
+        };
+        let parts = parts.inspect(|_| self.progress.notify_one());
+        Ok(Some((object_store::collect_bytes(parts, Some(size)).await?, version)))
     }
+
 }
 
-impl Objects for Backend {
-    fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
+fn connect(url: &str) -> Result<Store> {
+    let invalid = |cause: &dyn std::fmt::Display| {
+        ArchiveError::Config(format!("{url}: {}", redact::message(&cause.to_string())))
+    };
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let prefix = rest.split_once('/').unwrap_or_default().1;
+    let prefix = Path::parse(prefix).map_err(|cause| invalid(&cause))?;
+    let store: Box<dyn ObjectStore> = match scheme {
+        "file" => Box::new(LocalFileSystem::new().with_fsync(true)),
+        #[cfg(feature = "cloud")]
+        _ => cloud::client(scheme, url).map_err(|cause| invalid(&cause))?,
+        #[cfg(not(feature = "cloud"))]
+        _ => return Err(invalid(&"build this program with the feature `cloud`")),
+    };
+    Ok(Arc::new(PrefixStore::new(store, prefix)))
+}
+
+impl Backend {
+    pub(crate) fn open(url: &str, timeout: Duration) -> Result<Self> {
+        let (directory, owned) = (url.strip_prefix("file://").map(PathBuf::from), url.to_owned());
+        // Credentials may appear later, and finding them may hang. Other errors are final.
+        if directory.is_some() || !cfg!(feature = "cloud") {
+            connect(url)?;
+        }
+        let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build();
+        Ok(Self {
+            url: url.trim_end_matches('/').to_owned(),
+            connect: Arc::new(move || connect(&owned)),
+            client: Mutex::default(),
+            directory,
+            timeout,
+            pace: Mutex::new(MIN_PACE),
+            runtime: Some(runtime.map_err(ArchiveError::local)?),
+            is_interrupted: watch::Sender::new(false),
+        })
+    }
+
+    async fn store(&self) -> Result<Store> {
+        let known = self.client.lock().clone();
+        if let Some((store, _)) = known.filter(|(_, made)| made.elapsed() < MAX_CLIENT_AGE) {
+            return Ok(store);
+        }
+        let connect = Arc::clone(&self.connect);
+        let store = spawn_blocking(move || connect()).await.map_err(unavailable)??;
+        *self.client.lock() = Some((Arc::clone(&store), Instant::now()));
+        Ok(store)
+    }
+
+    /// Makes one attempt at a request. Returns `None` after a silence of `limit`.
+    fn attempt<T>(
+        &self,
+        limit: Duration,
+        request: &mut impl AsyncFnMut(Attempt<'_>) -> Result<T>,
+    ) -> Option<Result<T>> {
+        let interrupted = || ArchiveError::Unavailable("the request was interrupted".to_owned());
+        let (mut is_interrupted, progress) = (self.is_interrupted.subscribe(), &Notify::new());
+        let answer = async { request(Attempt { store: self.store().await?, progress }).await };
+        let silence = async { while timeout(limit, progress.notified()).await.is_ok() {} };
+        let result = self.runtime.as_ref()?.block_on(async {
+            tokio::select! {
+                biased;
+                _ = is_interrupted.wait_for(|it| *it) => Some(Err(interrupted())),
+                result = answer => Some(result),
+                () = silence => None,
+            }
+        });
+        self.client.lock().take_if(|_| !matches!(result, Some(Ok(_))));
+        result
+    }
+
+    /// Makes two attempts, which share the timeout. Each has `extra` time for work that is silent.
+    fn try_twice<T>(
+        &self,
+        extra: Duration,
+        request: &mut impl AsyncFnMut(Attempt<'_>) -> Result<T>,
+    ) -> Option<Result<T>> {
+        // A mount repeats lost requests by itself.
+        if self.directory.is_some() {
+            return self.attempt(self.timeout + extra, request);
+        }
+        let first = self.attempt(self.timeout / 3 + extra, request).filter(Result::is_ok);
+        first.or_else(|| self.attempt(self.timeout * 2 / 3 + extra, request))
+    }
+
+    fn run<T>(
+        &self,
+        extra: Duration,
+        mut request: impl AsyncFnMut(Attempt<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.try_twice(extra, &mut request).unwrap_or_else(|| Err(self.silence()))
+    }
+
+    fn silence(&self) -> ArchiveError {
+        let Self { url, timeout, .. } = self;
+        ArchiveError::Unavailable(format!("{url} timed out: no answer within {timeout:?}"))
+    }
+
+    async fn put(&self, store: Store, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
         if let Some(root) = self.directory.clone() {
             let name = name.to_owned();
-            return self.run_blocking(move || directory::write(&root, &name, &bytes, &condition));
+            let write = spawn_blocking(move || directory::write(&root, &name, &bytes, &condition));
+            return write.await.map_err(unavailable)?.map_err(unavailable);
         }
         let mode = match condition {
             Condition::Always => PutMode::Overwrite,
@@ -101,16 +204,36 @@ impl Objects for Backend {
                 PutMode::Update(UpdateVersion { e_tag: tag, version: generation })
             }
         };
-        self.run(async {
-            match self.store.put_opts(&name.into(), bytes.into(), mode.into()).await {
-                Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
-                result => result.map(|_| true).map_err(unavailable),
+        match store.put_opts(&name.into(), bytes.into(), mode.into()).await {
+            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
+            result => result.map(|_| true).map_err(unavailable),
+        }
+    }
+}
+
+impl Objects for Backend {
+    fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
+        let (mebibytes, pace) = (bytes.len() as f64 / f64::from(1 << 20), *self.pace.lock());
+        let mut put = async |attempt: Attempt<'_>| {
+            let began = Instant::now();
+            let is_written = self.put(attempt.store, name, bytes.clone(), condition.clone()).await?;
+            if is_written && mebibytes >= 1.0 {
+                let measured = began.elapsed().div_f64(mebibytes);
+                *self.pace.lock() = (measured * 4).clamp(MIN_PACE, MAX_PACE);
             }
+            Ok(is_written)
+        };
+        self.try_twice(pace.mul_f64(mebibytes), &mut put).unwrap_or_else(|| {
+            // The link may be slow, so the caller's next round gets more time. An outage does not
+            // add up here, because each round begins with a read.
+            *self.pace.lock() = MAX_PACE.min(pace * 4);
+            Err(self.silence())
         })
     }
 
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
-        Ok(self.run(self.fetch(name, MAX_OBJECT_BYTES))?.map(|(bytes, version)| {
+        let found = self.run(Duration::ZERO, async |it| it.fetch( name, u64::MAX).await)?;
+        Ok(found.map(|(bytes, version)| {
             let version =
                 if self.directory.is_some() { directory::version(&bytes) } else { version };
             (bytes, version)
@@ -118,33 +241,48 @@ impl Objects for Backend {
     }
 
     fn read_many(&self, names: &[(&str, u64)]) -> Vec<Result<Option<Bytes>>> {
-        let reads =
-            names.iter().map(|it| async { Ok(self.fetch(it.0, it.1).await?.map(|it| it.0)) });
-        let results = self.run(async { Ok(future::join_all(reads).await) });
-        results.unwrap_or_else(|error| vec![Err(error); names.len()])
+        let all = self.run(Duration::ZERO, async |attempt| {
+            let reads = names.iter().map(|(name, limit)| attempt.fetch( name, *limit));
+            let all = future::try_join_all(reads).await?;
+            Ok(all.into_iter().map(|found| Ok(found.map(|(bytes, _)| bytes))).collect())
+        });
+        all.unwrap_or_else(|error| vec![Err(error); names.len()])
     }
 
     fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()> {
-        self.run(async {
-            let mut listing = self.store.list(Some(&directory.into()));
+        self.run(Duration::ZERO, async |Attempt { store, progress }| {
+            let mut listing = store.list(Some(&directory.into()));
             while let Some(object) = listing.next().await {
                 found(object.map_err(unavailable)?.location.into());
+                progress.notify_one();
             }
             Ok(())
         })
     }
 
     fn delete(&self, names: Vec<String>) -> Result<()> {
-        self.run(async {
-            let paths = stream::iter(names).map(|name| Ok(name.into())).boxed();
-            let mut results = self.store.delete_stream(paths);
+        let extra = DELETION_TIME.mul_f64(names.len().min(1000) as f64);
+        self.run(extra, async |Attempt { store, progress }| {
+            let paths = stream::iter(names.clone()).map(|name| Ok(name.into())).boxed();
+            let mut results = store.delete_stream(paths);
             while let Some(result) = results.next().await {
                 if !matches!(result, Err(Error::NotFound { .. })) {
                     result.map_err(unavailable)?;
                 }
+                progress.notify_one();
             }
             Ok(())
         })
+    }
+
+    fn place(&self) -> Option<u64> {
+        let Some(root) = &self.directory else { return Some(name_hash(&self.url)) };
+        // A copy on another host often has the same path, and a mount of the original another one.
+        let found = self.run(Duration::ZERO, async |_| {
+            let root = root.clone();
+            spawn_blocking(move || root.metadata()).await.map_err(unavailable)
+        });
+        Some(found.ok()?.ok()?.ino())
     }
 
     fn interrupt(&self) {
@@ -164,9 +302,11 @@ impl Drop for Backend {
 /// Describes an error with its root cause, which HTTP clients leave out.
 fn unavailable(error: impl std::error::Error) -> ArchiveError {
     let root = std::iter::successors(error.source(), |it| it.source()).last();
-    let text = match root.and_then(|root| root.downcast_ref::<std::io::Error>()) {
-        Some(root) => format!("{}: {error}", root.kind()),
-        None => error.to_string(),
-    };
+    let mut text = error.to_string();
+    if let Some(root) = root.map(ToString::to_string).filter(|root| !text.contains(root)) {
+        // The TLS library's error arrives inside of several others, as text.
+        let advice = " (name a private authority in AWS_CA_BUNDLE or SSL_CERT_FILE)";
+        text = format!("{root}{}: {text}", if root.contains("certificate") { advice } else { "" });
+    }
     ArchiveError::Unavailable(redact::message(&text.replace(char::is_control, " ")))
 }

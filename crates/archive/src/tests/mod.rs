@@ -5,6 +5,7 @@
 
 mod chunk_names;
 mod forgery;
+mod health;
 mod site;
 
 use bytes::Bytes;
@@ -210,7 +211,7 @@ fn verification_names_the_moments_around_a_lost_object() {
     site.archive.request_snapshot(0).unwrap();
     site.write([1050, 1060]);
     site.bucket.delete(vec![site.bucket.names("/log/").remove(2)]).unwrap();
-    let Verification { findings, sound } = verify(&site.archive, &mut |_| {}).unwrap();
+    let Verification { findings, sound, .. } = verify(&site.archive, &mut |_| {}).unwrap();
     assert_eq!(findings.len(), 1);
     assert_eq!(sound.restorable(), [time(1000)..=time(1020), time(1050)..=time(1060)]);
     assert_eq!(sound.plan_nearest(&Target::Time(time(1040))).unwrap().time, time(1020));

@@ -25,7 +25,9 @@ type Hook = Box<dyn FnMut(&str) -> Result<()> + Send>;
 pub(super) struct Bucket {
     pub(super) objects: Mutex<BTreeMap<String, Bytes>>,
     pub(super) writes: Mutex<Vec<(String, Bytes, Condition)>>,
-    before_write: Mutex<Option<Hook>>,
+    pub(super) place: Mutex<Option<u64>>,
+    pub(super) denies_deletion: bool,
+    pub(super) before_write: Mutex<Option<Hook>>,
 }
 
 impl Bucket {
@@ -72,8 +74,15 @@ impl Objects for Bucket {
     }
 
     fn delete(&self, names: Vec<String>) -> Result<()> {
+        if self.denies_deletion {
+            return Err(ArchiveError::Unavailable("denied".to_owned()));
+        }
         self.objects.lock().retain(|name, _| !names.contains(name));
         Ok(())
+    }
+
+    fn place(&self) -> Option<u64> {
+        *self.place.lock()
     }
 }
 
@@ -182,7 +191,11 @@ impl Site {
     }
 
     pub(super) fn with_options(options: ArchiveOptions) -> Self {
-        let mut site = Self::open(Arc::default(), options);
+        Self::in_bucket(Bucket::default(), options)
+    }
+
+    pub(super) fn in_bucket(bucket: Bucket, options: ArchiveOptions) -> Self {
+        let mut site = Self::open(Arc::new(bucket), options);
         site.archive.claim(ClusterId(0), 0).unwrap();
         site.write([1000]);
         site.round(1005).unwrap();

@@ -1,0 +1,50 @@
+//! A copy that a tool such as `rsync` has made of an archive in use.
+//!
+//! The tool lists the objects first and reads the manifests later, so these name uploads that the
+//! copy lacks. Nothing in the objects tells that from a loss. An archive therefore records where it
+//! is written, and only elsewhere may it end before its manifests say.
+
+use crate::archive::{Archive, ObjectRef, name_hash};
+use crate::error::Result;
+use crate::manifest::Manifest;
+
+impl Archive {
+    /// Records that the archive is written here, if its store can tell places apart.
+    pub(crate) fn mark_home(&self) -> Result<()> {
+        let Some(place) = self.objects.place() else { return Ok(()) };
+        self.change_health(|health| health.home = Some(place)).map(drop)
+    }
+
+    /// Returns whether the archive is known to have been written elsewhere.
+    pub(crate) fn is_copy(&self) -> bool {
+        let differs = |place| Some(self.health().ok()?.home? != place);
+        self.objects.place().and_then(differs).unwrap_or(false)
+    }
+
+    /// Forgets the newest uploads, as far as they are missing. Holes before them stay corruption.
+    pub(crate) fn end_at_copied(&self, manifest: &mut Manifest) -> Result<()> {
+        let (listed, timeline) = (self.listing(manifest.shard)?, &mut manifest.current);
+        let is_missing = |object: &ObjectRef| !listed.contains(&name_hash(&object.name));
+        let end = timeline.tip.lsn;
+        let first = timeline.snapshots.first().map_or(timeline.start, |it| it.at);
+        while let Some(last) =
+            timeline.extents.pop_if(|it| is_missing(&it.object) && it.from >= first)
+        {
+            timeline.tip.lsn = last.from;
+        }
+        while let [.., _, last] = &*timeline.snapshots
+            && (last.at > timeline.tip.lsn || is_missing(&last.index))
+        {
+            timeline.snapshots.pop();
+        }
+        if timeline.tip.lsn < end {
+            timeline.complete = timeline.complete.min(timeline.sealed_before(timeline.tip.lsn));
+            tracing::warn!(
+                content = manifest.shard,
+                complete_until = %timeline.complete,
+                "this copy of an archive lacks the last uploads; use the original for later commits"
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,152 @@
+//! The health of an archive, as its scheduled verification finds it.
+//!
+//! A frequent check lists the objects, and a rare one reads them all. What either finds lost is
+//! recorded in the archive, and the frequent check reads those objects again. So corruption that no
+//! listing shows is not forgotten by the next process, and a repair is noticed soon.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::archive::{Archive, name_hash};
+use crate::document::{Checked, Flaw};
+use crate::error::{ArchiveError, Result};
+use crate::target::Time;
+use crate::verification::{Depth, Verification, check};
+
+const NAME: &str = "health";
+
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct HealthRecord {
+    /// The place in its store at which the archive is written.
+    pub(crate) home: Option<u64>,
+    /// When all objects were last read, and when that last found no new loss.
+    read_at: Option<Time>,
+    read_sound_at: Option<Time>,
+    /// The hashes of the names of missing and corrupt objects.
+    lost: BTreeSet<u64>,
+    /// Those of them that an administrator knows of.
+    accepted: BTreeSet<u64>,
+}
+
+impl Checked for HealthRecord {
+    fn check(&self) -> std::result::Result<(), Flaw> {
+        Ok(())
+    }
+}
+
+/// The result of [`Archive::check_health`].
+#[derive(Debug)]
+pub struct Health {
+    /// The missing and corrupt objects whose loss is not accepted.
+    pub losses: Vec<ArchiveError>,
+    /// The moments that the sound objects restore, the oldest first.
+    pub restorable: Vec<RangeInclusive<Time>>,
+    /// Whether the latest state of a shard is lost, until the requested snapshot is complete.
+    pub is_broken: bool,
+    /// When every object was last read, and found sound.
+    pub read_at: Option<Time>,
+    /// The number of objects, which determines what a check costs.
+    pub objects: usize,
+}
+
+impl Verification {
+    /// Returns the hashes of the lost objects' names. Manifests are left out, because their writers
+    /// repair them or report that they cannot.
+    pub fn lost(&self) -> impl Iterator<Item = u64> {
+        let names = self.findings.iter().filter_map(ArchiveError::object);
+        names.filter(|name| self.sound.lost.iter().all(|it| it != name)).map(name_hash)
+    }
+}
+
+impl Archive {
+    pub(crate) fn health(&self) -> Result<HealthRecord> {
+        Ok(self.read_manifest(NAME)?.unwrap_or_default())
+    }
+
+    pub(crate) fn change_health(&self, change: impl Fn(&mut HealthRecord)) -> Result<HealthRecord> {
+        self.update(NAME, |found| {
+            let mut record = found.unwrap_or_default();
+            change(&mut record);
+            Ok(record)
+        })
+    }
+
+    /// Checks that every needed object exists, and asks for a snapshot of each shard whose latest
+    /// state is lost. Only the owner of the archive may call this.
+    ///
+    /// # Errors
+    /// The archive cannot be read.
+    pub fn check_health(&self) -> Result<Health> {
+        self.mark_home()?;
+        let before = self.health()?;
+        let depth = Depth::Existence { suspects: &before.lost };
+        let mut found = check(self, depth, &mut BTreeSet::new(), &mut |_| {})?;
+        let lost: BTreeSet<_> = found.lost().collect();
+        // A store that takes no writes must not hide a loss. The next check repeats them.
+        if lost != before.lost {
+            drop(self.change_health(|record| {
+                record.lost = &(&record.lost - &before.lost) | &lost;
+                record.accepted = &record.accepted & &record.lost;
+            }));
+        }
+        for manifest in found.sound.shards.values() {
+            if found.broken.contains(&manifest.shard) && !manifest.wants_snapshot {
+                drop(self.request_snapshot(manifest.shard));
+            }
+        }
+        let new = &lost - &before.accepted;
+        found.findings.retain(|it| it.object().is_some_and(|name| new.contains(&name_hash(name))));
+        Ok(Health {
+            losses: found.findings,
+            restorable: found.sound.restorable(),
+            is_broken: !found.broken.is_empty(),
+            read_at: before.read_sound_at,
+            objects: found.listed,
+        })
+    }
+
+    /// Reads every object if that was not done within `interval`, and leaves the findings to
+    /// [`Self::check_health`]. Returns the time until it is due again.
+    ///
+    /// # Errors
+    /// The archive cannot be read. A call with the same `done` continues.
+    pub fn read_back(
+        &self,
+        now: Time,
+        interval: Duration,
+        done: &mut BTreeSet<u64>,
+    ) -> Result<Duration> {
+        let age = self.health()?.read_at.filter(|at| *at <= now).map(|at| now.since(at));
+        if let Some(age) = age.filter(|age| *age < interval) {
+            return Ok(interval - age);
+        }
+        let lost: BTreeSet<_> = check(self, Depth::Contents, done, &mut |_| {})?.lost().collect();
+        self.change_health(|record| {
+            record.lost.extend(&lost);
+            record.read_at = Some(now);
+            if lost.is_subset(&record.accepted) {
+                record.read_sound_at = Some(now);
+            }
+        })?;
+        Ok(interval)
+    }
+
+    /// Has [`Self::check_health`] read these objects of [`Verification::lost`].
+    ///
+    /// # Errors
+    /// The record cannot be replaced.
+    pub fn suspect(&self, lost: &[u64]) -> Result<()> {
+        self.change_health(|record| record.lost.extend(lost)).map(drop)
+    }
+
+    /// Stops [`Self::check_health`] from reporting the losses that it has found so far.
+    ///
+    /// # Errors
+    /// The record cannot be replaced.
+    pub fn accept_losses(&self) -> Result<()> {
+        self.change_health(|record| record.accepted.clone_from(&record.lost)).map(drop)
+    }
+}

@@ -1,0 +1,107 @@
+//! Verification finds every loss and raises no false alarm, also in copies and beside retention.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_replica::store::PairStore;
+
+use super::site::{Bucket, Site, time};
+use crate::*;
+
+fn losses(site: &Site) -> usize {
+    site.archive.check_health().unwrap().losses.len()
+}
+
+#[test]
+fn a_lost_snapshot_is_replaced_and_reported_until_the_loss_is_accepted() {
+    let mut site = Site::new();
+    site.write([1010]);
+    assert_eq!(losses(&site), 0);
+    site.bucket.delete(site.bucket.names("/state/")).unwrap();
+    let health = site.archive.check_health().unwrap();
+    assert!(health.is_broken && health.restorable.is_empty());
+    site.write([1020, 1030]);
+    let health = site.archive.check_health().unwrap();
+    assert_eq!((health.is_broken, health.losses.len()), (false, 1));
+    assert_eq!(health.restorable, [time(1020)..=time(1030)]);
+    site.archive.accept_losses().unwrap();
+    assert_eq!(losses(&site), 0);
+    site.bucket.delete(vec![site.bucket.names("/log/").remove(0)]).unwrap();
+    site.bucket.refuse("");
+    assert_eq!(losses(&site), 1, "another loss, in a store that takes no write");
+}
+
+#[test]
+fn corruption_is_found_when_reading_is_due_and_remembered_until_it_is_repaired() {
+    let mut site = Site::with_options(ArchiveOptions { index_entries: 2, ..Default::default() });
+    site.write([1010, 1020, 1030]);
+    let read_back = |at| {
+        site.archive.read_back(time(at), Duration::from_secs(100), &mut BTreeSet::new()).unwrap()
+    };
+    read_back(2000);
+    let name = site.bucket.names("/log/").remove(0);
+    let sound = site.bucket.objects.lock().insert(name.clone(), Bytes::new()).unwrap();
+    assert_eq!((read_back(2060).as_secs(), losses(&site)), (40, 0));
+    read_back(2100);
+    assert_eq!([losses(&site), losses(&site)], [1, 1]);
+    assert_eq!(site.archive.check_health().unwrap().read_at, Some(time(2000)));
+    site.bucket.objects.lock().insert(name, sound);
+    assert_eq!(losses(&site), 0);
+}
+
+#[test]
+fn retention_that_overtakes_every_pass_of_a_verification_is_no_finding() {
+    let (mut site, mut seconds) = (Site::brief(), (1050..).step_by(50));
+    site.write(seconds.by_ref().take(20));
+    let found = verify(&site.archive.clone(), &mut |_| site.write(seconds.by_ref().take(2)));
+    assert_eq!(found.unwrap().findings.len(), 0);
+}
+
+#[test]
+fn a_replay_skips_what_has_expired_and_fails_at_what_is_lost() {
+    let (mut site, scratch) = (Site::brief(), tempfile::tempdir().unwrap());
+    site.write([1050, 1100, 1150, 1200]);
+    let mut found = verify(&site.archive, &mut |_| {}).unwrap();
+    let mut replay = || found.replay_all(scratch.path(), &|_| Ok(Arc::new(PairStore::default())));
+    (1250..2000).step_by(50).for_each(|at| site.round(at).unwrap());
+    assert_eq!(replay().unwrap(), 2);
+    site.bucket.delete(site.bucket.names("/state/")).unwrap();
+    replay().unwrap_err();
+}
+
+#[test]
+fn only_a_copy_may_lack_the_last_uploads_and_none_may_have_a_hole() {
+    let bucket = Bucket { place: Some(1).into(), ..Bucket::default() };
+    let mut site = Site::in_bucket(bucket, ArchiveOptions::default());
+    site.write([1010, 1020]);
+    let (listed, end) = (site.bucket.names(""), site.replica.end());
+    site.archive.request_snapshot(0).unwrap();
+    site.write([1030]);
+    let manifest = site.bucket.objects.lock()["shards/0/manifest"].clone();
+    site.write([1040]);
+    site.bucket.objects.lock().retain(|name, _| listed.contains(name));
+    site.bucket.objects.lock().insert("shards/0/manifest".to_owned(), manifest);
+    let findings = || verify(&site.archive, &mut |_| {}).unwrap().findings.len();
+    assert_eq!(findings(), 4);
+    *site.bucket.place.lock() = Some(2);
+    assert_eq!((findings(), site.latest()), (0, end));
+    assert_eq!(site.restorable(), [time(1000)..=time(1020)]);
+    site.bucket.delete(vec![site.bucket.names("/log/").remove(0)]).unwrap();
+    assert_eq!(findings(), 1);
+    assert_eq!(losses(&site), 4, "a copy that the cluster moves to must be whole");
+}
+
+#[test]
+fn without_the_right_to_delete_only_retention_fails() {
+    let options = ArchiveOptions { keep: Duration::from_secs(60), ..ArchiveOptions::default() };
+    let mut site = Site::in_bucket(Bucket { denies_deletion: true, ..Bucket::default() }, options);
+    let mut last = Ok(());
+    for at in (1010..1200).step_by(10) {
+        site.replica.commit(1, at);
+        last = site.round(at);
+    }
+    assert!(matches!(last, Err(ArchiveError::Undeletable(_))), "{last:?}");
+    assert_eq!((site.latest(), site.bucket.names("probe").len()), (site.replica.end(), 1));
+}
