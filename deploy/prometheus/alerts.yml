@@ -124,8 +124,21 @@ groups:
           summary: The voters have no majority, so failovers may stand still
           description: Start the agents that `outrigger state -e` names.
 
+      - alert: OutriggerArchiveLostObjects
+        expr: outrigger_archive_lost_objects > 0
+        labels: { severity: critical }
+        annotations:
+          summary: Objects of the archive are missing or corrupt
+          description: Run `outrigger backup verify`, which names them and the moments that are left.
+      - alert: OutriggerArchiveNotVerified
+        expr: time() - outrigger_archive_verified_timestamp_seconds > 3 * 3600
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: No verification of the archive has succeeded lately
+          description: Run `outrigger state -e`, which names the last error.
       - alert: OutriggerArchiveLags
-        expr: outrigger_archive_needs_attention == 1
+        expr: outrigger_archive_needs_attention == 1 unless outrigger_archive_lost_objects > 0
         for: 5m
         labels: { severity: critical }
         annotations:

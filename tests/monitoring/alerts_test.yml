@@ -13,6 +13,10 @@ tests:
       - { series: 'outrigger_wal_scrub_corrupt_ranges_total{instance="good"}', values: 1x30 }
       - { series: 'outrigger_archive_needs_attention{instance="bad"}', values: 0x20 1x9 }
       - { series: 'outrigger_archive_needs_attention{instance="good"}', values: 0x27 1x2 }
+      - { series: 'outrigger_archive_lost_objects{instance="lost"}', values: 0x28 1 }
+      - { series: 'outrigger_archive_lost_objects{instance="good"}', values: 0x30 }
+      - { series: 'outrigger_archive_verified_timestamp_seconds{instance="bad"}', values: -11000x30 }
+      - { series: 'outrigger_archive_verified_timestamp_seconds{instance="good"}', values: 0x30 }
       - { series: 'process_open_fds{job="outrigger",instance="bad"}', values: 900x30 }
       - { series: 'process_max_fds{job="outrigger",instance="bad"}', values: 1024x30 }
     promql_expr_test:
@@ -24,4 +28,6 @@ tests:
           - { labels: '{alertname="OutriggerRetainedLogEndsSoon",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerLogCorruption",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerFileLimitNear",instance="bad"}', value: 1 }
+          - { labels: '{alertname="OutriggerArchiveLostObjects",instance="lost"}', value: 1 }
+          - { labels: '{alertname="OutriggerArchiveNotVerified",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerArchiveLags",instance="bad"}', value: 1 }

@@ -102,7 +102,10 @@ impl Archive {
     /// # Errors
     /// The same.
     #[cfg(feature = "directory")]
-    pub fn open_with_timeout(location: &crate::Location, timeout: std::time::Duration) -> Result<Self> {
+    pub fn open_with_timeout(
+        location: &crate::Location,
+        timeout: std::time::Duration,
+    ) -> Result<Self> {
         location.check()?;
         let backend = crate::backend::Backend::open(&location.url, timeout)?;
         Ok(Self::new(Arc::new(backend), location.key_file.clone()))

@@ -211,7 +211,7 @@ impl Archive {
             manifest.periods.push(Period { is_open: true, ..period });
             Ok(())
         })?;
-        self.mark_home()
+        self.mark_home().map(drop)
     }
 
     /// Records the present layout for the coordinator of `epoch`, with a cut if all shards answer.

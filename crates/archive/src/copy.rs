@@ -6,13 +6,14 @@
 
 use crate::archive::{Archive, ObjectRef, name_hash};
 use crate::error::Result;
+use crate::health::HealthRecord;
 use crate::manifest::Manifest;
 
 impl Archive {
     /// Records that the archive is written here, if its store can tell places apart.
-    pub(crate) fn mark_home(&self) -> Result<()> {
-        let Some(place) = self.objects.place() else { return Ok(()) };
-        self.change_health(|health| health.home = Some(place)).map(drop)
+    pub(crate) fn mark_home(&self) -> Result<HealthRecord> {
+        let Some(place) = self.objects.place() else { return self.health() };
+        self.change_health(|health| health.home = Some(place))
     }
 
     /// Returns whether the archive is known to have been written elsewhere.
@@ -21,8 +22,9 @@ impl Archive {
         self.objects.place().and_then(differs).unwrap_or(false)
     }
 
-    /// Forgets the newest uploads, as far as they are missing. Holes before them stay corruption.
-    pub(crate) fn end_at_copied(&self, manifest: &mut Manifest) -> Result<()> {
+    /// Forgets the newest uploads as far as they are missing, and returns whether log was among
+    /// them. Holes before them stay corruption.
+    pub(crate) fn end_at_copied(&self, manifest: &mut Manifest) -> Result<bool> {
         let (listed, timeline) = (self.listing(manifest.shard)?, &mut manifest.current);
         let is_missing = |object: &ObjectRef| !listed.contains(&name_hash(&object.name));
         let end = timeline.tip.lsn;
@@ -39,12 +41,7 @@ impl Archive {
         }
         if timeline.tip.lsn < end {
             timeline.complete = timeline.complete.min(timeline.sealed_before(timeline.tip.lsn));
-            tracing::warn!(
-                content = manifest.shard,
-                complete_until = %timeline.complete,
-                "this copy of an archive lacks the last uploads; use the original for later commits"
-            );
         }
-        Ok(())
+        Ok(timeline.tip.lsn < end)
     }
 }

@@ -40,7 +40,7 @@ impl Checked for HealthRecord {
 /// The result of [`Archive::check_health`].
 #[derive(Debug)]
 pub struct Health {
-    /// The missing and corrupt objects whose loss is not accepted.
+    /// The missing and corrupt objects whose loss is not accepted; all while it `is_broken`.
     pub losses: Vec<ArchiveError>,
     /// The moments that the sound objects restore, the oldest first.
     pub restorable: Vec<RangeInclusive<Time>>,
@@ -48,7 +48,7 @@ pub struct Health {
     pub is_broken: bool,
     /// When every object was last read, and found sound.
     pub read_at: Option<Time>,
-    /// The number of objects, which determines what a check costs.
+    /// The objects of the largest shard, which determine what a check costs.
     pub objects: usize,
 }
 
@@ -80,8 +80,7 @@ impl Archive {
     /// # Errors
     /// The archive cannot be read.
     pub fn check_health(&self) -> Result<Health> {
-        self.mark_home()?;
-        let before = self.health()?;
+        let before = self.mark_home()?;
         let depth = Depth::Existence { suspects: &before.lost };
         let mut found = check(self, depth, &mut BTreeSet::new(), &mut |_| {})?;
         let lost: BTreeSet<_> = found.lost().collect();
@@ -97,7 +96,7 @@ impl Archive {
                 drop(self.request_snapshot(manifest.shard));
             }
         }
-        let new = &lost - &before.accepted;
+        let new = if found.broken.is_empty() { &lost - &before.accepted } else { lost };
         found.findings.retain(|it| it.object().is_some_and(|name| new.contains(&name_hash(name))));
         Ok(Health {
             losses: found.findings,

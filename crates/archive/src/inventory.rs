@@ -100,6 +100,9 @@ pub struct Inventory {
     pub(crate) shards: BTreeMap<i32, Manifest>,
     /// The manifests and copies that are missing or corrupt.
     pub(crate) lost: Vec<String>,
+    accepts_nearest: bool,
+    /// What every user of this inventory should be told.
+    pub warning: Option<&'static str>,
 }
 
 impl Inventory {
@@ -109,6 +112,18 @@ impl Inventory {
     /// There is no archive, it cannot be read, or the key is wrong.
     pub fn read(archive: &Archive) -> Result<Self> {
         Self::check(archive, &mut Vec::new())
+    }
+
+    /// As [`Self::read`]. With `accepts_nearest` it verifies the archive, and [`Self::plan`] then
+    /// gives the nearest sound state.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn for_restore(archive: &Archive, accepts_nearest: bool) -> Result<Self> {
+        if !accepts_nearest {
+            return Self::read(archive);
+        }
+        Ok(Self { accepts_nearest, ..crate::verify(archive, &mut |_| {})?.sound })
     }
 
     pub(crate) fn check(archive: &Archive, findings: &mut Vec<ArchiveError>) -> Result<Self> {
@@ -129,13 +144,26 @@ impl Inventory {
             .ok_or(ArchiveError::NoArchive)?;
         // The manifests above may be older than a point that was created meanwhile.
         cluster.points.retain(|point| before.points.contains(point));
+        let mut is_short = false;
         if archive.is_copy() {
             // A manifest and its second copy were read at different moments, too.
-            findings.retain(|it| !matches!(it, ArchiveError::Corrupt { cause, .. } if cause == OUTDATED));
-            shards.values_mut().try_for_each(|manifest| archive.end_at_copied(manifest))?;
+            findings.retain(
+                |it| !matches!(it, ArchiveError::Corrupt { cause, .. } if cause == OUTDATED),
+            );
+            for manifest in shards.values_mut() {
+                is_short |= archive.end_at_copied(manifest)?;
+            }
         }
         let lost = findings.iter().filter_map(ArchiveError::object).map(str::to_owned);
-        Ok(Self { archive: archive.clone(), cluster, shards, lost: lost.collect() })
+        Ok(Self {
+            archive: archive.clone(),
+            cluster,
+            shards,
+            lost: lost.collect(),
+            accepts_nearest: false,
+            warning: is_short
+                .then_some("this copy of an archive lacks the last uploads of its original"),
+        })
     }
 
     /// Returns the restore points, the oldest first.
@@ -233,6 +261,9 @@ impl Inventory {
     /// # Errors
     /// [`ArchiveError::NotRestorable`] if the archive lacks it, or the log cannot be read.
     pub fn plan(&self, target: &Target) -> Result<Plan> {
+        if self.accepts_nearest {
+            return self.plan_nearest(target);
+        }
         let plan = self.plan_listed(target)?.ok_or_else(|| self.lacks(target))?;
         let names = plan.shards.iter().map(|it| Manifest::name(it.shard));
         let lost =
@@ -305,7 +336,8 @@ impl Inventory {
     pub fn can_continue(&self, earlier: &Plan, target: &Target, fresh: &Plan) -> bool {
         let ends = |plan: &Plan| Vec::from_iter(plan.shards.iter().map(|it| it.end));
         let is_recent = *target == Target::Latest && fresh.time.since(earlier.time) <= MAX_PLAN_AGE;
-        let is_kept = |plan: &ShardPlan| self.shards.get(&plan.shard).is_some_and(|it| plan.is_kept_by(it));
+        let is_kept =
+            |plan: &ShardPlan| self.shards.get(&plan.shard).is_some_and(|it| plan.is_kept_by(it));
         (is_recent || ends(earlier) == ends(fresh)) && earlier.shards.iter().all(is_kept)
     }
 
@@ -326,7 +358,7 @@ impl Inventory {
             }
             (false, _) => ArchiveError::NotRestorable(format!(
                 "the archive cannot restore {target}; it has {}",
-self.describe_restorable()
+                self.describe_restorable()
             )),
         }
     }

@@ -128,6 +128,13 @@ impl ArchiveOptions {
         Err(ArchiveError::Config(cause.to_owned()))
     }
 
+    /// Describes what is kept.
+    #[must_use]
+    pub fn retention(&self) -> String {
+        let keep = humantime::format_duration(self.keep);
+        format!("{keep} and at least {} snapshots", self.keep_snapshots)
+    }
+
     /// Returns the longest time between two snapshots of a shard that is written.
     pub(crate) fn snapshot_interval(&self) -> Duration {
         (self.keep / 2).min(Duration::from_secs(86_400))

@@ -122,9 +122,12 @@ mod tests {
     #[test]
     fn a_time_needs_its_zone() {
         let time = Target::Time(Time(86_400_500_000));
-        for text in
-            [&time.to_string(), "1970-01-02 00:00:00.5 UTC", "1970-01-02 01:00:00.5+01", "1970-01-01T18:30:00.500000000-05:30"]
-        {
+        for text in [
+            &time.to_string(),
+            "1970-01-02 00:00:00.5 UTC",
+            "1970-01-02 01:00:00.5+01",
+            "1970-01-01T18:30:00.500000000-05:30",
+        ] {
             assert_eq!(text.parse::<Target>().unwrap(), time, "{text}");
         }
         assert!("2026-03-01T09:30:00Z".parse::<Target>().is_ok());

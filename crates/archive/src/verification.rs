@@ -33,7 +33,7 @@ pub struct Verification {
     pub sound: Inventory,
     /// The shards whose latest state is lost.
     pub(crate) broken: Vec<i32>,
-    /// The objects that the store has listed.
+    /// The most objects that the store has listed for one shard.
     pub(crate) listed: usize,
 }
 
@@ -49,7 +49,9 @@ pub fn verify(archive: &Archive, progress: &mut dyn FnMut(u64)) -> Result<Verifi
 #[derive(Clone, Copy)]
 pub(crate) enum Depth<'a> {
     /// Those that a listing lacks, and those with these hashes of their names.
-    Existence { suspects: &'a BTreeSet<u64> },
+    Existence {
+        suspects: &'a BTreeSet<u64>,
+    },
     Contents,
 }
 
@@ -70,7 +72,7 @@ pub(crate) fn check(
                 Depth::Existence { suspects } => &archive.listing(manifest.shard)? - suspects,
                 Depth::Contents => BTreeSet::new(),
             };
-            listed += trusted.len();
+            listed = trusted.len().max(listed);
             let (log, found, indexes) = (manifest.log, &mut found, BTreeMap::new());
             let mut check = ShardCheck { archive, log, progress, trusted, read, found, indexes };
             let was_whole = manifest.current.restores_its_end();
@@ -116,7 +118,9 @@ impl ShardCheck<'_> {
 
     fn is_unknown(&self, name: &str) -> bool {
         let hash = name_hash(name);
-        !(self.trusted.contains(&hash) || self.read.contains(&hash) || self.found.contains_key(name))
+        !(self.trusted.contains(&hash)
+            || self.read.contains(&hash)
+            || self.found.contains_key(name))
     }
 
     /// Removes what is corrupt from a timeline.
@@ -132,7 +136,8 @@ impl ShardCheck<'_> {
                 _ => group.to_vec(),
             };
             self.read_log(&objects, &mut tip)?;
-            let lost = objects.extract_if(.., |it| self.found.contains_key(&it.object.name)).count();
+            let lost =
+                objects.extract_if(.., |it| self.found.contains_key(&it.object.name)).count();
             let is_whole = lost == 0 && !objects.is_empty();
             timeline.extents.extend_from_slice(if is_whole { group } else { &objects });
         }

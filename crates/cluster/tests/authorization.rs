@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use outrigger_cluster::admin::{ClusterSpec, LossPolicy, RecoverMode, Request};
 use outrigger_cluster::agent::AgentRequest;
+use outrigger_cluster::archive::ArchiveRequest;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_net::message::Role;
 use outrigger_net::peer_identity::PeerIdentity;
@@ -42,6 +43,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::DropReplicas { dbids: Vec::new() }, "o"),
         (Request::RemoveHost { host: String::new() }, "o"),
         (Request::SetVote { host: String::new(), votes: true }, "o"),
+        (Request::Archive(ArchiveRequest::Continue { id: 1 }), "o"),
         (Request::CheckVotes, "o"),
         (Request::Diagnostics, "o"),
         (Request::History { limit: 1 }, "o"),

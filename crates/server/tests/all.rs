@@ -22,6 +22,7 @@ mod init_interruption;
 mod init_plan;
 mod min_in_sync;
 mod network_loss;
+mod object_stores;
 mod reasons;
 mod reboots_and_rollbacks;
 mod recover_command;

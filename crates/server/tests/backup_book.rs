@@ -130,6 +130,8 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
 fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     let (shared, mut old) = source(2, ARCHIVED);
     wait_archived(&old);
+    // The cluster has read its archive once, and leaves the corruption below to the commands.
+    wait_until(|| old.state().unwrap_or_default()["archive"]["read_at"].is_string());
     let mut book = situation("Verify the archive");
     book.run(&mut old, "verify");
     book.run(&mut old, "--deep");
@@ -158,7 +160,16 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     let count: usize = new.ask("kv count").ok().trim().parse().unwrap();
     assert!((sound..=sound + 20).contains(&count), "{count}");
     old.expect_refusal(&format!("backup export --content 1 --to {moment}"), "corrupt");
+    assert_eq!(old.ask("backup verify").code, Some(1));
+    old.wait_for_state("-e", "has lost objects");
     book.run(&mut old, "snapshot");
+    old.wait_in_sync();
+    old.assert_rows_of("backup export");
+
+    // A cleaning job deletes the snapshots. The cluster notices that, and takes a new one.
+    old.shell("rm -f /backups/prod/shards/0/state/*").ok();
+    old.wait_for_state("-e", "shards/0/state/");
+    wait_until(|| old.ask("backup export").code == Some(0));
     old.assert_rows_of("backup export");
 }
 
@@ -189,6 +200,26 @@ fn an_encrypted_archive_needs_its_key() {
         restored.assert_all_rows();
     }
     assert_eq!(cluster.shell("grep -r xxxxxxxx /backups/secret").code, Some(1));
+    assert_commands_need_no_key(&new);
+}
+
+/// Runs the commands in a directory that is so deep that the key's path leads nowhere from it.
+fn assert_commands_need_no_key(cluster: &Hosts) {
+    let key = format!("/proc/self/cwd{}/etc/outrigger/archive.key", "/..".repeat(30));
+    let desk = "d/".repeat(30);
+    let backup = |line: &str| cluster.shell(&format!("cd {desk} && outrigger backup {line}"));
+    // These rows do not compress, so their snapshot needs several answers of the coordinator.
+    let rows = "(echo id,v; head -c 1500000 /dev/urandom | base64 -w 4000 | nl -w1 -s,) > big.csv";
+    cluster
+        .shell(&format!("mkdir -p {desk}; {rows}; outrigger kv load big.csv --key id --timeout 30"))
+        .ok();
+    backup(&format!("configure --archive file:///backups/far --interval 200ms --key-file {key}"))
+        .ok();
+    assert!(backup(&format!("list --key-file {key}")).error(2).contains("the key file"));
+    for line in ["create point", "list", "verify", "get 1", "delete point -a", "snapshot"] {
+        backup(line).ok();
+    }
+    assert_eq!(backup("export").ok().lines().count(), cluster.rows.len() + 500);
 }
 
 #[test]

@@ -121,7 +121,7 @@ fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
     new.shell("rm /data/sdw2/mirror/gpseg0/photo").ok();
     // The restore of content 0 hangs at a pipe in the place of its log.
     let object = new.shell("ls /backups/prod/shards/0/log/* | head -n 1").ok().trim().to_owned();
-    new.shell(&format!("mv {object} saved && mkfifo {object}")).ok();
+    new.shell(&format!("cp {object} saved && mkfifo pipe && mv pipe {object}")).ok();
     let command = new.shell(&format!("outrigger {RESTORE} > out 2>&1 & echo $!")).ok();
     wait_until(|| {
         ["sdw1/primary", "sdw2/mirror"]

@@ -47,7 +47,9 @@ pub(super) fn settings(mut settings: Settings) -> Result<Settings> {
     } else if let Some(command) = profile.get("aws_credential_process").filter(|_| !has(KEY_ID)) {
         settings.extend(run_process(command)?);
     } else if let Some(name) = name.filter(|_| profile.is_empty()) {
-        return Err(format!("no file of the AWS tools that can be read has the profile {name}").into());
+        return Err(
+            format!("no file of the AWS tools that can be read has the profile {name}").into()
+        );
     }
     for (theirs, ours) in [
         ("aws_default_region", "aws_region"),
@@ -94,7 +96,8 @@ fn run_process(command: &str) -> Result<Settings> {
     }
     // Its arguments and its output may hold secrets.
     let (program, status) = (command.split(' ').next().unwrap_or_default(), output.status);
-    Err(format!("the profile gets its credentials from `{program}`, which gave none ({status})").into())
+    Err(format!("the profile gets its credentials from `{program}`, which gave none ({status})")
+        .into())
 }
 
 fn profile_entries(text: &str, profile: &str) -> Settings {
@@ -136,7 +139,10 @@ mod tests {
     #[test]
     fn credentials_come_whole_from_the_first_source_that_has_any() {
         assert_eq!(resolve(&[]).unwrap(), ["file", "file", "a"]);
-        assert_eq!(resolve(&[(KEY_ID, "own"), ("aws_default_region", "d")]).unwrap(), ["own", "", "d"]);
+        assert_eq!(
+            resolve(&[(KEY_ID, "own"), ("aws_default_region", "d")]).unwrap(),
+            ["own", "", "d"]
+        );
         assert_eq!(resolve(&[(WEB_IDENTITY, "token")]).unwrap(), ["", "", "a"]);
         assert_eq!(resolve(&[("aws_profile", "vault")]).unwrap(), ["process", "", "b"]);
     }

@@ -67,11 +67,7 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    async fn fetch(
-        &self,
-        name: &str,
-        max_bytes: u64,
-    ) -> Result<Option<(Bytes, Version)>> {
+    async fn fetch(&self, name: &str, max_bytes: u64) -> Result<Option<(Bytes, Version)>> {
         let found = match self.store.get(&name.into()).await {
             Err(Error::NotFound { .. }) => return Ok(None),
             found => found.map_err(unavailable)?,
@@ -85,13 +81,14 @@ impl Attempt<'_> {
         }
         let parts = match found.payload {
             // The stream of `object_store` would change threads for every 8 KiB.
-            object_store::GetResultPayload::File(file, _) => directory::parts(file, size).map(|it| it.map_err(unavailable)).boxed(),
+            object_store::GetResultPayload::File(file, _) => {
+                directory::parts(file, size).map(|it| it.map_err(unavailable)).boxed()
+            }
             _ => found.into_stream().map(|it| it.map_err(unavailable)).boxed(),
         };
         let parts = parts.inspect(|_| self.progress.notify_one());
         Ok(Some((object_store::collect_bytes(parts, Some(size)).await?, version)))
     }
-
 }
 
 fn connect(url: &str) -> Result<Store> {
@@ -191,7 +188,13 @@ impl Backend {
         ArchiveError::Unavailable(format!("{url} timed out: no answer within {timeout:?}"))
     }
 
-    async fn put(&self, store: Store, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
+    async fn put(
+        &self,
+        store: Store,
+        name: &str,
+        bytes: Bytes,
+        condition: Condition,
+    ) -> Result<bool> {
         if let Some(root) = self.directory.clone() {
             let name = name.to_owned();
             let write = spawn_blocking(move || directory::write(&root, &name, &bytes, &condition));
@@ -214,25 +217,31 @@ impl Backend {
 impl Objects for Backend {
     fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool> {
         let (mebibytes, pace) = (bytes.len() as f64 / f64::from(1 << 20), *self.pace.lock());
+        // A small object tells nothing about the speed of the link.
+        let set_pace = |extra: Duration| {
+            if bytes.len() >= 64 << 10 {
+                *self.pace.lock() = extra.div_f64(mebibytes).clamp(MIN_PACE, MAX_PACE);
+            }
+        };
         let mut put = async |attempt: Attempt<'_>| {
             let began = Instant::now();
-            let is_written = self.put(attempt.store, name, bytes.clone(), condition.clone()).await?;
-            if is_written && mebibytes >= 1.0 {
-                let measured = began.elapsed().div_f64(mebibytes);
-                *self.pace.lock() = (measured * 4).clamp(MIN_PACE, MAX_PACE);
+            let is_written =
+                self.put(attempt.store, name, bytes.clone(), condition.clone()).await?;
+            if is_written {
+                set_pace((began.elapsed() * 4).saturating_sub(self.timeout / 3));
             }
             Ok(is_written)
         };
         self.try_twice(pace.mul_f64(mebibytes), &mut put).unwrap_or_else(|| {
             // The link may be slow, so the caller's next round gets more time. An outage does not
             // add up here, because each round begins with a read.
-            *self.pace.lock() = MAX_PACE.min(pace * 4);
+            set_pace(pace.mul_f64(mebibytes * 4.0));
             Err(self.silence())
         })
     }
 
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
-        let found = self.run(Duration::ZERO, async |it| it.fetch( name, u64::MAX).await)?;
+        let found = self.run(Duration::ZERO, async |it| it.fetch(name, u64::MAX).await)?;
         Ok(found.map(|(bytes, version)| {
             let version =
                 if self.directory.is_some() { directory::version(&bytes) } else { version };
@@ -242,7 +251,7 @@ impl Objects for Backend {
 
     fn read_many(&self, names: &[(&str, u64)]) -> Vec<Result<Option<Bytes>>> {
         let all = self.run(Duration::ZERO, async |attempt| {
-            let reads = names.iter().map(|(name, limit)| attempt.fetch( name, *limit));
+            let reads = names.iter().map(|(name, limit)| attempt.fetch(name, *limit));
             let all = future::try_join_all(reads).await?;
             Ok(all.into_iter().map(|found| Ok(found.map(|(bytes, _)| bytes))).collect())
         });

@@ -124,6 +124,8 @@ pub enum Request {
     SetArchiveSettings(Bytes),
     /// Name the present state in the archive. The answer comes when it can be restored.
     CreateRestorePoint(String),
+    /// Read or change the archive for a command that cannot reach it.
+    Archive(crate::archive::ArchiveRequest),
     /// Set the first partition map of a restored cluster. Nothing changes if it has one.
     RestorePartitionMap(PartitionMap),
     /// Register the key for an instance's heartbeats, sent over TLS. The coordinator's process uses
@@ -192,6 +194,8 @@ pub enum Answer {
     /// The background of that state.
     Diagnostics(Diagnostics),
     Location(ShardLocation),
+    /// A part of the objects that were read; empty after a change.
+    Archive(Bytes),
     /// The request was carried out or started; `outrigger state` shows the progress.
     Done {
         text: String,

@@ -1,10 +1,10 @@
 //! The coordinator's part of the archive: it surveys the instances, records the distribution of the
-//! rows, and creates restore points.
+//! rows, verifies the objects, and creates restore points.
 //!
 //! No failover waits for any of this. Only an expansion does: its rows move once the archive knows
 //! that they may.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,8 +17,10 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::instance::Order;
+use super::relay::{ArchiveRequest, RelayServer};
 use super::settings::{ArchiveReport, ArchiveSettings};
 use super::survey::{Survey, Surveyor};
+use super::verification::Verifier;
 use crate::catalog::{Catalog, CatalogState};
 use crate::settings::{self, RESTORED_EPOCH, RESTORED_SHARDS};
 
@@ -49,6 +51,10 @@ struct Term {
     report: Mutex<ArchiveReport>,
     /// The number of shards that the cluster had when its layout was last recorded.
     recorded_shards: Mutex<Option<usize>>,
+    /// The handle for verification and commands, whose long reads must not delay the layout.
+    reader: OnceLock<Archive>,
+    verifier: Verifier,
+    relay: RelayServer,
 }
 
 impl ClusterArchive {
@@ -72,10 +78,11 @@ impl ClusterArchive {
             let epoch = epoch.filter(|_| it.cluster == Some(cluster));
             (it.archive_settings.clone(), epoch.map(|epoch| Self::move_epoch(it, epoch)))
         });
-        if let Some((_, task)) =
+        if let Some((term, task)) =
             self.running.take_if(|(term, _)| Some(term.epoch) != epoch || term.encoded != encoded)
         {
             task.abort();
+            term.reader.get().inspect(|it| it.interrupt());
         }
         let Some(epoch) = epoch.filter(|_| self.running.is_none() && !encoded.is_empty()) else {
             return;
@@ -95,6 +102,9 @@ impl ClusterArchive {
             settings,
             report,
             recorded_shards: Mutex::default(),
+            reader: OnceLock::new(),
+            verifier: Verifier::default(),
+            relay: RelayServer::default(),
         });
         self.running = Some((Arc::clone(&term), tokio::spawn(term.run()).abort_handle()));
     }
@@ -121,11 +131,24 @@ impl ClusterArchive {
 
     /// Returns the encoded [`ArchiveReport`], or nothing without settings.
     pub(crate) fn report(&self) -> Bytes {
-        let encode = |term: &Arc<Term>| {
-            rpc::encode(&ArchiveReport { now: Time::now(), ..term.report.lock().clone() })
-                .unwrap_or_default()
-        };
-        self.term().map(encode).unwrap_or_default()
+        self.term().and_then(|term| rpc::encode(&term.report()).ok()).unwrap_or_default()
+    }
+
+    /// Returns the work on a command's request, if the cluster has an archive.
+    pub(crate) fn serve(
+        &self,
+        request: ArchiveRequest,
+    ) -> Option<impl Future<Output = Result<Bytes, ArchiveError>> + use<>> {
+        let term = Arc::clone(self.term().filter(|term| term.settings.location.is_some())?);
+        Some(async move {
+            let (own, is_change) =
+                (Arc::clone(&term), matches!(request, ArchiveRequest::Change(_)));
+            let answer = detached(move || own.relay.serve(&own.reader()?, request)).await?;
+            if is_change {
+                term.verifier.recheck().await;
+            }
+            Ok(answer)
+        })
     }
 
     /// Returns the creation of a restore point, if the cluster has an archive. It yields the time.
@@ -137,6 +160,7 @@ impl ClusterArchive {
         let location = term.settings.location.clone()?;
         Some(async move {
             Target::check_name(&name)?;
+            term.verifier.recheck().await;
             let cause =
                 "a content has no primary, or no snapshot in the archive; see `outrigger state -e`";
             let point = timeout(POINT_TIMEOUT, term.cut(name))
@@ -155,7 +179,39 @@ impl ClusterArchive {
 impl Term {
     async fn run(self: Arc<Self>) {
         let (surveys, latest) = watch::channel(Survey::default());
-        tokio::join!(self.keep_surveying(surveys), self.keep_recording(latest));
+        tokio::join!(
+            self.keep_surveying(surveys),
+            self.keep_recording(latest),
+            self.keep_verifying()
+        );
+    }
+
+    fn report(&self) -> ArchiveReport {
+        let verification = self.verifier.report();
+        ArchiveReport { now: Time::now(), verification, ..self.report.lock().clone() }
+    }
+
+    fn reader(&self) -> Result<Archive, ArchiveError> {
+        let location = self.settings.location.as_ref().ok_or(ArchiveError::NoArchive)?;
+        let archive = self.reader.get().cloned().map_or_else(|| Archive::open(location), Ok)?;
+        Ok(self.reader.get_or_init(|| archive).clone())
+    }
+
+    async fn keep_verifying(self: &Arc<Self>) {
+        let Self { verifier, cluster, settings, .. } = &**self;
+        while settings.location.is_some() {
+            // The recording of the layout reports an archive that cannot be opened.
+            let term = Arc::clone(self);
+            if self.report().restorable_until().is_some()
+                && let Ok(archive) = detached(move || term.reader()).await
+            {
+                tokio::join!(
+                    verifier.keep_checking(&archive, *cluster, settings.options.interval),
+                    verifier.keep_reading(&archive, *cluster, settings.options.verify_interval),
+                );
+            }
+            sleep(START_INTERVAL).await;
+        }
     }
 
     async fn keep_surveying(&self, surveys: watch::Sender<Survey>) {
@@ -223,8 +279,9 @@ impl Term {
         let mut surveyor = Surveyor::new(&self.client);
         loop {
             // A first snapshot that is taken later could not restore the point.
-            let is_archived = self.report.lock().restorable_until().is_some();
-            if is_archived
+            let report = self.report();
+            if report.restorable_until().is_some()
+                && !report.verification.is_broken
                 && let Survey { layout, cut: Some(cut), .. } =
                     surveyor.ask(&self.catalog, &order).await
             {

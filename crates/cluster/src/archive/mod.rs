@@ -7,9 +7,11 @@
 
 mod coordinator;
 mod instance;
+mod relay;
 pub mod restore;
 mod settings;
 mod survey;
+mod verification;
 
 use std::path::Path;
 
@@ -22,6 +24,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::coordinator::ClusterArchive;
 pub(crate) use self::instance::{InstanceArchive, Order};
+pub use self::relay::{ArchiveChange, ArchiveRequest, Relay};
 pub use self::settings::{
     ArchiveReport, ArchiveSettings, FollowSettings, ShardReport, VerificationReport,
 };

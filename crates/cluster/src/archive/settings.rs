@@ -44,6 +44,16 @@ impl ArchiveSettings {
     }
 }
 
+impl std::fmt::Display for ArchiveSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.follow.iter().try_for_each(|it| write!(f, "follow {} and ", it.location.url))?;
+        match &self.location {
+            Some(it) => write!(f, "archive to {}, keeping {}", it.url, self.options.retention()),
+            None => f.write_str("write no archive"),
+        }
+    }
+}
+
 /// The status of one shard, from all its replicas that answer.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct ShardReport {
@@ -109,6 +119,12 @@ impl ArchiveReport {
         if self.verification.is_broken {
             return self.verification.sound_until;
         }
+        self.uploaded_until()
+    }
+
+    /// Returns the moment up to which all shards have uploaded their commits.
+    #[must_use]
+    pub fn uploaded_until(&self) -> Option<Time> {
         self.shards.iter().map(|it| it.archive.restorable_until).min()?.min(self.layout_until)
     }
 

@@ -132,7 +132,7 @@ impl Coordinator {
                 );
             }
             // The driver answers this itself, if it has an archive.
-            Request::CreateRestorePoint(_) => {
+            Request::CreateRestorePoint(_) | Request::Archive(_) => {
                 let text =
                     "the cluster has no archive; run `outrigger backup configure --archive URL`";
                 self.deny(requester, text, out);

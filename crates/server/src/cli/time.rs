@@ -2,20 +2,12 @@
 
 /// Formats microseconds since 1970 as `2026-11-23 18:08:02.123456+00`.
 pub(super) fn utc(micros: u64) -> String {
-    let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
-    let (days, time) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = date(days);
-    let (hour, minute, second) = (time / 3600, time / 60 % 60, time % 60);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{fraction:06}+00")
+    outrigger_archive::Time(micros).to_string().replace('T', " ").replace('Z', "+00")
 }
 
 /// Formats microseconds since 1970 as `20261123180802`, for file names.
 pub(super) fn stamp(micros: u64) -> String {
-    let seconds = micros / 1_000_000;
-    let (days, time) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = date(days);
-    let (hour, minute, second) = (time / 3600, time / 60 % 60, time % 60);
-    format!("{year:04}{month:02}{day:02}{hour:02}{minute:02}{second:02}")
+    utc(micros).chars().take_while(|it| *it != '.').filter(char::is_ascii_digit).collect()
 }
 
 /// Formats a duration in one unit, rounded down: `90 s`, `5 min`, `3 days`.
@@ -23,19 +15,6 @@ pub(super) fn rough_duration(seconds: u64) -> String {
     let units = [(365 * 86_400, "years"), (86_400, "days"), (3600, "hours"), (60, "min")];
     let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, "s"));
     format!("{} {unit}", seconds / size)
-}
-
-/// Returns year, month and day of the Gregorian calendar, for a number of days since 1970-01-01.
-const fn date(days: u64) -> (u64, u64, u64) {
-    // Days are counted from 0000-03-01, so that a leap day ends its year. An era is 400 years.
-    let days = days + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let (month, carry) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-    (era * 400 + year + carry, month, day)
 }
 
 #[cfg(test)]

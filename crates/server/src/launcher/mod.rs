@@ -7,4 +7,4 @@ pub(crate) mod host_survey;
 mod restore;
 
 pub(crate) use bootstrap::{create_cluster, plan_cluster};
-pub(crate) use restore::{ClusterRestore, EarlierRestore, plan_restore};
+pub(crate) use restore::{ClusterRestore, EarlierRestore};

@@ -6,9 +6,7 @@
 
 use std::time::Duration;
 
-use outrigger_archive::{
-    Archive, ArchiveError, FollowMode, FollowSource, Inventory, Plan, Time, detached, verify,
-};
+use outrigger_archive::{Archive, FollowMode, FollowSource, Inventory, Plan, Time, detached};
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
@@ -25,45 +23,13 @@ use tokio::time::{Instant, sleep};
 use super::archive::POLL_INTERVAL;
 use super::bootstrap::ClusterCreation;
 use crate::Error;
-use crate::output::is_interactive;
+use crate::output::{is_interactive, print_error};
 use crate::wait_progress::WaitProgress;
 
 /// The time between two lines of progress, without a terminal.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// A second site adds a record to each batch. With these segments, that fits after any write.
 const FOLLOWER_SEGMENT_BYTES: u64 = 8 << 20;
-
-/// Finds the state that a request names. For the nearest one, it verifies the whole archive.
-///
-/// # Errors
-/// The archive lacks the state, or cannot be read.
-pub(crate) fn plan_restore(
-    request: &RestoreRequest,
-    only_shard: Option<i32>,
-) -> Result<Plan, ArchiveError> {
-    let mut inventory = inventory(request)?;
-    if let Some(shard) = only_shard {
-        inventory.retain_shard(shard);
-    }
-    plan_in(&inventory, request)
-}
-
-fn plan_in(inventory: &Inventory, request: &RestoreRequest) -> Result<Plan, ArchiveError> {
-    if request.accepts_nearest {
-        inventory.plan_nearest(&request.to)
-    } else {
-        inventory.plan(&request.to)
-    }
-}
-
-fn inventory(request: &RestoreRequest) -> Result<Inventory, ArchiveError> {
-    let archive = Archive::open(&request.from)?;
-    if request.accepts_nearest {
-        Ok(verify(&archive, &mut |_| {})?.sound)
-    } else {
-        Inventory::read(&archive)
-    }
-}
 
 /// A restore that fits its cluster file.
 #[derive(Debug)]
@@ -139,8 +105,10 @@ impl<'a> ClusterRestore<'a> {
             if let Some(plan) = earlier.plan.clone().filter(|_| is_staged) {
                 return Ok((plan, None));
             }
-            let inventory = inventory(&wanted)?;
-            let fresh = plan_in(&inventory, &wanted)?;
+            let inventory =
+                Inventory::for_restore(&Archive::open(&wanted.from)?, wanted.accepts_nearest)?;
+            inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
+            let fresh = inventory.plan(&wanted.to)?;
             Ok(match earlier.plan.filter(|it| inventory.can_continue(it, &wanted.to, &fresh)) {
                 Some(plan) => {
                     let forgone = (fresh.time > plan.time && !wanted.follows).then_some(fresh.time);

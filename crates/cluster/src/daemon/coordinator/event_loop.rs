@@ -356,6 +356,14 @@ impl EventLoop {
                 });
                 return true;
             }
+            (Request::Archive(request), _) => {
+                let Some(work) = self.archive.serve(request) else { return false };
+                tokio::spawn(async move {
+                    let result = work.await.map_err(|error| error.to_string().into());
+                    reply.send(&result.map_or_else(Answer::Denied, Answer::Archive));
+                });
+                return true;
+            }
             (Request::CreateRestorePoint(name), _) => {
                 let Some(creation) = self.archive.create_point(name.clone()) else { return false };
                 let text = format!("{administrator} asked to create the restore point {name}");

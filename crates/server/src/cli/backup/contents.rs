@@ -4,10 +4,12 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar};
 use outrigger_archive::{ArchiveError, Inventory, RestorePoint, ShardSummary, Target};
+use outrigger_cluster::archive::ArchiveChange;
 use outrigger_wal::Lsn;
 
 use super::Source;
 use crate::cli::page::{Cell, Label, Page, Row};
+use crate::output::print_error;
 use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,6 +33,7 @@ pub(super) fn list(source: &Source) -> Result<(), Error> {
 }
 
 fn describe(page: &mut Page, inventory: &Inventory) {
+    inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
     let moments: Vec<_> = inventory
         .restorable()
         .iter()
@@ -126,6 +129,10 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         page.line("`outrigger restore --nearest` uses only the sound objects.");
     }
     page.print(source.client.json)?;
+    if source.from.is_none() && found.lost().next().is_some() {
+        // `state` must not stay green. The request has room for the first thousand objects.
+        source.change(ArchiveChange::Suspect(found.lost().take(1000).collect()))?;
+    }
     Ok(Verdict::good_if(found.findings.is_empty() && !found.sound.restorable().is_empty()))
 }
 
@@ -135,7 +142,7 @@ pub(super) fn snapshot(source: &Source) -> Result<(), Error> {
     if let Some(shard) = inventory.missing_shards().next() {
         return Err(Error::refused(missing_manifest(shard)));
     }
-    inventory.shards().try_for_each(|it| archive.request_snapshot(it.shard))?;
+    source.change(ArchiveChange::RequestSnapshots)?;
     while Inventory::read(&archive)?.shards().any(|it| it.wants_snapshot) {
         if began.elapsed() >= source.client.timeouts.stall() {
             let text = "the snapshots are requested, and not complete yet; `outrigger backup list` counts them";
@@ -143,5 +150,6 @@ pub(super) fn snapshot(source: &Source) -> Result<(), Error> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+    source.change(ArchiveChange::AcceptLosses)?;
     source.client.print_done("every content has a new snapshot")
 }

@@ -1,23 +1,10 @@
 //! The plans of the commands that give up history of an archive: what will no longer be restorable.
 
-use std::time::Duration;
-
-use outrigger_archive::{
-    Archive, ArchiveError, ArchiveOptions, Inventory, Location, Time, detached,
-};
+use outrigger_archive::{Archive, ArchiveOptions, Inventory, Time, detached};
 use outrigger_cluster::archive::ArchiveSettings;
 
+use crate::cli::admin_client::AdminClient;
 use crate::cli::page::Page;
-
-/// The time limit for reading the archive. Only the hosts have to reach it, so a plan must do
-/// without.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Describes a retention.
-pub(super) fn retention(options: &ArchiveOptions) -> String {
-    let keep = humantime::format_duration(options.keep);
-    format!("{keep} and at least {} snapshots", options.keep_snapshots)
-}
 
 pub(super) fn is_shorter(new: &ArchiveOptions, old: &ArchiveOptions) -> bool {
     new.keep < old.keep || new.keep_snapshots < old.keep_snapshots
@@ -26,6 +13,7 @@ pub(super) fn is_shorter(new: &ArchiveOptions, old: &ArchiveOptions) -> bool {
 /// Returns what a change of the settings gives up, if anything. `before` is `None` for a cluster
 /// that never had an archive.
 pub(super) async fn of_change(
+    client: &AdminClient,
     before: Option<&ArchiveSettings>,
     after: &ArchiveSettings,
 ) -> Option<Page> {
@@ -45,14 +33,27 @@ pub(super) async fn of_change(
         return None;
     }
     // An archive that the cluster returns to may have been written with a longer retention.
-    let preview = preview(location.clone(), new.clone()).await;
+    let archive = if old_url == Some(&location.url) {
+        Ok(super::relay(client, client.timeouts.response()).into_archive())
+    } else {
+        Archive::open_with_timeout(location, client.timeouts.response())
+    };
+    let options = new.clone();
+    let read = detached(move || {
+        let mut inventory = Inventory::read(&archive?)?;
+        let now = history(&inventory);
+        inventory.apply_retention(&options, Time::now());
+        Ok((now, history(&inventory)))
+    });
+    // Only the hosts have to reach a new archive, so a plan must do without.
+    let preview = read.await.ok();
     let may_lose = preview.as_ref().map_or(before.was_shortened, |(now, later)| now != later);
     if !is_shorter && !may_lose {
         return None;
     }
-    plan.line(format!("plan: keep {} in {}", retention(new), location.url));
+    plan.line(format!("plan: keep {} in {}", new.retention(), location.url));
     if is_shorter {
-        plan.line(format!("until now: {}", retention(old)));
+        plan.line(format!("until now: {}", old.retention()));
     }
     plan.line("older history is deleted for good, except what restore points need");
     match preview {
@@ -65,24 +66,9 @@ pub(super) async fn of_change(
     Some(plan)
 }
 
-/// Describes the history of an archive as it is, and as these options would leave it.
-async fn preview(location: Location, options: ArchiveOptions) -> Option<(String, String)> {
-    let read = detached(move || {
-        let mut inventory = Inventory::read(&Archive::open(&location)?)?;
-        let now = history(&inventory);
-        inventory.apply_retention(&options, Time::now());
-        Ok::<_, ArchiveError>((now, history(&inventory)))
-    });
-    tokio::time::timeout(READ_TIMEOUT, read).await.ok()?.ok()
-}
-
 fn history(inventory: &Inventory) -> String {
     let snapshots: usize = inventory.shards().map(|shard| shard.snapshots.len()).sum();
-    let range =
-        |times: &std::ops::RangeInclusive<Time>| format!("{} to {}", times.start(), times.end());
-    let ranges: Vec<_> = inventory.restorable().iter().map(range).collect();
-    let ranges = if ranges.is_empty() { "nothing".to_owned() } else { ranges.join(", ") };
-    format!("{snapshots} snapshots, restorable: {ranges}")
+    format!("{snapshots} snapshots, restorable: {}", inventory.describe_restorable())
 }
 
 /// Returns what the deletion of a restore point gives up, or `None` if there is no such point.

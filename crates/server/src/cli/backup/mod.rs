@@ -6,15 +6,16 @@ mod rows;
 mod settings;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use outrigger_archive::{Archive, Inventory, Location, Target};
 use outrigger_cluster::admin::{Answer, Request};
 use outrigger_cluster::admin_rpc;
+use outrigger_cluster::archive::{ArchiveChange, ArchiveRequest, Relay};
 use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
-use crate::launcher::archive::report;
 use crate::{Error, Verdict};
 
 #[derive(Debug, Subcommand)]
@@ -47,7 +48,8 @@ pub(super) enum Backup {
         #[command(flatten)]
         source: Source,
     },
-    /// Upload the whole state again, so that later moments need no older object
+    /// Upload the whole state again, so that later moments need no older object, and accept the
+    /// losses that `state` reports
     Snapshot(Source),
     /// Print the value that a row had; exit code 1 if there was none
     Get {
@@ -68,10 +70,10 @@ pub(super) enum Backup {
     Promote(settings::Promote),
 }
 
-/// The archive that a command opens itself.
+/// The archive of a command.
 #[derive(Debug, Args)]
 pub(super) struct Source {
-    /// The archive [default: the one that the coordinator names]
+    /// Open this archive from here [default: the cluster's, through its coordinator]
     #[arg(long, value_name = "URL")]
     from: Option<String>,
     /// The key of an encrypted archive
@@ -86,34 +88,41 @@ pub(super) fn absolute(text: &str) -> std::io::Result<PathBuf> {
     std::path::absolute(text)
 }
 
+fn relay(client: &AdminClient, max_wait: Duration) -> Relay {
+    Relay {
+        client: client.cluster.client.clone(),
+        address: client.address.coordinator.clone(),
+        max_wait,
+    }
+}
+
 impl Source {
-    fn location(&self) -> Result<Location, Error> {
-        let missing = |cause| Error::Option {
-            option: "--from",
-            cause: format!("give the URL of the archive, because {cause}"),
-        };
-        let named = match &self.from {
-            Some(url) => Location::new(url),
-            None => process::runtime()?
-                .block_on(report(
-                    &self.client.cluster,
-                    &self.client.address.coordinator,
-                    self.client.timeouts.response(),
-                ))
-                .map_err(|_| {
-                    missing(format!(
-                        "no coordinator answers at {}",
-                        self.client.address.coordinator
-                    ))
-                })?
-                .and_then(|report| report.settings.location)
-                .ok_or_else(|| missing("the cluster writes none".to_owned()))?,
-        };
-        Ok(Location { url: named.url, key_file: self.key_file.clone().or(named.key_file) })
+    fn open(&self) -> Result<Archive, Error> {
+        let Self { from, key_file, client } = self;
+        let url = from.clone().map_or_else(|| self.url_of_cluster(), Ok)?;
+        if from.is_none() && key_file.is_none() {
+            return Ok(relay(client, client.timeouts.stall()).into_archive());
+        }
+        let location = Location { url, key_file: key_file.clone() };
+        Ok(Archive::open_with_timeout(&location, client.timeouts.response())?)
     }
 
-    fn open(&self) -> Result<Archive, Error> {
-        Ok(Archive::open(&self.location()?)?)
+    fn url_of_cluster(&self) -> Result<String, Error> {
+        let report = process::runtime()?.block_on(settings::report(&self.client));
+        let cause = match report.map(|it| it.settings.location) {
+            Ok(Some(location)) => return Ok(location.url),
+            Ok(None) => "give the URL of an archive, because the cluster writes none".to_owned(),
+            Err(error) => format!("give the URL of the archive, or reach its cluster: {error}"),
+        };
+        Err(Error::Option { option: "--from", cause })
+    }
+
+    fn change(&self, change: ArchiveChange) -> Result<(), Error> {
+        if self.from.is_some() {
+            return Ok(change.apply(&self.open()?)?);
+        }
+        relay(&self.client, self.client.timeouts.stall()).ask(ArchiveRequest::Change(change))?;
+        Ok(())
     }
 }
 
@@ -157,7 +166,7 @@ impl Backup {
                     &source.client,
                     "Delete the restore point?",
                 ))?;
-                archive.delete_point(&name)?;
+                source.change(ArchiveChange::DeletePoint(name.clone()))?;
                 source.client.print_done(&format!("the restore point {name} is deleted"))?;
             }
             Self::List(source) => contents::list(&source)?,

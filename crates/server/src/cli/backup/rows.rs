@@ -4,8 +4,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
-use outrigger_archive::{Archive, Plan, Target, restore};
-use outrigger_cluster::archive::restore::RestoreRequest;
+use outrigger_archive::{Archive, Inventory, Plan, Target, restore};
 use outrigger_cluster::catalog::PartitionMap;
 use outrigger_kv::buckets::Buckets;
 use outrigger_kv::store as kv;
@@ -14,7 +13,6 @@ use serde_json::Value;
 
 use super::Source;
 use crate::Error;
-use crate::launcher::plan_restore;
 use crate::output::{Lines, print_bytes, print_error, print_json};
 
 #[derive(Debug, Args)]
@@ -38,13 +36,11 @@ struct Reader {
 
 impl PastState {
     fn open(&self, only_shard: Option<i32>) -> Result<Reader, Error> {
-        let request = RestoreRequest {
-            from: self.source.location()?,
-            to: self.to.clone(),
-            accepts_nearest: self.nearest,
-            follows: false,
-        };
-        let plan = plan_restore(&request, only_shard)?;
+        let archive = self.source.open()?;
+        let mut inventory = Inventory::for_restore(&archive, self.nearest)?;
+        inventory.warning.inspect(|it| print_error(format_args!("warning: {it}")));
+        only_shard.inspect(|shard| inventory.retain_shard(*shard));
+        let plan = inventory.plan(&self.to)?;
         if self.nearest {
             print_error(format_args!(
                 "the nearest sound state has every commit before {}",
@@ -70,7 +66,7 @@ impl PastState {
             value: map.value.into(),
         };
         let buckets = Buckets::from_partition_map(&map).map_err(|_| super::not_key_value())?;
-        Ok(Reader { archive: Archive::open(&request.from)?, plan, buckets })
+        Ok(Reader { archive, plan, buckets })
     }
 
     pub(super) fn print_row(&self, key: &str) -> Result<(), Error> {

@@ -35,6 +35,9 @@ pub(in crate::cli) struct Configure {
     /// Snapshots that stay, however old they are [at first: 2]
     #[arg(long, value_name = "N")]
     keep_snapshots: Option<usize>,
+    /// Pause between two readings of every object by the coordinator [at first: 7d]
+    #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
+    verify_interval: Option<Duration>,
     /// Stop archiving; the archive stays as it is
     #[arg(long, conflicts_with_all = ["archive", "key_file"])]
     off: bool,
@@ -44,7 +47,7 @@ pub(in crate::cli) struct Configure {
     client: AdminClient,
 }
 
-async fn report(client: &AdminClient) -> Result<ArchiveReport, Error> {
+pub(super) async fn report(client: &AdminClient) -> Result<ArchiveReport, Error> {
     Ok(archive::report(&client.cluster, &client.address.coordinator, client.timeouts.response())
         .await?
         .unwrap_or_default())
@@ -80,12 +83,13 @@ impl Configure {
         options.interval = self.interval.unwrap_or(options.interval);
         options.keep = self.keep.unwrap_or(options.keep);
         options.keep_snapshots = self.keep_snapshots.unwrap_or(options.keep_snapshots);
+        options.verify_interval = self.verify_interval.unwrap_or(options.verify_interval);
         options.check().and_then(|()| location.iter().try_for_each(Location::check))?;
         archive::check_free(location.clone(), client.state().await?.cluster).await?;
         let was_shortened = was_shortened
             || before.as_ref().is_some_and(|it| history_loss::is_shorter(&options, &it.options));
         let wanted = ArchiveSettings { location, options, follow, was_shortened };
-        if let Some(plan) = history_loss::of_change(before.as_ref(), &wanted).await {
+        if let Some(plan) = history_loss::of_change(client, before.as_ref(), &wanted).await {
             self.confirm.plan(&plan, client, "Change the archive?").await?;
         }
         set(client, &wanted).await?;
@@ -93,7 +97,7 @@ impl Configure {
         let mut done =
             archive::wait_restorable(&client.cluster, address, max_wait, !client.json).await?;
         if wanted.location.is_some() {
-            done.push_str(&format!("; it keeps {}", history_loss::retention(&wanted.options)));
+            done.push_str(&format!("; it keeps {}", wanted.options.retention()));
         }
         client.print_done(&done)
     }

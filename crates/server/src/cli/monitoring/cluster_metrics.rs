@@ -58,6 +58,18 @@ fn record(state: &ClusterState) {
 
 fn record_archive(report: &ArchiveReport) {
     set("outrigger_archive_needs_attention", &[], !archive::problems(report).is_empty());
+    let verified = &report.verification;
+    if report.settings.location.is_some() {
+        set("outrigger_archive_lost_objects", &[], verified.lost_objects);
+        for (name, time) in [
+            ("outrigger_archive_verified_timestamp_seconds", verified.verified_at),
+            ("outrigger_archive_read_timestamp_seconds", verified.read_at),
+            ("outrigger_archive_oldest_restorable_timestamp_seconds", verified.restorable_from),
+            ("outrigger_archive_newest_restorable_timestamp_seconds", report.restorable_until()),
+        ] {
+            set(name, &[], time.unwrap_or_default().0 / 1_000_000);
+        }
+    }
     let uses = [
         (
             "written",

@@ -1,4 +1,4 @@
-//! The archive in `outrigger state`: its lag, its newest restorable moment, and its last error.
+//! The archive in `outrigger state`: its lag, its restorable moments, its verification and its last error.
 
 use std::time::Duration;
 
@@ -20,6 +20,10 @@ pub(in crate::cli) struct Problem {
     pub(super) next: &'static str,
 }
 
+fn time(moment: Option<Time>) -> Cell {
+    moment.map_or(Cell::Missing("not known yet"), |it| it.to_string().into())
+}
+
 /// Adds the facts of the archives that the cluster writes and follows.
 pub(super) fn add(page: &mut Page, report: &ArchiveReport) {
     let facts = |url: &str,
@@ -29,16 +33,12 @@ pub(super) fn add(page: &mut Page, report: &ArchiveReport) {
                  failure: Option<&Failure>|
      -> Vec<Fact> {
         let describe = |it: &Failure| {
-            format!(
-                "{} {}: {}",
-                if it.is_over { "over; it began at" } else { "since" },
-                it.since,
-                it.cause
-            )
+            let began = if it.is_over { "over; it began at" } else { "since" };
+            format!("{began} {}: {}", it.since, it.cause)
         };
         vec![
             (("URL", "url"), url.into()),
-            (label, moment.map_or(Cell::Missing("not known yet"), |it| it.to_string().into())),
+            (label, time(moment)),
             (
                 ("Age of that moment", "age_seconds"),
                 moment.map_or(Cell::Missing("-"), |_| Cell::Seconds(report.age(moment).as_secs())),
@@ -58,8 +58,11 @@ pub(super) fn add(page: &mut Page, report: &ArchiveReport) {
             report.shards.iter().map(|it| it.archive.lag_bytes).sum(),
             report.archive_failure(),
         );
-        let options = &report.settings.options;
+        let (options, verified) = (&report.settings.options, &report.verification);
         facts.extend([
+            (("Oldest restorable moment", "restorable_from"), time(verified.restorable_from)),
+            (("Last verified", "verified_at"), time(verified.verified_at)),
+            (("Last read in full", "read_at"), time(verified.read_at)),
             (("Encrypted", "encrypted"), location.key_file.is_some().into()),
             (("Interval", "interval"), format_duration(options.interval).to_string().into()),
             (("Keeps", "keep_seconds"), Cell::Seconds(options.keep.as_secs())),
@@ -93,7 +96,7 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
     };
     let archive = report.settings.location.as_ref().and_then(|location| {
         let silence = "an upload is slow or hangs, a first snapshot is not complete, or a content is down";
-        let (since, reason) = cause(report.archive_failure(), report.restorable_until(), silence)?;
+        let (since, reason) = cause(report.archive_failure(), report.uploaded_until(), silence)?;
         let next = "remove the cause, and the archive catches up; or `outrigger backup configure --archive NEW_URL`";
         let url = location.url.clone();
         Some(Problem { what: "archiving fails or lags", url, since, reason, next })
@@ -111,7 +114,21 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
             next,
         })
     });
-    archive.into_iter().chain(follow).collect()
+    let (verified, url) = (&report.verification, report.settings.location.as_ref());
+    let problem = |what, Failure { since, cause, .. }, next| {
+        Some(Problem { what, url: url?.url.clone(), since, reason: cause, next })
+    };
+    let loss = verified.loss.clone().and_then(|loss| {
+        let next = "put back the objects that `outrigger backup verify` names, or accept their \
+                    loss with `outrigger backup snapshot`";
+        problem("the archive has lost objects, and moments with them", loss, next)
+    });
+    // A store that fails stops the uploads too, and those report it sooner.
+    let unverified =
+        verified.failure.clone().filter(|it| !it.is_over && report.now.since(it.since) > GRACE);
+    let next = "let the coordinator list and read every object, with every key that was used";
+    let archive = archive.or_else(|| problem("the archive cannot be verified", unverified?, next));
+    loss.into_iter().chain(archive).chain(follow).collect()
 }
 
 #[cfg(test)]
@@ -137,5 +154,20 @@ mod tests {
             report.shards[1].archive.restorable_until = other;
             assert_eq!(problems(&report).len(), count, "{other:?}");
         }
+    }
+
+    #[test]
+    fn a_verification_that_keeps_failing_is_a_problem_unless_uploads_fail_too() {
+        let now = Time(1_000_000_000);
+        let failure = |since| Some(Failure { cause: String::new(), since, is_over: false });
+        let found = |it: &ArchiveReport| Vec::from_iter(problems(it).iter().map(|it| it.what));
+        let mut report = ArchiveReport { now, since: now, ..ArchiveReport::default() };
+        report.settings.location = Some(Location::new("file:///backups"));
+        report.verification.failure = failure(now);
+        assert!(found(&report).is_empty());
+        report.verification.failure = failure(Time(0));
+        assert_eq!(found(&report), ["the archive cannot be verified"]);
+        report.failure = failure(now);
+        assert_eq!(found(&report), ["archiving fails or lags"]);
     }
 }

@@ -1,0 +1,179 @@
+//! An administrator's access to the archive through the coordinator, for a machine that has neither
+//! the mount, the credentials nor the key.
+//!
+//! The coordinator reads and decrypts objects, and the command does the rest. It never writes an
+//! object for a caller: the few changes that commands make are requests of their own.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_archive::{Archive, ArchiveError, Condition, Inventory, Objects, Version};
+use outrigger_net::rpc::{self, RpcClient};
+use outrigger_node::{data_dir, process};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::admin::{Answer, Request};
+use crate::admin_rpc;
+
+type Result<T> = std::result::Result<T, ArchiveError>;
+
+/// An answer must fit into a frame, so objects travel in parts. A shorter part is the last one.
+const PART_BYTES: usize = 512 << 10;
+/// The reads whose remaining parts the coordinator keeps in memory.
+const MAX_OPEN_READS: usize = 8;
+
+/// A request for the archive that the cluster writes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ArchiveRequest {
+    /// Read objects, each up to a size in bytes, and return the first part. The id is random.
+    Read {
+        id: u128,
+        names: Vec<(String, u64)>,
+    },
+    /// Return the next part.
+    Continue {
+        id: u128,
+    },
+    Change(ArchiveChange),
+}
+
+/// A change that a command makes in an archive.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ArchiveChange {
+    DeletePoint(String),
+    RequestSnapshots,
+    /// See [`Archive::suspect`].
+    Suspect(Vec<u64>),
+    AcceptLosses,
+}
+
+impl ArchiveRequest {
+    /// As [`Request::change`].
+    pub(crate) fn change(&self) -> Option<String> {
+        let Self::Change(change) = self else { return None };
+        match change {
+            ArchiveChange::DeletePoint(name) => Some(format!("delete the restore point {name}")),
+            ArchiveChange::RequestSnapshots => Some("take new snapshots".to_owned()),
+            ArchiveChange::Suspect(_) | ArchiveChange::AcceptLosses => None,
+        }
+    }
+}
+
+impl ArchiveChange {
+    /// Makes the change.
+    pub fn apply(&self, archive: &Archive) -> Result<()> {
+        match self {
+            Self::DeletePoint(name) => archive.delete_point(name).map(drop),
+            Self::RequestSnapshots => Inventory::read(archive)?
+                .shards()
+                .try_for_each(|it| archive.request_snapshot(it.shard)),
+            Self::Suspect(lost) => archive.suspect(lost),
+            Self::AcceptLosses => archive.accept_losses(),
+        }
+    }
+}
+
+/// The coordinator's end: what is left of each unfinished read, the least recently used first.
+#[derive(Default)]
+pub(super) struct RelayServer(Mutex<VecDeque<(u128, Bytes)>>);
+
+impl RelayServer {
+    pub(super) fn serve(&self, archive: &Archive, request: ArchiveRequest) -> Result<Bytes> {
+        let (id, mut rest) = match request {
+            ArchiveRequest::Change(change) => return change.apply(archive).map(|()| Bytes::new()),
+            ArchiveRequest::Read { id, names } => {
+                let names: Vec<_> = names.iter().map(|(name, limit)| (&**name, *limit)).collect();
+                (id, rpc::encode(&archive.read_decrypted(&names)?).map_err(failed)?)
+            }
+            ArchiveRequest::Continue { id } => {
+                let mut open = self.0.lock();
+                let found = open.iter().position(|it| it.0 == id).and_then(|at| open.remove(at));
+                found.ok_or_else(|| {
+                    failed("the coordinator has dropped a read; repeat the command")
+                })?
+            }
+        };
+        let part = rest.split_to(rest.len().min(PART_BYTES));
+        let mut open = self.0.lock();
+        open.extend((part.len() == PART_BYTES).then_some((id, rest)));
+        if open.len() > MAX_OPEN_READS {
+            open.pop_front();
+        }
+        Ok(part)
+    }
+}
+
+/// A command's end. Its calls block.
+#[derive(Debug)]
+pub struct Relay {
+    pub client: RpcClient,
+    /// As for [`admin_rpc::ask`].
+    pub address: String,
+    pub max_wait: Duration,
+}
+
+impl Relay {
+    /// Returns the cluster's archive, for reading.
+    #[must_use]
+    pub fn into_archive(self) -> Archive {
+        Archive::new(Arc::new(self), None)
+    }
+
+    /// Sends one request.
+    pub fn ask(&self, request: ArchiveRequest) -> Result<Bytes> {
+        let (Self { client, address, max_wait }, request) = (self, Request::Archive(request));
+        // The store is the likely cause of a silence, so this limit comes before the request's own.
+        let asked = admin_rpc::ask(client, address, &request, *max_wait * 2);
+        let limited = async { tokio::time::timeout(*max_wait, asked).await };
+        let answer = process::runtime().map_err(failed)?.block_on(limited).map_err(|_| {
+            ArchiveError::Unavailable(format!("no answer through {address} within {max_wait:?}"))
+        })?;
+        match answer.map_err(failed)? {
+            Answer::Archive(part) => Ok(part),
+            Answer::Denied(denial) => Err(failed(denial.text)),
+            _ => Err(failed("unexpected answer from the coordinator")),
+        }
+    }
+
+    fn fetch(&self, names: &[(&str, u64)]) -> Result<Vec<Option<Bytes>>> {
+        let id = data_dir::random().map_err(failed)?;
+        let names = names.iter().map(|&(name, limit)| (name.to_owned(), limit)).collect();
+        let mut parts = vec![self.ask(ArchiveRequest::Read { id, names })?];
+        while parts.last().is_some_and(|part| part.len() == PART_BYTES) {
+            parts.push(self.ask(ArchiveRequest::Continue { id })?);
+        }
+        rpc::decode(&parts.concat()).map_err(failed)
+    }
+}
+
+const READ_ONLY: &str = "the coordinator only reads objects by their names";
+
+impl Objects for Relay {
+    fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
+        Ok(self.fetch(&[(name, u64::MAX)])?.pop().flatten().map(|it| (it, Version::default())))
+    }
+
+    fn read_many(&self, names: &[(&str, u64)]) -> Vec<Result<Option<Bytes>>> {
+        let mut all = self.fetch(names).map(Vec::into_iter);
+        names.iter().map(|_| Ok(all.as_mut().map_err(|it| it.clone())?.next().flatten())).collect()
+    }
+
+    fn write(&self, _: &str, _: Bytes, _: Condition) -> Result<bool> {
+        Err(failed(READ_ONLY))
+    }
+
+    fn list(&self, _: &str, _: &mut dyn FnMut(String)) -> Result<()> {
+        Err(failed(READ_ONLY))
+    }
+
+    fn delete(&self, _: Vec<String>) -> Result<()> {
+        Err(failed(READ_ONLY))
+    }
+}
+
+fn failed(cause: impl std::fmt::Display) -> ArchiveError {
+    ArchiveError::Local(cause.to_string())
+}

@@ -1,0 +1,119 @@
+//! The coordinator's scheduled verification of its archive.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_archive::{Archive, ArchiveError, Failure, Health, Time, detached};
+use outrigger_wal::ClusterId;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::settings::VerificationReport;
+
+/// The pause between two checks of a small archive, in intervals of its uploads.
+const CHECK_INTERVALS: f64 = 12.0;
+/// The pause grows by an interval for this many objects of a shard. A request lists a thousand, and
+/// costs as much as a write.
+const OBJECTS_PER_INTERVAL: f64 = 500.0;
+const MAX_PAUSE: Duration = Duration::from_secs(3600);
+/// The pause after an error, and the shortest one while objects are lost.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// How long a command waits for a fresh check. That of a large archive finishes without it.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct Verifier {
+    report: Mutex<VerificationReport>,
+    read_failure: Mutex<Option<Failure>>,
+    wake: Notify,
+    /// When the last finished check began.
+    checked: watch::Sender<Option<Instant>>,
+}
+
+impl Verifier {
+    pub(super) fn report(&self) -> VerificationReport {
+        let (report, read_failure) = (self.report.lock().clone(), self.read_failure.lock());
+        let failure = Failure::most_relevant(report.failure.iter().chain(&*read_failure)).cloned();
+        VerificationReport { failure, ..report }
+    }
+
+    /// Brings the report up to date, if that is quick.
+    pub(super) async fn recheck(&self) {
+        let (now, mut checked) = (Some(Instant::now()), self.checked.subscribe());
+        self.wake.notify_one();
+        drop(timeout(RECHECK_TIMEOUT, checked.wait_for(|began| *began >= now)).await);
+    }
+
+    pub(super) async fn keep_checking(
+        &self,
+        archive: &Archive,
+        cluster: ClusterId,
+        interval: Duration,
+    ) {
+        loop {
+            let (archive, began, now) = (archive.clone(), Instant::now(), Time::now());
+            let check = move || archive.check_owner(cluster).and_then(|()| archive.check_health());
+            let result = detached(check).await;
+            self.report.lock().record(&result, now);
+            self.checked.send_replace(Some(began));
+            let pause = result.map_or(RETRY_PAUSE, |it| pause(&it, interval, began.elapsed()));
+            drop(timeout(pause, self.wake.notified()).await);
+        }
+    }
+
+    pub(super) async fn keep_reading(
+        &self,
+        archive: &Archive,
+        cluster: ClusterId,
+        interval: Duration,
+    ) {
+        let done = Arc::<Mutex<BTreeSet<u64>>>::default();
+        loop {
+            let (archive, shared) = (archive.clone(), Arc::clone(&done));
+            let result = detached(move || {
+                archive.check_owner(cluster)?;
+                archive.read_back(Time::now(), interval, &mut shared.lock())
+            })
+            .await;
+            let error = result.as_ref().err();
+            Failure::record(&mut self.read_failure.lock(), "reading the archive back", error);
+            if result.is_ok() {
+                done.lock().clear();
+                self.wake.notify_one();
+            }
+            sleep(result.unwrap_or(RETRY_PAUSE)).await;
+        }
+    }
+}
+
+/// Returns the pause after a check that took this long.
+fn pause(health: &Health, interval: Duration, took: Duration) -> Duration {
+    let by_size = interval.mul_f64(health.objects as f64 / OBJECTS_PER_INTERVAL);
+    let pause = if health.is_broken {
+        RETRY_PAUSE + took
+    } else if health.losses.is_empty() {
+        interval.mul_f64(CHECK_INTERVALS) + by_size
+    } else {
+        RETRY_PAUSE + took + by_size
+    };
+    pause.min(MAX_PAUSE)
+}
+
+impl VerificationReport {
+    fn record(&mut self, result: &Result<Health, ArchiveError>, began: Time) {
+        Failure::record(&mut self.failure, "verifying the archive", result.as_ref().err());
+        let Ok(health) = result else { return };
+        Failure::record(&mut self.loss, "finding every object", health.losses.first());
+        self.loss.take_if(|it| it.is_over);
+        self.lost_objects = health.losses.len() as u64;
+        self.is_broken = health.is_broken;
+        self.read_at = health.read_at;
+        self.restorable_from = health.restorable.first().map(|it| *it.start());
+        self.sound_until = health.restorable.last().map(|it| *it.end());
+        if health.losses.is_empty() && !health.restorable.is_empty() {
+            self.verified_at = Some(began);
+        }
+    }
+}
