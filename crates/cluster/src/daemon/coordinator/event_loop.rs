@@ -357,7 +357,11 @@ impl EventLoop {
                 return true;
             }
             (Request::Archive(request), _) => {
-                let Some(work) = self.archive.serve(request) else { return false };
+                let Some(work) = self.archive.serve(request.clone()) else { return false };
+                if let Some(change) = request.change() {
+                    let text = format!("{administrator} asked to {change}");
+                    self.step_coordinator(Input::Note { dbid: Dbid(0), text });
+                }
                 tokio::spawn(async move {
                     let result = work.await.map_err(|error| error.to_string().into());
                     reply.send(&result.map_or_else(Answer::Denied, Answer::Archive));
