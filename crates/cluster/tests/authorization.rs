@@ -1,9 +1,8 @@
 //! Tests of authorization: every command for every principal.
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{ClusterSpec, LossPolicy, RecoverMode, Request};
+use outrigger_cluster::admin::{ArchiveRequest, ClusterSpec, LossPolicy, RecoverMode, Request};
 use outrigger_cluster::agent::AgentRequest;
-use outrigger_cluster::archive::ArchiveRequest;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_net::message::Role;
 use outrigger_net::peer_identity::PeerIdentity;

@@ -44,11 +44,7 @@ impl Request {
             Self::Expand(_) => "expand the cluster".to_owned(),
             Self::Activate { .. } => "activate the standby".to_owned(),
             Self::Restore { .. } => "rebuild the catalog".to_owned(),
-            Self::SetArchiveSettings(value) => {
-                outrigger_net::rpc::decode::<crate::archive::ArchiveSettings>(value)
-                    .ok()?
-                    .to_string()
-            }
+            Self::SetArchiveSettings(value) => super::archive::describe_settings(value),
             Self::Archive(request) => return request.change(),
             Self::CreateRestorePoint(name) => format!("create the restore point {name}"),
             Self::RestorePartitionMap(_) => "assign the restored rows to contents".to_owned(),

@@ -3,6 +3,7 @@
 //! A connection starts with a `Hello` for shard -1, with the role
 //! [`Operator`](outrigger_net::message::Role::Operator).
 
+mod archive;
 mod caveat;
 mod change_text;
 mod diagnostics;
@@ -22,6 +23,7 @@ use crate::catalog::PartitionMap;
 use crate::catalog::tables::{Dbid, HistoryEntry, Host, Instance};
 
 pub use crate::agent::certificate::CertificateEnd;
+pub use archive::{ArchiveChange, ArchiveRequest};
 pub use caveat::{Caveat, CaveatKind};
 pub use diagnostics::{Diagnostics, Incident, Subject};
 pub use journal::{Journal, Notice};
@@ -125,7 +127,7 @@ pub enum Request {
     /// Name the present state in the archive. The answer comes when it can be restored.
     CreateRestorePoint(String),
     /// Read or change the archive for a command that cannot reach it.
-    Archive(crate::archive::ArchiveRequest),
+    Archive(ArchiveRequest),
     /// Set the first partition map of a restored cluster. Nothing changes if it has one.
     RestorePartitionMap(PartitionMap),
     /// Register the key for an instance's heartbeats, sent over TLS. The coordinator's process uses

@@ -17,10 +17,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::instance::Order;
-use super::relay::{ArchiveRequest, RelayServer};
+use super::relay::RelayServer;
 use super::settings::{ArchiveReport, ArchiveSettings};
 use super::survey::{Survey, Surveyor};
 use super::verification::Verifier;
+use crate::admin::ArchiveRequest;
 use crate::catalog::{Catalog, CatalogState};
 use crate::settings::{self, RESTORED_EPOCH, RESTORED_SHARDS};
 

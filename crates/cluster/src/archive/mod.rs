@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::coordinator::ClusterArchive;
 pub(crate) use self::instance::{InstanceArchive, Order};
-pub use self::relay::{ArchiveChange, ArchiveRequest, Relay};
+pub use self::relay::Relay;
 pub use self::settings::{
     ArchiveReport, ArchiveSettings, FollowSettings, ShardReport, VerificationReport,
 };

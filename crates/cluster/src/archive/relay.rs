@@ -13,9 +13,8 @@ use outrigger_archive::{Archive, ArchiveError, Condition, Inventory, Objects, Ve
 use outrigger_net::rpc::{self, RpcClient};
 use outrigger_node::{data_dir, process};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
-use crate::admin::{Answer, Request};
+use crate::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
 use crate::admin_rpc;
 
 type Result<T> = std::result::Result<T, ArchiveError>;
@@ -24,43 +23,6 @@ type Result<T> = std::result::Result<T, ArchiveError>;
 const PART_BYTES: usize = 512 << 10;
 /// The reads whose remaining parts the coordinator keeps in memory.
 const MAX_OPEN_READS: usize = 8;
-
-/// A request for the archive that the cluster writes.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ArchiveRequest {
-    /// Read objects, each up to a size in bytes, and return the first part. The id is random.
-    Read {
-        id: u128,
-        names: Vec<(String, u64)>,
-    },
-    /// Return the next part.
-    Continue {
-        id: u128,
-    },
-    Change(ArchiveChange),
-}
-
-/// A change that a command makes in an archive.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ArchiveChange {
-    DeletePoint(String),
-    RequestSnapshots,
-    /// See [`Archive::suspect`].
-    Suspect(Vec<u64>),
-    AcceptLosses,
-}
-
-impl ArchiveRequest {
-    /// As [`Request::change`].
-    pub(crate) fn change(&self) -> Option<String> {
-        let Self::Change(change) = self else { return None };
-        match change {
-            ArchiveChange::DeletePoint(name) => Some(format!("delete the restore point {name}")),
-            ArchiveChange::RequestSnapshots => Some("take new snapshots".to_owned()),
-            ArchiveChange::Suspect(_) | ArchiveChange::AcceptLosses => None,
-        }
-    }
-}
 
 impl ArchiveChange {
     /// Makes the change.

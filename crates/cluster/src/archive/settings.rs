@@ -44,16 +44,6 @@ impl ArchiveSettings {
     }
 }
 
-impl std::fmt::Display for ArchiveSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.follow.iter().try_for_each(|it| write!(f, "follow {} and ", it.location.url))?;
-        match &self.location {
-            Some(it) => write!(f, "archive to {}, keeping {}", it.url, self.options.retention()),
-            None => f.write_str("write no archive"),
-        }
-    }
-}
-
 /// The status of one shard, from all its replicas that answer.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct ShardReport {

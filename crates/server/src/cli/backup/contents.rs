@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar};
 use outrigger_archive::{ArchiveError, Inventory, RestorePoint, ShardSummary, Target};
-use outrigger_cluster::archive::ArchiveChange;
+use outrigger_cluster::admin::ArchiveChange;
 use outrigger_wal::Lsn;
 
 use super::Source;

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use outrigger_archive::{Archive, Inventory, Location, Target};
-use outrigger_cluster::admin::{Answer, Request};
+use outrigger_cluster::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
 use outrigger_cluster::admin_rpc;
-use outrigger_cluster::archive::{ArchiveChange, ArchiveRequest, Relay};
+use outrigger_cluster::archive::Relay;
 use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm, answer_error};

@@ -1,4 +1,4 @@
-//! The archive in `outrigger state`: its lag, its restorable moments, its verification and its last error.
+//! The archive in `outrigger state`: its lag, restorable moments, verification and last error.
 
 use std::time::Duration;
 

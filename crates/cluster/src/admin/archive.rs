@@ -1,0 +1,54 @@
+//! The requests of administrators that concern the archive.
+
+use outrigger_archive::{ArchiveOptions, Location};
+use serde::{Deserialize, Serialize};
+
+/// A request for the archive that the cluster writes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ArchiveRequest {
+    /// Read objects, each up to a size in bytes, and return the first part. The id is random.
+    Read {
+        id: u128,
+        names: Vec<(String, u64)>,
+    },
+    /// Return the next part.
+    Continue {
+        id: u128,
+    },
+    Change(ArchiveChange),
+}
+
+/// A change that a command makes in an archive.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ArchiveChange {
+    DeletePoint(String),
+    RequestSnapshots,
+    /// Have the scheduled verification read the objects with these hashes of their names.
+    Suspect(Vec<u64>),
+    AcceptLosses,
+}
+
+impl ArchiveRequest {
+    /// Describes the change for the history.
+    pub(crate) fn change(&self) -> Option<String> {
+        let Self::Change(change) = self else { return None };
+        match change {
+            ArchiveChange::DeletePoint(name) => Some(format!("delete the restore point {name}")),
+            ArchiveChange::RequestSnapshots => Some("take new snapshots".to_owned()),
+            ArchiveChange::Suspect(_) | ArchiveChange::AcceptLosses => None,
+        }
+    }
+}
+
+/// Describes the request to store these encoded settings.
+pub(super) fn describe_settings(encoded: &[u8]) -> String {
+    #[derive(Deserialize)]
+    struct Written {
+        location: Location,
+        options: ArchiveOptions,
+    }
+    match outrigger_net::rpc::decode::<Written>(encoded) {
+        Ok(it) => format!("archive to {}, keeping {}", it.location.url, it.options.retention()),
+        Err(_) => "change the settings of the archive, and write none".to_owned(),
+    }
+}
