@@ -3,13 +3,15 @@
 //! No commit waits for them. If the archive hangs, the replica itself keeps the budget of the
 //! slot.
 
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::StateStore;
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +37,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest pause of maintenance that keeps failing.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
+/// The last confirmation of a primary has no next round, so a slow mirror gets more time for it.
+const CONFIRM_ATTEMPTS: u32 = 3;
 /// Time limit of the last upload.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -58,6 +62,8 @@ struct State {
     /// Rounds of the uploader. Failed ones count, because a full store needs its retention.
     rounds: u64,
     is_urgent: bool,
+    /// When a replica that is closed now was last confirmed as primary.
+    closed_as_primary: Option<Time>,
     is_stopping: bool,
     has_stopped: bool,
 }
@@ -119,7 +125,7 @@ impl Archiver {
         claims: bool,
     ) -> Result<Self> {
         options.check()?;
-        let source = ReplicaSource { replica: replica.clone(), store };
+        let source = ReplicaSource { replica: replica.clone(), store, reopened: OnceLock::new() };
         source.retain(Lsn::ZERO);
         let shared = Arc::new(Shared {
             archive,
@@ -145,6 +151,35 @@ impl Archiver {
     /// Begins to upload the committed log, without waiting for the interval.
     pub fn flush(&self) {
         self.shared.notify(|state| state.is_urgent = true);
+    }
+
+    /// Has `close` close the replica, whose log is in `log_dir`, and uploads what it has committed.
+    /// In that order no commit can follow the last upload, and no failover waits for the archive.
+    ///
+    /// It keeps trying for `max_wait` before it is dropped, and returns the last status.
+    pub fn finish(
+        self: Arc<Self>,
+        log_dir: &Path,
+        max_wait: Duration,
+        close: impl FnOnce(),
+    ) -> ArchiveStatus {
+        let (shared, now) = (Arc::clone(&self.shared), Time::now());
+        let confirmed = (0..CONFIRM_ATTEMPTS).find_map(|_| shared.source.confirm()).map(|_| now);
+        // Otherwise the uploads fail, and say that the log cannot be read.
+        if let Ok(files) = PlainDisk::open(PlainOptions::new(log_dir)) {
+            shared.source.reopened.get_or_init(|| files);
+        }
+        close();
+        let began = Instant::now();
+        while shared.status().lag_bytes > 0 && began.elapsed() < max_wait {
+            self.flush();
+            std::thread::sleep(TICK);
+        }
+        shared.notify(|state| (state.closed_as_primary, state.is_stopping) = (confirmed, true));
+        let left = max_wait.saturating_sub(began.elapsed());
+        shared.changed.wait_while_for(&mut shared.state.lock(), |it| !it.has_stopped, left);
+        drop(self);
+        shared.status()
     }
 
     /// Names the committed state of this shard, and waits until it can be restored.
@@ -213,6 +248,7 @@ impl Shared {
         let mut uploader = Uploader::new(self.archive.clone(), self.options.clone());
         let (identity, started) = (self.source.identity(), Instant::now());
         let (mut due_at, mut due_lsn) = (started, Lsn(u64::MAX));
+        let mut served = None;
         loop {
             let (is_urgent, is_stopping) = {
                 let pause = due_at.saturating_duration_since(Instant::now());
@@ -231,6 +267,11 @@ impl Shared {
                 (std::mem::take(&mut state.is_urgent) || state.is_stopping, state.is_stopping)
             };
             let (began, commit) = (Instant::now(), self.source.view().commit);
+            // A new primary shows at once that the log is no longer closed.
+            let serves = self.source.replica.serving_epoch();
+            if std::mem::replace(&mut served, serves) != serves {
+                due_at = began;
+            }
             // A witness has no log.
             if commit > Lsn::ZERO && (is_urgent || began >= due_at || commit >= due_lsn) {
                 let claimed = if claims {
@@ -265,6 +306,9 @@ impl Shared {
                 }
             }
             if is_stopping {
+                let confirmed = self.state.lock().closed_as_primary;
+                // Without this record, a second site merely cannot prove that it has everything.
+                drop(confirmed.map(|time| uploader.record_close(&self.source, time)));
                 return self.notify(|state| state.has_stopped = true);
             }
         }

@@ -63,7 +63,7 @@ pub struct Cut {
     pub began: Time,
     /// It has none after this time.
     pub ended: Time,
-    /// By shard.
+    /// By shard. In a period, it includes new shards that have no rows yet.
     pub positions: BTreeMap<i32, Position>,
 }
 
@@ -136,7 +136,10 @@ impl ClusterManifest {
             let is_same = period.layout.fingerprint() == layout.fingerprint();
             period.is_open = is_same && is_open;
             if is_same {
-                period.last = cut.unwrap_or(&period.last).clone();
+                if let Some(cut) = cut {
+                    (period.last.began, period.last.ended) = (cut.began, cut.ended);
+                    period.last.positions.extend(&cut.positions);
+                }
                 return;
             }
         }
@@ -147,6 +150,14 @@ impl ClusterManifest {
             is_open,
         };
         self.periods.extend(cut.map(period));
+    }
+
+    /// Returns the period of the layout with this fingerprint.
+    pub(crate) fn period(&self, layout: u64) -> Result<&Period> {
+        self.periods.iter().rfind(|it| it.layout.fingerprint() == layout).ok_or_else(|| {
+            let cause = "the archive lacks the state that this site has; create the site again";
+            ArchiveError::NotRestorable(cause.to_owned())
+        })
     }
 
     /// Returns each period with the times that it restores, the oldest first.

@@ -2,7 +2,8 @@
 //!
 //! The primary appends each batch of the source together with its LSN there ([`FollowMark`]). So
 //! each batch takes effect exactly once, also across failovers, and mirrors need nothing special.
-//! A follower only reads the archive. It stops where the source has moved rows or begun a timeline.
+//! A follower only reads the archive. It waits where the source has moved rows, until it is given
+//! the new layout, and it stops where the source has begun a timeline.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -18,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
 use crate::error::{ArchiveError, Result};
-use crate::inventory::Plan;
+use crate::follow_source::FollowSource;
 use crate::log_reader::records;
 use crate::target::Time;
 use crate::worker::{Failure, block_on, spawn};
@@ -58,33 +59,16 @@ pub struct MarkCodec {
     pub read: fn(FollowMark, ClusterId, &dyn StateStore) -> std::result::Result<u64, StoreError>,
 }
 
-/// The history that a second site was restored from, and follows.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FollowSource {
-    layout: u64,
-    /// Each shard with its log and its timeline.
-    shards: Vec<(i32, u128, u64)>,
-}
-
-impl FollowSource {
-    /// Returns the history that a plan restores.
-    #[must_use]
-    pub fn new(plan: &Plan) -> Self {
-        Self {
-            layout: plan.layout.fingerprint(),
-            shards: plan.shards.iter().map(|it| (it.shard, it.log, it.timeline)).collect(),
-        }
-    }
-
+impl MarkCodec {
     /// Returns the records that make a restored store follow from this LSN and time on.
     #[must_use]
-    pub fn first_records(codec: MarkCodec, cluster: ClusterId, lsn: u64, time: Time) -> Vec<Bytes> {
+    pub fn first_records(self, cluster: ClusterId, lsn: u64, time: Time) -> Vec<Bytes> {
         let marks = [
             (FollowMark::Stage, FollowMark::FOLLOWING),
             (FollowMark::Lsn, lsn),
             (FollowMark::Time, time.0),
         ];
-        marks.map(|(mark, value)| (codec.record)(mark, cluster, value)).into()
+        marks.map(|(mark, value)| (self.record)(mark, cluster, value)).into()
     }
 }
 
@@ -94,6 +78,8 @@ pub enum FollowMode {
     /// Follow, and refuse the writes of clients.
     #[default]
     Follow,
+    /// Follow, until the coordinator has brought all shards to the last layout of the source.
+    PreparePromotion,
     /// Take the rest of the archive, then become independent.
     Promote,
     /// Become independent without a look at the archive.
@@ -108,6 +94,10 @@ pub struct FollowStatus {
     pub complete_until: Option<Time>,
     /// Archived log that it lacks, in bytes of log space.
     pub lag_bytes: u64,
+    /// Whether it has repeated all moves of rows that lead to the layout of its order.
+    pub has_layout: bool,
+    /// Whether the source has left that layout, or is about to.
+    pub is_layout_over: bool,
     /// Whether it is independent.
     pub is_promoted: bool,
     /// The last error since it started.
@@ -230,6 +220,11 @@ impl Task {
                 ..new
             };
         }
+        // A shard that was added to the site has no marks from a restore.
+        if cursor.stage < FollowMark::FOLLOWING {
+            self.append(cursor, &[], FollowMark::Stage, FollowMark::FOLLOWING)?;
+            cursor.stage = FollowMark::FOLLOWING;
+        }
         self.commit(cursor, cursor.time)?;
         if cursor.stage != FollowMark::FOLLOWING {
             return Ok(());
@@ -237,7 +232,7 @@ impl Task {
         if self.mode != FollowMode::PromoteNow {
             self.catch_up(cursor)?;
         }
-        if self.mode != FollowMode::Follow {
+        if matches!(self.mode, FollowMode::Promote | FollowMode::PromoteNow) {
             self.append(cursor, &[], FollowMark::Stage, FollowMark::PROMOTED)?;
             cursor.stage = FollowMark::PROMOTED;
         }
@@ -246,13 +241,13 @@ impl Task {
 
     fn catch_up(&self, cursor: &mut Cursor) -> Result<()> {
         let shard = self.replica.identity().shard.0;
+        let Some(followed) = self.source.shards.get(&shard) else { return Ok(()) };
         let manifest = self.archive.manifest(shard)?;
-        let followed = self.source.shards.iter().find(|it| (it.0, it.1) == (shard, manifest.log));
-        let timeline = manifest.timeline(followed.ok_or(ArchiveError::Foreign)?.2)?;
+        let timeline = followed.timeline_in(&manifest)?;
+        cursor.lsn = cursor.lsn.max(followed.from);
         // ORDER: if the period is still open now, no rows have moved in the log of that manifest.
-        let periods = self.archive.cluster_manifest()?.periods;
-        let period = periods.iter().rfind(|it| it.layout.fingerprint() == self.source.layout);
-        let period = period.ok_or_else(|| manifest.expired())?;
+        let cluster = self.archive.cluster_manifest()?;
+        let period = cluster.period(self.source.layout)?;
         let to = period.clamp(shard, timeline.end()).lsn.min(timeline.tip.lsn);
         self.archive.read_log(&manifest, timeline, cursor.lsn, to, |block| {
             self.shared.status.lock().lag_bytes = to.saturating_sub(cursor.lsn);
@@ -266,15 +261,17 @@ impl Task {
                 timeline.complete.min(period.last.began)
             },
         )?;
-        self.shared.status.lock().lag_bytes = timeline.tip.lsn.saturating_sub(cursor.lsn);
-        let cause = match (period.is_open, timeline.number == manifest.current.number) {
-            (true, true) => return Ok(()),
-            (false, _) => "the source was expanded",
-            (_, false) => "the archived log has a gap",
-        };
-        Err(ArchiveError::NotRestorable(format!(
-            "{cause}, so this site cannot follow it any further; create the site again"
-        )))
+        let mut status = self.shared.status.lock();
+        status.lag_bytes = timeline.tip.lsn.saturating_sub(cursor.lsn);
+        status.has_layout =
+            period.first.positions.get(&shard).is_none_or(|it| it.lsn <= cursor.lsn);
+        status.is_layout_over = !period.is_open;
+        if timeline.number == manifest.current.number {
+            return Ok(());
+        }
+        let cause = "the archived log has a gap, so this site cannot follow it any further; \
+                     create the site again";
+        Err(ArchiveError::NotRestorable(cause.to_owned()))
     }
 
     fn repeat(&self, block: &Block, to: u64, cursor: &mut Cursor) -> Result<()> {
@@ -318,8 +315,10 @@ impl Task {
         }
         self.wait_applied(cursor)?;
         let mut status = self.shared.status.lock();
-        (status.complete_until, status.is_promoted) =
-            (Some(cursor.time), cursor.stage != FollowMark::FOLLOWING);
+        // A shard that the source does not have yet lacks nothing.
+        let is_followed = self.source.shards.contains_key(&self.replica.identity().shard.0);
+        status.complete_until = Some(if is_followed { cursor.time } else { Time(u64::MAX) });
+        status.is_promoted = cursor.stage != FollowMark::FOLLOWING;
         Ok(())
     }
 

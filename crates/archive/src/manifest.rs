@@ -28,6 +28,10 @@ pub(crate) struct Manifest {
     pub(crate) origin: Position,
     pub(crate) generation: u64,
     pub(crate) uptime: Uptime,
+    /// The pause between two rounds of the primary, each of which changes the uptime.
+    pub(crate) interval: Duration,
+    /// Where a primary has closed its log in order, unless one has served since.
+    pub(crate) closed_at: Option<Position>,
     /// The uptime at which the last deletion began.
     pub(crate) swept: Duration,
     /// The replica that uploaded last, and takes the snapshots; 0 if there is none.

@@ -2,13 +2,14 @@
 //!
 //! The log is read from its files, without the lock of the replica. Each block is verified.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::{ReadLevel, Replica, RetainReason};
 use outrigger_replica::store::StateStore;
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::plain::PlainDisk;
 use outrigger_wal::disk::{DiskExt, FileId};
 use outrigger_wal::format::{Block, BlockError};
 
@@ -31,6 +32,8 @@ pub async fn confirmed_position(replica: &Replica) -> Option<Position> {
 pub(crate) struct ReplicaSource {
     pub(crate) replica: Replica,
     pub(crate) store: Arc<dyn StateStore>,
+    /// The files of the log, once the replica has closed its own access to them.
+    pub(crate) reopened: OnceLock<PlainDisk>,
 }
 
 impl Source for ReplicaSource {
@@ -75,8 +78,9 @@ impl Source for ReplicaSource {
         let read = |len: u64| {
             let (file, len) =
                 (FileId::Segment(from.0 / segment_bytes), len.try_into().unwrap_or(0));
-            self.replica
-                .log_files()
+            self.reopened
+                .get()
+                .map_or_else(|| self.replica.log_files(), PlainDisk::inline_disk)
                 .blocking()
                 .read(file, from.0 % segment_bytes, len)
                 .map_err(|it| unreadable(&it))

@@ -148,6 +148,7 @@ impl Uploader {
             let (timeline, interval) = (&mut manifest.current, self.options.interval);
             if confirmed.is_some() && timeline.number == seen.current.number {
                 manifest.uptime.advance(now, interval);
+                (manifest.interval, manifest.closed_at) = (interval, None);
                 timeline.tip.repeated.observe(now, seen.current.complete, interval);
             }
             let proved = proofs.iter().flatten().filter(|(_, at)| timeline.contains(*at));
@@ -171,6 +172,18 @@ impl Uploader {
             )));
         }
         Ok(has_more)
+    }
+
+    /// Records that the log of a closed replica ends where the archive does, if that is so. The
+    /// replica was confirmed as primary at the time `confirmed`.
+    pub(crate) fn record_close(&self, source: &dyn Source, confirmed: Time) -> Result<Manifest> {
+        let end = source.position(source.view().commit);
+        self.archive.change(source.identity().shard.0, |manifest| {
+            if end == Some(manifest.current.end()) {
+                manifest.closed_at = end;
+                manifest.current.raise_complete(confirmed);
+            }
+        })
     }
 
     fn keep(&mut self, source: &dyn Source, manifest: Manifest) {
@@ -202,6 +215,8 @@ impl Uploader {
                         origin,
                         generation: 1,
                         uptime: Uptime::new(now),
+                        interval: self.options.interval,
+                        closed_at: None,
                         swept: Duration::ZERO,
                         uploader: 0,
                         wants_snapshot: false,

@@ -544,6 +544,7 @@ fn an_inspection_reports_everything_and_changes_nothing() {
 fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     let config = support::pair();
     let accepted = ControlState {
+        last_upload: None,
         identity: outrigger_replica::control::Identity {
             cluster: CLUSTER,
             shard: ShardId(0),

@@ -133,6 +133,7 @@ fn stored_backup(state: &CatalogState, coordinator_epoch: u64, number: u64) -> S
 fn accepted(shard: i32, instance: u128, config: Option<ShardConfig>) -> DataDirState {
     let newest = config.clone();
     DataDirState::Replica(Box::new(ControlState {
+        last_upload: None,
         identity: Identity {
             cluster: CLUSTER,
             shard: ShardId(shard),

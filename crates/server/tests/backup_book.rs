@@ -1,10 +1,10 @@
-//! Real processes: every command of `docs/backup.md`.
+//! Real processes: every command of `docs/backup.md` and `docs/second-site.md`.
 
 use outrigger_archive::Time;
 use tempfile::TempDir;
 
-use crate::support::hosts::{Hosts, PATIENT};
-use crate::support::runbook::{backup_page, situation, situations};
+use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
+use crate::support::runbook::{SECOND_SITE_PAGE, backup_page, situation, situations};
 use crate::support::wait_until;
 
 pub(crate) const ARCHIVED: &str = "archive = 'file:///backups/prod'\narchive_interval = '200ms'";
@@ -78,6 +78,10 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
     assert!(book.run(&mut old, "get").contains("7 xxx"));
     book.run(&mut old, "export");
     old.ask("backup get key000007").error(1);
+    old.ask("backup export --content 0 --to before-upgrade >> rows.tsv").ok();
+    book.run(&mut old, "grep");
+    book.run(&mut old, "load");
+    old.assert_all_rows();
     assert_eq!(old.ask("backup export --to before-upgrade").ok().lines().count(), 250);
     points.run(&mut old, "delete");
     old.expect_refusal(
@@ -193,14 +197,28 @@ fn an_encrypted_archive_needs_its_key() {
     second.ask("backup promote -a").ok();
     let from = "--from file:///backups/secret --key-file /etc/outrigger/archive.key";
     cluster.assert_rows_of(&format!("backup export {from}"));
-    let mut new = site(&shared, 2, 2, "");
-    new.ask(&format!("restore {from} --to latest new.toml -a")).ok();
-    for restored in [&mut second, &mut new] {
-        restored.rows.clone_from(&cluster.rows);
-        restored.assert_all_rows();
-    }
+    second.rows.clone_from(&cluster.rows);
+    second.assert_all_rows();
+
+    // A restore in place, after a wipe that spares what is not the cluster's.
+    second.expect_refusal("wipe cluster.toml -a", "`outrigger stop` it");
+    let mut book = situation("Empty a cluster");
+    book.run(&mut second, "stop");
+    second.shell("sed s/runbook/drill/ cluster.toml > drill.toml").ok();
+    second.expect_refusal("wipe drill.toml -a", "not to drill");
+    assert_ne!(second.ask("wipe cluster.toml").code, Some(0), "nobody has confirmed");
+    second.shell(&format!("test -d {PRIMARY}/store && touch {MIRROR}/notes")).ok();
+    // The lock interrupts the command after the first host, and a part of the second.
+    let lock = outrigger_wal::disk::lock::DirLock::acquire(&second.path(MIRROR)).unwrap();
+    second.expect_refusal("wipe cluster.toml -a", "sdw2");
+    drop(lock);
+    assert!(book.run(&mut second, "wipe").contains("gpseg0 keeps files"));
+    second.shell(&format!("test ! -e {PRIMARY} && rm {MIRROR}/notes && rmdir {MIRROR}")).ok();
+    second.write_cluster_file("new.toml", 2, PATIENT);
+    second.ask(&format!("restore {from} --to latest new.toml -a")).ok();
+    second.assert_all_rows();
     assert_eq!(cluster.shell("grep -r xxxxxxxx /backups/secret").code, Some(1));
-    assert_commands_need_no_key(&new);
+    assert_commands_need_no_key(&second);
 }
 
 /// Runs the commands in a directory that is so deep that the key's path leads nowhere from it.
@@ -250,7 +268,8 @@ fn an_archive_that_fails_is_shown_and_catches_up() {
     });
     cluster.shell("test ! -e /backups/prod").ok();
     cluster.wait_for_state("-e", "archiving fails");
-    assert!(cluster.shell("outrigger stop -a 2>&1").ok().contains("warning: archiving fails"));
+    let stop = cluster.ask("stop -a");
+    assert!(stop.code == Some(1) && stop.err.contains("the archive of content 1"), "{}", stop.err);
 }
 
 #[test]
@@ -287,21 +306,70 @@ fn a_second_site_follows_through_failovers_and_is_promoted() {
     second.ask("recover -a -F").ok();
     second.ask("recover -r -a").ok();
     (0..8).for_each(|key| second.expect_refusal(&format!("kv put {key} x"), "read-only"));
+    second.expect_refusal("backup promote -a", "still writes");
+    second.expect_refusal("backup follow file:///backups/moved -a", "no archive");
+    second.shell("ln -s prod /backups/moved").ok();
+    situation("Follow a moved archive").run(&mut second, "follow");
+
+    // Only the stop uploads these rows.
+    first.ask("backup configure --interval 1h").ok();
     first.write(50);
-    let last = wait_archived(&first);
     second.rows.clone_from(&first.rows);
-    drop(first);
-    let promoted = situation("Promote the second site").run(&mut second, "promote");
-    assert!(promoted.split_whitespace().last() >= Some(&last), "{promoted} {last}");
+    let mut book = situation("Change sites");
+    book.run(&mut first, "stop");
+    assert!(book.run(&mut second, "promote").contains("nothing is lost"));
+    book.run(&mut second, "configure");
+    second.ask("backup configure --interval 200ms").ok();
+    first.write_cluster_file(
+        "cluster.toml",
+        2,
+        &format!("{PATIENT}\nfollow = 'file:///backups/site2'"),
+    );
+    book.run(&mut first, "wipe");
+    book.run(&mut first, "init");
+    first.expect_refusal("backup follow file:///backups/prod -a", "not that of this site's source");
+
     second.write(50);
-    fail_over(&mut second, 2);
+    let last = wait_archived(&second);
+    first.rows.clone_from(&second.rows);
+    drop(second);
+    let promoted = situation("Promote the second site").run(&mut first, "promote");
+    assert!(promoted.contains("may be lost"), "{promoted}");
+    assert!(promoted.split_whitespace().last() >= Some(&last), "{promoted} {last}");
+    fail_over(&mut first, 2);
+    first.assert_all_rows();
+}
+
+#[test]
+fn a_second_site_and_its_own_archive_survive_the_expansion_of_the_source() {
+    let (shared, mut first) = source(3, &format!("{ARCHIVED}\nmirroring = 'none'"));
+    let keys =
+        ARCHIVED.replace("prod", "own") + "\nmirroring = 'none'\nfollow = 'file:///backups/prod'";
+    let mut second = site(&shared, 3, 2, &keys);
+    second.ask("init site2.toml -a").ok();
+    second.write_cluster_file("site2.toml", 3, &keys);
+    situation("Expand both sites").run(&mut second, "expand");
+    first.write_cluster_file("cluster.toml", 3, "mirroring = 'none'");
+    first.ask("expand cluster.toml -a").ok();
+    first.write(50);
+    second.rows.clone_from(&first.rows);
+    wait_followed(&second);
+    second.assert_all_rows();
+    (0..8).for_each(|key| second.expect_refusal(&format!("kv put {key} x"), "read-only"));
+    wait_archived(&second);
+    second.assert_rows_of("backup export");
+    drop(first);
+    second.shell("rm -r /backups/prod").ok();
+    second.expect_refusal("backup promote -a", "--force");
+    second.ask("backup promote --force -a").ok();
+    second.write(50);
     second.assert_all_rows();
 }
 
 #[test]
 fn every_situation_is_tested() {
     let page = backup_page();
-    for (title, commands) in situations(&page) {
+    for (title, commands) in [&page, SECOND_SITE_PAGE].into_iter().flat_map(situations) {
         assert!(
             commands.is_empty()
                 || include_str!("backup_book.rs").contains(&format!("situation({title:?})")),

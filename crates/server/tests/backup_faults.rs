@@ -155,7 +155,7 @@ fn wait_expanded(cluster: &Hosts) {
 #[test]
 fn a_state_between_two_moves_of_rows_is_restored_whole() {
     let (shared, mut old) = source(4, ARCHIVED);
-    let mut second = site(&shared, 2, 2, "follow = 'file:///backups/prod'");
+    let mut second = site(&shared, 4, 2, "follow = 'file:///backups/prod'");
     second.ask("init site2.toml -a").ok();
     second.rows.clone_from(&old.rows);
     // The restart also gives the moves a higher epoch than a new coordinator has.
@@ -189,7 +189,14 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
 
     second.wait_for_state("-e", "the source was expanded");
     second.expect_refusal("backup promote -a", "--force");
-    second.ask("backup promote --force -a").ok();
+    second.assert_all_rows();
+    second.write_cluster_file("four.toml", 4, PATIENT);
+    second.ask("expand four.toml -a").ok();
+    wait_until(|| second.ask("backup promote -a").code == Some(0));
+    second.write(50);
+    if was_moving {
+        wait_expanded(&second);
+    }
     second.assert_all_rows();
     drop(second);
 

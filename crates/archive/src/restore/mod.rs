@@ -15,7 +15,7 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::plain::{make_dir, move_to, remove_all, replace};
 use outrigger_wal::disk::private;
 
-pub use self::new_replica::{STAGING_DIR, create_replica, is_staged, stage};
+pub use self::new_replica::{STAGING_DIR, create_replica, is_staged, stage, unstage};
 use crate::archive::Archive;
 use crate::document::{MAX_MANIFEST_BYTES, encode};
 use crate::error::{ArchiveError, Result};

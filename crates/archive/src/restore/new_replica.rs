@@ -81,6 +81,21 @@ pub fn stage(
     write_durably(&dir.join(COMPLETE), &COMPLETE_FORMAT.encode(0, &end))
 }
 
+/// Removes the work of [`stage`] from a data directory, if a marker proves that it is that.
+///
+/// # Errors
+/// The restore still runs, or the disk fails. The call can be repeated.
+pub fn unstage(data_dir: &Path) -> Result<()> {
+    let dir = data_dir.join(STAGING_DIR);
+    if !has_begun(&dir) {
+        return Ok(());
+    }
+    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
+    // ORDER: the store goes before the marker.
+    prepare(&dir, b"no plan")?;
+    remove_all(&dir).map_err(ArchiveError::local)
+}
+
 /// Reads the end of the restored log, from which the start and the hash of the new log follow.
 fn read_end(path: &Path) -> Result<Position> {
     let file = Bytes::from(std::fs::read(path).map_err(ArchiveError::file(path))?);

@@ -310,3 +310,25 @@ fn a_sweep_deletes_no_object_that_no_uploader_has_named() {
     assert!(site.restorable()[0].start() > before[0].start(), "nothing has expired");
     assert!(foreign.iter().all(|name| site.bucket.names(name).len() == 1));
 }
+
+#[test]
+fn an_idle_source_shows_life_and_is_stopped_only_at_its_last_commit() {
+    let mut site = Site::new();
+    let source = FollowSource::new(&site.inventory().plan(&Target::Latest).unwrap());
+    let activity = |site: &Site| source.activity(&site.inventory()).unwrap();
+    let close = |site: &Site| {
+        let uploader = Uploader::new(site.archive.clone(), ArchiveOptions::default());
+        uploader.record_close(&site.replica, time(1011)).unwrap();
+    };
+    let before = activity(&site);
+    site.round(1010).unwrap();
+    assert_ne!(activity(&site), before);
+    site.replica.commit(1, 1011);
+    close(&site);
+    assert!(!activity(&site).is_stopped, "a commit is not archived");
+    site.round(1012).unwrap();
+    close(&site);
+    assert!(activity(&site).is_stopped);
+    site.round(1020).unwrap();
+    assert!(!activity(&site).is_stopped, "a primary serves again");
+}

@@ -14,6 +14,7 @@ impl Request {
             | Self::State
             | Self::LookUp { .. }
             | Self::CheckVotes
+            | Self::ReadSource(_)
             | Self::History { .. }
             | Self::HeartbeatKey { .. }
             | Self::Introduce { .. } => return None,

@@ -12,6 +12,7 @@ mod state;
 mod votes;
 
 use bytes::Bytes;
+use outrigger_archive::{Location, SourceActivity};
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
@@ -130,6 +131,8 @@ pub enum Request {
     Archive(ArchiveRequest),
     /// Set the first partition map of a restored cluster. Nothing changes if it has one.
     RestorePartitionMap(PartitionMap),
+    /// Return the signs of life of a second site's source, from the archive at this location.
+    ReadSource(Location),
     /// Register the key for an instance's heartbeats, sent over TLS. The coordinator's process uses
     /// it from now on.
     HeartbeatKey {
@@ -198,6 +201,7 @@ pub enum Answer {
     Location(ShardLocation),
     /// A part of the objects that were read; empty after a change.
     Archive(Bytes),
+    Source(SourceActivity),
     /// The request was carried out or started; `outrigger state` shows the progress.
     Done {
         text: String,

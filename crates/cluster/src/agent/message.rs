@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use outrigger_archive::ArchiveStatus;
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
@@ -81,6 +82,9 @@ pub enum AgentRequest {
         /// The instance, of shard -1.
         dbid: Dbid,
     },
+    /// Remove the data of all instances, none of which may run, and leave the cluster. The answer
+    /// is [`AgentResponse::Wiped`].
+    Wipe,
     /// Resolve these names or addresses on this host. Nothing changes.
     SurveyNetwork {
         /// Names or IP addresses, without ports.
@@ -216,6 +220,16 @@ pub struct ControlState {
     pub commit: DurableMark,
     /// The newest configuration that it has received.
     pub config: Option<ShardConfig>,
+    /// What the archive had when the instance last stopped as a primary.
+    pub last_upload: Option<LastUpload>,
+}
+
+/// The status of the archive after a primary has closed its log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LastUpload {
+    /// The epoch that ended. The status says nothing about a later one.
+    pub epoch: Epoch,
+    pub status: ArchiveStatus,
 }
 
 /// The state of an instance's data directory.
@@ -277,6 +291,11 @@ pub enum AgentResponse {
         catalog_backup: StoredCatalogBackup,
         instances: Vec<InstanceInventory>,
     },
+    /// The agent belongs to no cluster any more.
+    Wiped {
+        /// The directories that keep files which are not provably the cluster's.
+        kept: Vec<String>,
+    },
     /// The network, as this host sees it.
     Network(NetworkView),
     Status {
@@ -319,7 +338,7 @@ impl Call for AgentRequest {
             | Self::CheckDataDirs
             | Self::LogEvent { .. }
             | Self::Certificate => Service::AgentOrders,
-            Self::SetRunning { .. } | Self::Forget { .. } => Service::AgentAdmin,
+            Self::SetRunning { .. } | Self::Forget { .. } | Self::Wipe => Service::AgentAdmin,
         }
     }
 }

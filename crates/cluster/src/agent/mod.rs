@@ -29,7 +29,8 @@ use crate::catalog::tables::{Dbid, DesiredState};
 
 pub use message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
-    InstanceSpec, InstanceStatus, NetworkView, ProcessState, ResolvedAddress, StoredCatalogBackup,
+    InstanceSpec, InstanceStatus, LastUpload, NetworkView, ProcessState, ResolvedAddress,
+    StoredCatalogBackup,
 };
 
 /// The most by which an epoch may exceed the newest one that a host knows.
@@ -374,6 +375,7 @@ impl Agent {
             }
             AgentRequest::LogEvent { .. }
             | AgentRequest::Certificate
+            | AgentRequest::Wipe
             | AgentRequest::CheckNewDirs { .. }
             | AgentRequest::SurveyNetwork { .. } => {
                 // The driver handles these requests itself, too.

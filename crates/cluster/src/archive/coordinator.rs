@@ -8,7 +8,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_archive::{Archive, ArchiveError, Failure, RestorePoint, Target, Time, detached};
+use outrigger_archive::{
+    Archive, ArchiveError, Failure, FollowMode, Inventory, Location, RestorePoint, SourceActivity,
+    Target, Time, detached,
+};
 use outrigger_net::rpc::{self, RpcClient};
 use outrigger_wal::ClusterId;
 use parking_lot::Mutex;
@@ -19,10 +22,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::instance::Order;
 use super::relay::RelayServer;
 use super::settings::{ArchiveReport, ArchiveSettings};
-use super::survey::{Survey, Surveyor};
+use super::survey::{Survey, Surveyor, layout};
 use super::verification::Verifier;
 use crate::admin::ArchiveRequest;
-use crate::catalog::{Catalog, CatalogState};
+use crate::catalog::{Catalog, CatalogState, Change};
 use crate::settings::{self, RESTORED_EPOCH, RESTORED_SHARDS};
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,15 +37,20 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit for the cut of a restore point, and again for its uploads.
 const POINT_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// Submits a change to the catalog. It may be lost.
+type Submit = Arc<dyn Fn(Change) + Send + Sync>;
+
 /// The archive's tasks of a coordinator process.
 pub(crate) struct ClusterArchive {
     client: RpcClient,
+    submit: Submit,
     running: Option<(Arc<Term>, AbortHandle)>,
 }
 
 /// The work under one coordinator epoch and one value of the settings.
 struct Term {
     client: RpcClient,
+    submit: Submit,
     catalog: Arc<Catalog>,
     cluster: ClusterId,
     /// With the epochs of a restore's source, as moves of rows count them.
@@ -50,7 +58,7 @@ struct Term {
     encoded: Bytes,
     settings: ArchiveSettings,
     report: Mutex<ArchiveReport>,
-    /// The number of shards that the cluster had when its layout was last recorded.
+    /// The number of shards to which the archive lets rows move; `None` until it knows the layout.
     recorded_shards: Mutex<Option<usize>>,
     /// The handle for verification and commands, whose long reads must not delay the layout.
     reader: OnceLock<Archive>,
@@ -59,9 +67,10 @@ struct Term {
 }
 
 impl ClusterArchive {
-    pub(crate) const fn new(client: RpcClient) -> Self {
-        Self { client, running: None }
+    pub(crate) fn new(client: RpcClient, submit: Submit) -> Self {
+        Self { client, submit, running: None }
     }
+
     /// Returns the epoch for moves of rows. It exceeds those that restored stores have seen.
     pub(crate) fn move_epoch(state: &CatalogState, epoch: u64) -> u64 {
         epoch.saturating_add(settings::mark(state, RESTORED_EPOCH))
@@ -96,6 +105,7 @@ impl ClusterArchive {
         });
         let term = Arc::new(Term {
             client: self.client.clone(),
+            submit: Arc::clone(&self.submit),
             catalog: Arc::clone(catalog),
             cluster,
             epoch,
@@ -119,15 +129,22 @@ impl ClusterArchive {
         if state.partition_map.is_none() {
             return settings::mark(state, RESTORED_SHARDS) == 0;
         }
-        let term = self.term().filter(|term| {
-            term.encoded == state.archive_settings && term.settings.follow.is_none()
-        });
+        let term = self.term().filter(|term| term.encoded == state.archive_settings);
         state.archive_settings.is_empty()
             || term.is_some_and(|term| *term.recorded_shards.lock() == Some(state.shards.len()))
     }
 
     pub(crate) fn is_following(&self) -> bool {
         self.term().is_some_and(|term| term.settings.follow.is_some())
+    }
+
+    /// Returns a look at the source of a second site, in the archive at this location.
+    pub(crate) fn read_source(
+        &self,
+        location: Location,
+    ) -> Option<impl Future<Output = Result<SourceActivity, ArchiveError>> + use<>> {
+        let source = self.term()?.settings.follow.clone()?.source;
+        Some(detached(move || source.activity(&Inventory::read(&Archive::open(&location)?)?)))
     }
 
     /// Returns the encoded [`ArchiveReport`], or nothing without settings.
@@ -182,6 +199,7 @@ impl Term {
         let (surveys, latest) = watch::channel(Survey::default());
         tokio::join!(
             self.keep_surveying(surveys),
+            self.keep_following(latest.clone()),
             self.keep_recording(latest),
             self.keep_verifying()
         );
@@ -222,15 +240,38 @@ impl Term {
             first.chain(std::iter::repeat(SURVEY_INTERVAL.min(self.settings.options.interval / 2)))
         {
             let is_claimed = self.recorded_shards.lock().is_some();
-            let order = Order {
-                coordinator_epoch: self.epoch,
-                settings: Some(self.settings.clone()),
-                is_claimed,
-            };
+            let (mut settings, own) = (self.settings.clone(), self.catalog.read(layout));
+            if let Some(follow) = settings.follow.as_mut().filter(|it| it.is_in_transit(&own)) {
+                follow.mode = FollowMode::Follow;
+            }
+            let order =
+                Order { coordinator_epoch: self.epoch, settings: Some(settings), is_claimed };
             let survey = surveyor.ask(&self.catalog, &order).await;
             self.report.lock().shards.clone_from(&survey.shards);
             surveys.send_replace(survey);
             sleep(pause).await;
+        }
+    }
+
+    async fn keep_following(&self, mut latest: watch::Receiver<Survey>) {
+        let Some(follow) = &self.settings.follow else { return };
+        while latest.changed().await.is_ok() {
+            let Survey { layout, shards, .. } = latest.borrow_and_update().clone();
+            let mut change = Ok(None);
+            if follow.is_change_due(&layout, &shards) {
+                let location = follow.location.clone();
+                let source = detached(move || Inventory::read(&Archive::open(&location)?)).await;
+                let may_move = *self.recorded_shards.lock() == Some(shards.len());
+                change = source.and_then(|it| {
+                    follow.next_change(&self.settings, &layout, &shards, may_move, &it)
+                });
+            }
+            let error = change.as_ref().err();
+            Failure::record(&mut self.report.lock().source_failure, "following the source", error);
+            if let Ok(Some(change)) = change {
+                (self.submit)(change);
+                sleep(SURVEY_INTERVAL).await;
+            }
         }
     }
 
@@ -245,6 +286,18 @@ impl Term {
             let (cluster, epoch, map) = (self.cluster, self.epoch, layout.fingerprint());
             let is_current = is_settled
                 && open.is_some_and(|(at, of)| of == map && at.elapsed() < REFRESH_INTERVAL);
+            // A second site follows a new shard from an archived position before its first row.
+            let ready = shards
+                .iter()
+                .filter(|it| {
+                    self.settings.location.is_none()
+                        || layout.shards.contains(&it.shard)
+                        || (it.archive.restorable_until.is_some()
+                            && cut
+                                .as_ref()
+                                .is_some_and(|cut| cut.positions.contains_key(&it.shard)))
+                })
+                .count();
             if let Some(location) = self.settings.location.clone().filter(|_| !is_current) {
                 let until =
                     cut.as_ref().map(|cut| if is_settled { Time(u64::MAX) } else { cut.began });
@@ -270,7 +323,7 @@ impl Term {
                 (handle, report.layout_until) = (Some(archive), until.or(report.layout_until));
             }
             // ORDER: the archive has closed its period before rows may move to new shards.
-            *self.recorded_shards.lock() = Some(shards.len());
+            *self.recorded_shards.lock() = Some(ready);
         }
     }
 
@@ -283,9 +336,10 @@ impl Term {
             let report = self.report();
             if report.restorable_until().is_some()
                 && !report.verification.is_broken
-                && let Survey { layout, cut: Some(cut), .. } =
+                && let Survey { layout, cut: Some(mut cut), .. } =
                     surveyor.ask(&self.catalog, &order).await
             {
+                cut.positions.retain(|shard, _| layout.shards.contains(shard));
                 return RestorePoint { name, layout, cut };
             }
             sleep(START_INTERVAL).await;

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use outrigger_archive::{
     Archive, ArchiveError, Failure, Follower, MarkCodec, Position, confirmed_position,
@@ -16,8 +17,16 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
+use crate::agent::LastUpload;
 
 const FILE_NAME: &str = "archive.json";
+
+/// The contents of [`FILE_NAME`].
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Saved {
+    pub(crate) settings: ArchiveSettings,
+    pub(crate) last_upload: Option<LastUpload>,
+}
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Order {
@@ -69,14 +78,14 @@ pub(crate) struct InstanceArchive {
 }
 
 impl InstanceArchive {
-    /// Returns the settings of the last run in a data directory.
-    pub(crate) fn saved_settings(dir: &Path) -> ArchiveSettings {
+    /// Returns what the last run has left in a data directory.
+    pub(crate) fn saved(dir: &Path) -> Saved {
         super::load(&dir.join(FILE_NAME)).unwrap_or_default()
     }
 
     /// Durably resets the settings in the data directory of a stopped instance.
     pub(crate) fn forget_settings(dir: &Path) -> Result<(), outrigger_node::Error> {
-        super::save(&dir.join(FILE_NAME), &ArchiveSettings::default())
+        super::save(&dir.join(FILE_NAME), &Saved::default())
     }
 
     pub(crate) fn start(
@@ -91,10 +100,30 @@ impl InstanceArchive {
         Arc::new(Self { state: Mutex::new(Some(state)), ..service })
     }
 
-    /// Stops following, and ignores all further orders.
-    pub(crate) fn stop(&self) {
-        let state = self.state.lock().take();
-        drop(state);
+    /// Closes the replica, calls `on_closed`, and gives a primary `max_wait` to upload its last
+    /// commits. All further orders are ignored.
+    pub(crate) fn close(
+        &self,
+        max_wait: Duration,
+        on_closed: impl FnOnce(),
+    ) -> Result<(), outrigger_node::Error> {
+        // ORDER: the follower appends to the log, so it exits before the log is closed.
+        let settings = self.state.lock().take().map(|state| state.settings).unwrap_or_default();
+        let (Some(epoch), Some(archiver)) =
+            (self.host.replica().serving_epoch(), self.host.archiver())
+        else {
+            return self.host.close();
+        };
+        let mut closed = Ok(());
+        let status = archiver.finish(&self.path.with_file_name("wal"), max_wait, || {
+            closed = self.host.close();
+            on_closed();
+        });
+        let last_upload = Some(LastUpload { epoch, status });
+        if let Err(error) = super::save(&self.path, &Saved { settings, last_upload }) {
+            tracing::warn!(%error, "the result of the last upload is not saved; check the disk");
+        }
+        closed
     }
 
     /// Answers an order in the background.
@@ -153,7 +182,8 @@ impl InstanceArchive {
             }
         }
         if state.settings != new || state.is_unsaved {
-            let saved = super::save(&self.path, &new);
+            let saved =
+                super::save(&self.path, &Saved { settings: new.clone(), last_upload: None });
             state.is_unsaved = saved
                 .inspect_err(|error| {
                     tracing::warn!(

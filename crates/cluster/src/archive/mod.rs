@@ -7,8 +7,10 @@
 
 mod coordinator;
 mod instance;
+mod last_upload;
 mod relay;
 pub mod restore;
+mod second_site;
 mod settings;
 mod survey;
 mod verification;
@@ -24,6 +26,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::coordinator::ClusterArchive;
 pub(crate) use self::instance::{InstanceArchive, Order};
+pub use self::last_upload::unarchived;
 pub use self::relay::Relay;
 pub use self::settings::{
     ArchiveReport, ArchiveSettings, FollowSettings, ShardReport, VerificationReport,

@@ -8,9 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use outrigger_archive::restore::{OpenStore, stage};
-use outrigger_archive::{
-    Archive, FollowSource, Location, MarkCodec, Plan, ShardPlan, Target, Time,
-};
+use outrigger_archive::{Archive, Location, MarkCodec, Plan, ShardPlan, Target, Time};
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service};
 use outrigger_node::Error;
@@ -127,7 +125,7 @@ pub fn run(task: &Path, open: OpenStore<'_>, marks: Option<MarkCodec>) -> Result
     let mut first_records = Vec::new();
     if let Some((cluster, time)) = follower {
         let marks = super::instance::required(marks)?;
-        first_records = FollowSource::first_records(marks, ClusterId(cluster), plan.end.lsn, time);
+        first_records = marks.first_records(ClusterId(cluster), plan.end.lsn, time);
     }
     let mut printed = Instant::now();
     stage(&Archive::open(&from)?, &plan, &data_dir, open, &first_records, &mut |bytes| {

@@ -10,6 +10,7 @@ use outrigger_net::rpc;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::Diagnostics;
+use crate::catalog::CatalogState;
 
 /// Where a cluster writes its archive, and which one it follows.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -37,6 +38,12 @@ pub struct FollowSettings {
 }
 
 impl ArchiveSettings {
+    /// Returns the settings in a catalog.
+    #[must_use]
+    pub fn of(state: &CatalogState) -> Self {
+        rpc::decode(&state.archive_settings).unwrap_or_default()
+    }
+
     /// Returns the value for the catalog.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -89,6 +96,8 @@ pub struct ArchiveReport {
     pub layout_until: Option<Time>,
     /// The coordinator's own last error.
     pub failure: Option<Failure>,
+    /// Why a second site cannot go on to the latest layout of its source.
+    pub source_failure: Option<Failure>,
     /// Empty until the instances have answered under these settings.
     pub shards: Vec<ShardReport>,
     /// Empty until the first snapshots are complete.
@@ -141,6 +150,8 @@ impl ArchiveReport {
     /// Returns the error of following that matters most.
     #[must_use]
     pub fn follow_failure(&self) -> Option<&Failure> {
-        Failure::most_relevant(self.shards.iter().flat_map(|it| &it.follow.failure))
+        Failure::most_relevant(
+            self.shards.iter().flat_map(|it| &it.follow.failure).chain(&self.source_failure),
+        )
     }
 }

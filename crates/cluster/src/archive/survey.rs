@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::instance::{Order, Outcome};
-use super::settings::ShardReport;
+use super::settings::{ArchiveSettings, ShardReport};
 use crate::catalog::{Catalog, CatalogState};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,8 +85,7 @@ impl Surveyor {
                 (target.shard.0, target.addresses.first().map_or("", String::as_str));
             self.connections.insert(target.instance, connection);
             any_archive = any_archive.max(Some(has_archive));
-            positions
-                .extend(position.filter(|_| layout.shards.contains(&shard)).map(|it| (shard, it)));
+            positions.extend(position.map(|it| (shard, it)));
             for failure in report.archive.failure.iter_mut().chain(&mut report.follow.failure) {
                 failures += 1;
                 let cause = if failures > MAX_FAILURES { "see its log" } else { &failure.cause };
@@ -96,7 +95,11 @@ impl Surveyor {
         }
         // ORDER: the map is read before and after all positions.
         let is_cut = layout.map.is_some()
-            && positions.len() == layout.shards.len()
+            && layout.shards.iter().all(|shard| positions.contains_key(shard))
+            && !catalog
+                .read(ArchiveSettings::of)
+                .follow
+                .is_some_and(|it| it.is_in_transit(&layout))
             && layout == catalog.read(self::layout);
         Survey {
             has_archive: any_archive,
@@ -123,7 +126,7 @@ async fn exchange(
     Some((connection, reply))
 }
 
-fn layout(state: &CatalogState) -> Layout {
+pub(super) fn layout(state: &CatalogState) -> Layout {
     let map = state.partition_map.as_deref();
     Layout {
         shards: map.iter().flat_map(|map| &map.shards).map(|shard| shard.0).collect(),

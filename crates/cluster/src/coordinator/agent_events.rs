@@ -63,7 +63,7 @@ impl Coordinator {
             // Only commands ask for these.
             AgentResponse::Inventory { .. } | AgentResponse::Network(_) => {}
             // The driver asks for this itself.
-            AgentResponse::Certificate(_) => {}
+            AgentResponse::Certificate(_) | AgentResponse::Wiped { .. } => {}
         }
     }
 

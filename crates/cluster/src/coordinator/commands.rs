@@ -137,6 +137,7 @@ impl Coordinator {
                     "the cluster has no archive; run `outrigger backup configure --archive URL`";
                 self.deny(requester, text, out);
             }
+            Request::ReadSource(_) => self.deny(requester, "this cluster follows no archive", out),
             Request::RestorePartitionMap(map) => {
                 let text = "the rows are assigned to their contents".to_owned();
                 if self.catalog.read(|state| state.partition_map.is_some()) {

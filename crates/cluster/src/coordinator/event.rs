@@ -11,7 +11,7 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
 use crate::agent::{AgentRequest, AgentResponse};
 use crate::catalog::tables::Dbid;
-use crate::catalog::{PartitionMap, Ticket};
+use crate::catalog::{Change, PartitionMap, Ticket};
 use crate::detect::Health;
 use crate::heartbeat::{Heartbeat, HeartbeatRequest};
 
@@ -99,6 +99,8 @@ pub enum Input {
         link: LinkId,
         name: String,
     },
+    /// A change by which a second site follows its source.
+    Submit(Box<Change>),
     /// An entry for the history.
     Note {
         /// The instance that it is about.

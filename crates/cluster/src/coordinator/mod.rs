@@ -291,6 +291,7 @@ impl Coordinator {
             Input::Closed(link) => self.link_closed(link, out),
             Input::Applied | Input::Tick => {}
             Input::Administrator { link, name } => self.connections.set_administrator(link, name),
+            Input::Submit(change) => self.submit_changes(vec![*change], None, String::new(), out),
             Input::Note { dbid, text } => self.add_history(dbid, text, out),
             Input::AppendFailed { ticket, text } => self.append_failed(ticket, &text, out),
             Input::Voters(value) => self.voters_recorded(value, out),

@@ -90,9 +90,9 @@ pub fn run(
             stop = signals.next() => Ok(stop),
         }
     });
-    // ORDER: the follower appends to the log, so it exits before the log is closed.
-    running.archive.stop();
-    let closed = running.host.close();
+    // The agent kills the process after its time limit. A primary that only uploads must look dead,
+    // so that a failover does not wait for it.
+    let closed = running.archive.close(config.agent.stop_timeout / 3, || drop(running.heartbeat));
     let stop = ended_by?;
     closed?;
     Ok(stop)
@@ -103,7 +103,7 @@ struct Running {
     coordinator: Arc<CoordinatorClient>,
     rebuild_signal: RebuildSignal,
     archive: Arc<InstanceArchive>,
-    _heartbeat: HeartbeatResponder,
+    heartbeat: HeartbeatResponder,
 }
 
 /// Wakes the instance when its primary says that this replica must be rebuilt.
@@ -195,7 +195,7 @@ fn open(
     let mut options = locked.options(listen, tls, config.agent.tcp);
     options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
     options.recovery_progress = Some(progress);
-    let archive_settings = InstanceArchive::saved_settings(dir);
+    let archive_settings = InstanceArchive::saved(dir).settings;
     options.is_archived = archive_settings.location.is_some();
     let archive_slot = Arc::new(OnceLock::<Weak<InstanceArchive>>::new());
     let slot = Arc::clone(&archive_slot);
@@ -228,7 +228,7 @@ fn open(
     let archive = InstanceArchive::start(dir, Arc::clone(&host), follow_marks, archive_settings);
     archive_slot.get_or_init(|| Arc::downgrade(&archive));
     let rebuild_signal = RebuildSignal { notify: rebuild_needed };
-    Ok(Running { host, coordinator, rebuild_signal, archive, _heartbeat: heartbeat })
+    Ok(Running { host, coordinator, rebuild_signal, archive, heartbeat })
 }
 
 /// Returns the instance's heartbeat keys. Each new key is sent over TLS to whichever coordinator is

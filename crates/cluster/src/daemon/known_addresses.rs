@@ -98,6 +98,11 @@ pub(crate) fn retire(
     Ok(())
 }
 
+/// Takes all addresses out of retirement.
+pub(crate) fn forget_retired(dir: &Path) -> Result<(), Error> {
+    retire(dir, BTreeSet::new(), &load(&dir.join(RETIRED_FILE_NAME)).unwrap_or_default())
+}
+
 /// Tells a process that is about to start where the file of the agent in `dir` is.
 pub(crate) fn pass_on(dir: &Path, command: &mut Command) {
     command.env(VARIABLE, dir.join(FILE_NAME));

@@ -86,15 +86,15 @@ enum Verb {
     },
     /// Print the number of rows
     Count,
-    /// Store each row of a CSV file as JSON under its key
+    /// Store the rows of `backup export`, or each row of a CSV file as JSON under its key
     ///
     /// Rows with the same key are stored in the order of the file. Exit code 1 if a row could not
     /// be stored, was left out or is in doubt. If a line is malformed, nothing is stored.
     Load {
-        /// CSV file; its first line names the columns
+        /// An export, or a CSV file whose first line names the columns
         file: PathBuf,
-        /// Column that holds the key
-        #[arg(long, value_name = "COLUMN")]
+        /// Column that holds the key in a CSV file
+        #[arg(long, value_name = "COLUMN", default_value = load::rows::EXPORT_KEY)]
         key: String,
         /// Rows that may wait for their commits at the same time; those of one content are
         /// committed together

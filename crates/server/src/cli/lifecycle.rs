@@ -383,17 +383,6 @@ impl Stop {
 
 async fn stop(client: &AdminClient, host: Option<&str>) -> Result<Verdict, Error> {
     let before = client.state().await?;
-    let report =
-        archive::report(&client.cluster, &client.address.coordinator, client.timeouts.response())
-            .await;
-    let report = report.ok().flatten().unwrap_or_default();
-    if let Some(failure) = report.archive_failure().filter(|it| !it.is_over) {
-        print_error(format_args!(
-            "warning: archiving fails since {}: {}. Keep the data directories until the archive \
-             has caught up",
-            failure.since, failure.cause
-        ));
-    }
     let text = client.execute(&Request::Stop { host: host.map(str::to_owned) }).await?;
     if !client.json {
         client.print_done(&text)?;
@@ -421,7 +410,11 @@ async fn stop(client: &AdminClient, host: Option<&str>) -> Result<Verdict, Error
         None if unattended.is_empty() => "the cluster is stopped",
         None => "the cluster is stopped, except on hosts without an agent",
     })?;
-    Ok(Verdict::Good)
+    Ok(if host.is_none() {
+        archive::check_complete(&client.cluster, &before).await
+    } else {
+        Verdict::Good
+    })
 }
 
 /// Waits until nothing runs any more. Returns what still runs if there is no more progress.

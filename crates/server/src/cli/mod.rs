@@ -39,6 +39,7 @@ mod time;
 mod version;
 mod votes;
 mod wal;
+mod wipe;
 
 use clap::{Parser, Subcommand};
 use outrigger_cluster::config::{AgentConfig, ClusterConfig, ConfigFile, key_help};
@@ -114,6 +115,8 @@ enum Verb {
     Promote(promote::Promote),
     /// Create a new cluster from an archive; repeat the command after an interruption
     Restore(init::Restore),
+    /// Delete the data of a stopped cluster, so that its hosts can take a new one
+    Wipe(wipe::Wipe),
     /// Rebuild a lost catalog from what agents, instances and voters still hold
     RebuildCatalog(rebuild_catalog::RebuildCatalog),
     /// Show a table of the catalog, with WarehousePG's columns
@@ -199,6 +202,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Recover(recover) => recover.run(),
         Verb::Start(start) => start.run(),
         Verb::Stop(stop) => stop.run(),
+        Verb::Wipe(wipe) => wipe.run(),
         Verb::Restart(restart) => restart.run(),
         Verb::Switchover(switchover) => switchover.run(),
         Verb::Version(version) => version.run(),

@@ -1,17 +1,19 @@
-//! The checks around the start of an archive: it is free before, and restorable afterwards.
+//! The checks of an archive: it is free, then restorable, and complete after a stop.
 
 use std::time::Duration;
 
 use outrigger_archive::{Archive, ArchiveError, Location, detached};
-use outrigger_cluster::admin::{Answer, Request};
+use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::admin_rpc;
 use outrigger_cluster::archive::ArchiveReport;
 use outrigger_net::rpc::RpcClient;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::Error;
+use super::host_survey::HostSurvey;
+use crate::output::print_error;
 use crate::wait_progress::WaitProgress;
+use crate::{Error, Verdict};
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,4 +80,14 @@ pub(crate) async fn wait_restorable(
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Says what the archive lacks of a cluster that had this state, and is stopped now.
+pub(crate) async fn check_complete(client: &RpcClient, before: &ClusterState) -> Verdict {
+    let hosts = before.hosts.iter().map(|at| at.host.clone()).collect();
+    let lacks = HostSurvey::ask(client, hosts).await.unarchived();
+    for lack in &lacks {
+        print_error(format_args!("warning: {lack}; it catches up after `outrigger start`"));
+    }
+    Verdict::good_if(lacks.is_empty())
 }

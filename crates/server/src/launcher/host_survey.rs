@@ -21,7 +21,7 @@ pub(crate) struct HostSurvey {
     /// Each host with its instances; `None` if its agent does not answer.
     pub(crate) hosts: Vec<(Host, Option<Vec<InstanceInventory>>)>,
     /// The newest backup of the catalog that an agent has.
-    backup: CatalogBackup,
+    pub(crate) backup: CatalogBackup,
     backup_age: (u64, u64),
     cluster: RpcClient,
 }
@@ -70,6 +70,12 @@ impl HostSurvey {
             let host = if name.is_empty() { host } else { Host { name, ..host } };
             self.hosts.push((host, Some(instances)));
         }
+    }
+
+    /// Describes what the archive lacks of a stopped cluster.
+    pub(crate) fn unarchived(&self) -> Vec<String> {
+        let instances: Vec<_> = self.hosts.iter().flat_map(|(_, found)| found).flatten().collect();
+        outrigger_cluster::archive::unarchived(&self.backup.rows, &instances)
     }
 
     /// Returns the coordinator and the standby, as far as their agents answer.

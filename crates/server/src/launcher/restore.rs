@@ -12,12 +12,12 @@ use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::archive::FollowSettings;
 use outrigger_cluster::archive::restore::{self, HostJob, RestoreRequest};
-use outrigger_cluster::catalog::{MoveProgress, PartitionMap};
+use outrigger_cluster::catalog::PartitionMap;
 use outrigger_cluster::config::ClusterConfig;
 use outrigger_cluster::placement::{Layout, Role};
 use outrigger_cluster::settings::{RESTORED_EPOCH, RESTORED_SHARDS};
 use outrigger_net::rpc::RpcClient;
-use outrigger_wal::{ClusterId, ShardId};
+use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep};
 
 use super::archive::POLL_INTERVAL;
@@ -28,6 +28,8 @@ use crate::wait_progress::WaitProgress;
 
 /// The time between two lines of progress, without a terminal.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The epochs left to the source of a second site, whose moves of rows the site's own must outrank.
+const SOURCE_EPOCHS: u64 = 1 << 16;
 /// A second site adds a record to each batch. With these segments, that fits after any write.
 const FOLLOWER_SEGMENT_BYTES: u64 = 8 << 20;
 
@@ -144,8 +146,9 @@ impl<'a> ClusterRestore<'a> {
         if !self.is_staged {
             self.stage(&creation, show_progress, timeout).await?;
         }
-        let settings =
-            [(RESTORED_SHARDS, self.plan.shards.len() as u64), (RESTORED_EPOCH, self.plan.epoch)];
+        let epoch =
+            self.plan.epoch.saturating_add(if self.request.follows { SOURCE_EPOCHS } else { 0 });
+        let settings = [(RESTORED_SHARDS, self.plan.shards.len() as u64), (RESTORED_EPOCH, epoch)];
         let follow = self.request.follows.then(|| FollowSettings {
             location: self.request.from.clone(),
             source: FollowSource::new(&self.plan),
@@ -255,10 +258,7 @@ fn check_fit(
     request: &RestoreRequest,
     plan: &Plan,
 ) -> Result<PartitionMap, String> {
-    let map = plan
-        .layout
-        .map
-        .as_ref()
+    let map = PartitionMap::of_layout(&plan.layout)
         .ok_or("the archive is that of an embedded node; restore it with its own program")?;
     let (archived, planned) = (plan.shards.len(), layout.segments(Role::Primary).len());
     let counts = format!("the archive has {archived} contents, and the cluster file has {planned}");
@@ -277,12 +277,7 @@ fn check_fit(
     } else if request.follows && map.moves.is_some() {
         "the source is being expanded; create the second site afterwards".to_owned()
     } else {
-        return Ok(PartitionMap {
-            version: map.version,
-            shards: plan.layout.shards.iter().copied().map(ShardId).collect(),
-            moves: map.moves.map(|(moved, planned)| MoveProgress { moved, planned }),
-            value: map.value.clone().into(),
-        });
+        return Ok(map);
     };
     Err(refusal)
 }

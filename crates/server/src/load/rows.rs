@@ -1,4 +1,4 @@
-//! Rows of a CSV file: each has a key, and a JSON object of all its columns as value.
+//! Rows of an export, or of a CSV file, in which the value is a JSON object of all columns.
 //!
 //! The whole file is checked before the first row is returned. So a malformed file stores nothing,
 //! unless its malformed rows are to be left out. Rows come in the file's order, and strings stay as
@@ -10,6 +10,7 @@ use std::io::{BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use outrigger_kv::export;
 use outrigger_kv::protocol::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 use super::read_ahead;
@@ -21,11 +22,12 @@ enum Source {
     Text(&'static str),
 }
 
-/// CSV file that was checked to its end.
+/// File that was checked to its end.
 #[derive(Clone, Debug)]
 pub(crate) struct Input {
     source: Source,
     name: String,
+    is_export: bool,
     columns: Vec<String>,
     /// JSON text before each column's value.
     labels: Vec<String>,
@@ -41,6 +43,10 @@ pub(crate) struct Input {
     pub(crate) first_malformed: Vec<String>,
 }
 
+/// The name of the key in an export.
+pub(crate) const EXPORT_KEY: &str = "key";
+/// What the reader gets after an export. It makes a last line without its end malformed.
+const EXPORT_END_MARK: &str = "\t\t\0";
 /// Malformed rows that are reported one by one.
 const MAX_REPORTED: usize = 20;
 /// Empty lines that the reader gets after the file. A quote that is never closed includes them;
@@ -50,7 +56,6 @@ const END_MARK: &str = "\n\r\r\r\n\n\r\n\r\r\n\n\n\r\r\n";
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Row {
     pub(crate) key: Bytes,
-    /// JSON object of all columns.
     pub(crate) value: Bytes,
 }
 
@@ -93,6 +98,7 @@ impl Input {
         let mut input = Self {
             source,
             name,
+            is_export: key == EXPORT_KEY,
             columns: Vec::new(),
             labels: Vec::new(),
             frame_bytes: 0,
@@ -103,6 +109,12 @@ impl Input {
             malformed: 0,
             first_malformed: Vec::new(),
         };
+        let is_exported =
+            |line: &str| line == EXPORT_END_MARK || export::parse_line(line).is_some();
+        input.is_export &= input.reader()?.headers().is_ok_and(|it| is_exported(it.as_slice()));
+        if input.is_export {
+            return Ok(input);
+        }
         let mut reader = input.reader()?;
         let header = reader.headers().map_err(|error| input.malformed(&error))?;
         input.columns = header.iter().map(str::to_owned).collect();
@@ -162,8 +174,13 @@ impl Input {
     }
 
     fn reader(&self) -> Result<csv::Reader<Box<dyn Read + Send>>, Error> {
-        let source = self.bytes_from(0)?.chain(END_MARK.as_bytes());
-        Ok(csv::Reader::from_reader(Box::new(source)))
+        let mut format = csv::ReaderBuilder::new();
+        if self.is_export {
+            // UTF-8 has no byte 0xFF, so each line is one field.
+            format.has_headers(false).quoting(false).delimiter(0xFF);
+        }
+        let mark = if self.is_export { EXPORT_END_MARK } else { END_MARK };
+        Ok(format.from_reader(Box::new(self.bytes_from(0)?.chain(mark.as_bytes()))))
     }
 
     fn bytes_from(&self, offset: u64) -> Result<Box<dyn Read + Send>, Error> {
@@ -259,6 +276,7 @@ impl Rows<'_> {
     fn read<T>(&mut self, convert: fn(&Self) -> Result<T, Error>) -> Option<Result<T, RowError>> {
         match self.reader.read_record(&mut self.record) {
             Ok(false) => None,
+            Ok(true) if self.input.is_export && self.record.as_slice() == EXPORT_END_MARK => None,
             Ok(true) if self.record.as_slice().ends_with(END_MARK) => {
                 let cause = "has a quote that is never closed, and so includes all further lines";
                 Some(Err(RowError::Malformed(self.error_in(self.record.len() - 1, cause))))
@@ -278,13 +296,20 @@ impl Rows<'_> {
         let key = self.record.get(self.input.key).unwrap_or_default();
         // An escape has at most six bytes.
         let at_most = self.input.frame_bytes + 6 * self.record.as_slice().len();
-        if key.len() > MAX_KEY_BYTES || at_most > MAX_VALUE_BYTES {
-            self.row()?;
+        if self.input.is_export || key.len() > MAX_KEY_BYTES || at_most > MAX_VALUE_BYTES {
+            return Ok(xxhash_rust::xxh3::xxh3_128(&self.row()?.key));
         }
         Ok(xxhash_rust::xxh3::xxh3_128(key.as_bytes()))
     }
 
     fn row(&self) -> Result<Row, Error> {
+        if self.input.is_export {
+            let cause = "is not a complete row of an export, or is too large";
+            return export::parse_line(self.record.as_slice())
+                .filter(|(key, value)| key.len() <= MAX_KEY_BYTES && value.len() <= MAX_VALUE_BYTES)
+                .map(|(key, value)| Row { key, value })
+                .ok_or_else(|| self.input.error_at(self.record.position(), cause.to_owned()));
+        }
         let key = self.record.get(self.input.key).unwrap_or_default();
         if key.len() > MAX_KEY_BYTES {
             let cause = format!("has {} bytes, a key {MAX_KEY_BYTES} at most", key.len());
@@ -366,6 +391,35 @@ mod tests {
         assert_eq!(rows[0].key, "1");
         assert_eq!(rows[0].value, r#"{"z":"1","a":"x, \"y\""}"#);
         assert_eq!(rows[2].value, r#"{"z":"1","a":""}"#);
+    }
+
+    #[test]
+    fn an_export_is_read_back_byte_for_byte_whichever_row_comes_first() {
+        let parts: [&[u8]; 7] = [
+            b"",
+            b"\xFF\0",
+            b"a\tb\n",
+            b"c\r",
+            b"\"x,key",
+            b"\xEF\xBB\xBFk",
+            br#"{"key":"a","value":"b"}"#,
+        ];
+        for (key, value) in parts.into_iter().flat_map(|key| parts.map(|value| (key, value))) {
+            let text =
+                format!("{}\n{}\n", export::to_line(key, value), export::to_json(key, value));
+            let input = Input::embedded("rows", text.leak(), EXPORT_KEY).unwrap();
+            let rows: Vec<_> = input.rows().unwrap().map(Result::unwrap).collect();
+            assert_eq!(rows, vec![Row { key: key.into(), value: value.into() }; 2]);
+        }
+    }
+
+    #[test]
+    fn an_export_may_be_empty_but_not_truncated() {
+        assert_eq!(open(b"", EXPORT_KEY).unwrap().rows, 0);
+        assert_eq!(open(b"key,v\n1,2\n", EXPORT_KEY).unwrap().rows, 1, "a CSV file");
+        for text in [&b"a\t1\nb\t2"[..], b"a\t1\nb"] {
+            assert!(open(text, EXPORT_KEY).unwrap_err().contains("line 2: is not a complete row"));
+        }
     }
 
     #[test]

@@ -31,6 +31,8 @@ pub(crate) fn page() -> String {
     pages.concat().replace("\n## ", "\n### ")
 }
 
+pub(crate) const SECOND_SITE_PAGE: &str = include_str!("../../../../docs/second-site.md");
+
 /// Returns the text of the page about backups.
 pub(crate) fn backup_page() -> String {
     std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/backup.md"))
@@ -68,7 +70,7 @@ fn commands(text: &str) -> Vec<Command> {
 
 /// Returns the situation with this heading.
 pub(crate) fn situation(title: &'static str) -> Situation {
-    let found = [page(), backup_page()]
+    let found = [page(), backup_page(), SECOND_SITE_PAGE.to_owned()]
         .iter()
         .flat_map(|page| situations(page))
         .find(|(at, _)| at == title);

@@ -204,6 +204,11 @@ impl ChildProcesses {
         })
     }
 
+    /// Returns an instance that has a process, if there is one.
+    pub(super) fn any_running(&self) -> Option<Dbid> {
+        self.running.keys().next().copied()
+    }
+
     fn log_path(&self, dbid: Dbid) -> PathBuf {
         self.dir.join("instances").join(format!("{dbid}.log"))
     }

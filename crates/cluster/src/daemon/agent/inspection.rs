@@ -9,6 +9,7 @@ use outrigger_replica::control::ControlFile;
 use outrigger_replica::runtime::Replica;
 
 use crate::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
+use crate::archive::InstanceArchive;
 use crate::catalog::tables::Dbid;
 
 /// Both slots may be read in the middle of a write, one after the other. That is rare, and does not
@@ -43,16 +44,26 @@ fn inspect_dir(dir: &Path) -> DataDirState {
     let mut reason = String::new();
     for _ in 0..MAX_ATTEMPTS {
         match Replica::read_control(dir) {
-            Ok(control) => return DataDirState::Replica(Box::new(accepted_state(control))),
+            Ok(control) => return DataDirState::Replica(Box::new(accepted_state(dir, control))),
             Err(error) => reason = format!("{}: {error}", dir.display()),
         }
     }
     DataDirState::Unreadable { reason }
 }
 
-fn accepted_state(control: ControlFile) -> ControlState {
+fn accepted_state(dir: &Path, control: ControlFile) -> ControlState {
     let ControlFile {
         identity, epoch, version, coordinator_epoch, durable, commit, config, ..
     } = control;
-    ControlState { identity, epoch, version, coordinator_epoch, durable, commit, config }
+    let last_upload = InstanceArchive::saved(dir).last_upload;
+    ControlState {
+        identity,
+        epoch,
+        version,
+        coordinator_epoch,
+        durable,
+        commit,
+        config,
+        last_upload,
+    }
 }

@@ -30,7 +30,7 @@ use crate::machine_rpc::{
     MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
 };
 
-const FILE_NAME: &str = "machine.json";
+pub(super) const FILE_NAME: &str = "machine.json";
 /// Addresses that are reserved for documentation, so that only a default route leads to them.
 const ELSEWHERE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),

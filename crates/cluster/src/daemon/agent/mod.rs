@@ -16,6 +16,7 @@ mod machine;
 mod obstacles;
 mod restores;
 mod voter;
+mod wipe;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -103,6 +104,7 @@ pub fn run(
     let agent = Agent::new(memory);
     let logs = LogLimiter::start(dir.join("instances"))?;
     let mut agent_loop = AgentLoop {
+        config: config.clone(),
         client: certificates.client(),
         agent,
         memory_file,
@@ -132,6 +134,7 @@ pub fn run(
 }
 
 struct AgentLoop {
+    config: AgentConfig,
     client: RpcClient,
     agent: Agent,
     memory_file: DualSlotFile,
@@ -191,6 +194,11 @@ impl AgentLoop {
                         op,
                         request: AgentRequest::CheckNewDirs { dirs },
                     })) => out.push(Action::Respond { op, response: self.check_new_dirs(&dirs) }),
+                    Some(AgentEvent::Agent(Input::Request { op, request: AgentRequest::Wipe })) => {
+                        let denied = |error: Error| AgentResponse::Denied(error.to_string().into());
+                        let response = self.wipe().unwrap_or_else(denied);
+                        out.push(Action::Respond { op, response });
+                    }
                     Some(AgentEvent::OtherVoters(others)) => {
                         for (request, reply) in self.voter.catch_up(&others) {
                             self.vote(request, reply);

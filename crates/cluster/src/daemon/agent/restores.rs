@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
+use outrigger_archive::restore::unstage;
 use outrigger_node::Error;
 use parking_lot::Mutex;
 
@@ -65,6 +66,16 @@ impl Restores {
             job: load(&path),
             instances: self.processes.iter().map(|it| it.lock().progress.clone()).collect(),
         })
+    }
+
+    /// Removes what an unfinished restore has staged, and forgets the job.
+    pub(super) fn discard(&self) -> Result<(), Error> {
+        let path = self.dir.join("job.json");
+        for (_, dir) in load::<HostJob>(&path).iter().flat_map(|job| &job.instances) {
+            self.data_dirs.check_permitted(dir)?;
+            unstage(dir)?;
+        }
+        super::wipe::remove_file(&path)
     }
 
     fn start(

@@ -158,7 +158,7 @@ impl EventLog {
         certificates.retain(|(host, _)| catalog.hosts.contains_key(host));
         let is_expanding = catalog.partition_map.as_ref().is_some_and(|map| {
             map.moves.is_some() || catalog.shards.keys().any(|shard| !map.shards.contains(shard))
-        });
+        }) && crate::archive::ArchiveSettings::of(catalog).follow.is_none();
         Diagnostics { incidents, certificates, is_expanding, archive }
     }
 

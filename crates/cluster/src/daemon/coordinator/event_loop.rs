@@ -391,10 +391,14 @@ impl EventLoop {
                         .read(|state| self.event_log.diagnostics(state, self.archive.report())),
                 )
             }
-            (Request::Expand(_), _) if self.archive.is_following() => Answer::Denied(
-                "a second site keeps the contents of its source until `outrigger backup promote`"
-                    .into(),
-            ),
+            (Request::ReadSource(location), _) => {
+                let Some(read) = self.archive.read_source(location) else { return false };
+                tokio::spawn(async move {
+                    let activity = read.await.map_err(|error| error.to_string().into());
+                    reply.send(&activity.map_or_else(Answer::Denied, Answer::Source));
+                });
+                return true;
+            }
             (Request::HeartbeatKey { key }, Some(PeerIdentity::Instance { id, .. }))
                 if is_serving =>
             {

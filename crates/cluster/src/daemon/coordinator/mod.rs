@@ -129,6 +129,9 @@ pub fn run(
     // A standby hears no configuration while its coordinator is down.
     event_log
         .set_config(Replica::read_control(dir).ok().and_then(|control| control.config).as_ref());
+    let tell = events.clone();
+    let submit =
+        move |change| drop(tell.send(LoopEvent::Coordinator(Input::Submit(Box::new(change)))));
     let mut event_loop = EventLoop {
         host,
         coordinator,
@@ -150,7 +153,7 @@ pub fn run(
         primary_silence: PrimarySilence::default(),
         prober,
         has_automatic_takeover: config.coordinator_takeover.is_some(),
-        archive: ClusterArchive::new(client),
+        archive: ClusterArchive::new(client, Arc::new(submit)),
     };
     let mut backup_source = None;
     let ended_by = runtime.block_on(async {

@@ -34,7 +34,8 @@ pub(super) fn from_catalog(
             Some((*shard, route))
         });
         let may_move =
-            matches!(state.run_state, ClusterRunState::Running | ClusterRunState::Creating);
+            matches!(state.run_state, ClusterRunState::Running | ClusterRunState::Creating)
+                && !archive.is_following();
         RoutingTable {
             cluster,
             instance,

@@ -3,6 +3,7 @@
 mod contents;
 mod history_loss;
 mod rows;
+mod second_site;
 mod settings;
 
 use std::path::PathBuf;
@@ -58,7 +59,7 @@ pub(super) enum Backup {
         #[command(flatten)]
         state: rows::PastState,
     },
-    /// Print the rows that a content had: key, tab, value
+    /// Print the rows that a content had, as `kv load` reads them: key, tab, value
     Export {
         /// Number of the content [default: all, one after the other]
         #[arg(long = "content", value_name = "N")]
@@ -67,7 +68,9 @@ pub(super) enum Backup {
         state: rows::PastState,
     },
     /// Make a second site independent, so that it accepts writes
-    Promote(settings::Promote),
+    Promote(second_site::Promote),
+    /// Have a second site read the archive of its source at another URL, or with another key
+    Follow(second_site::Follow),
 }
 
 /// The archive of a command.
@@ -144,6 +147,7 @@ impl Backup {
         match self {
             Self::Configure(configure) => process::runtime()?.block_on(configure.run())?,
             Self::Promote(promote) => process::runtime()?.block_on(promote.run())?,
+            Self::Follow(follow) => process::runtime()?.block_on(follow.run())?,
             Self::Create { name, client } => {
                 Target::check_name(&name)?;
                 let request = Request::CreateRestorePoint(name);

@@ -2,14 +2,12 @@
 //!
 //! Both restore one content at a time into a temporary directory.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
 use outrigger_archive::{Archive, Inventory, Plan, Target, restore};
 use outrigger_cluster::catalog::PartitionMap;
 use outrigger_kv::buckets::Buckets;
-use outrigger_kv::store as kv;
+use outrigger_kv::{export, store as kv};
 use outrigger_replica::store::KeyRange;
-use serde_json::Value;
 
 use super::Source;
 use crate::Error;
@@ -53,18 +51,8 @@ impl PastState {
                 plan.time
             ));
         }
-        let map = plan
-            .layout
-            .map
-            .clone()
-            .filter(|_| plan.layout.is_key_value)
-            .ok_or_else(super::not_key_value)?;
-        let map = PartitionMap {
-            version: map.version,
-            shards: [].into(),
-            moves: None,
-            value: map.value.into(),
-        };
+        let map = PartitionMap::of_layout(&plan.layout).filter(|_| plan.layout.is_key_value);
+        let map = map.ok_or_else(super::not_key_value)?;
         let buckets = Buckets::from_partition_map(&map).map_err(|_| super::not_key_value())?;
         Ok(Reader { archive, plan, buckets })
     }
@@ -77,7 +65,9 @@ impl PastState {
             Ok(())
         })?;
         match found.ok_or_else(|| Error::Partial(format!("no row {key:?} at {}", self.to)))? {
-            value if self.source.client.json => print_json(&row_json(key.as_bytes(), &value)),
+            value if self.source.client.json => {
+                print_json(&export::to_json(key.as_bytes(), &value))
+            }
             value => print_bytes(&[&*value, b"\n"].concat()),
         }
     }
@@ -87,18 +77,9 @@ impl PastState {
         for shard in shard.map_or_else(|| reader.plan.layout.shards.clone(), |one| [one].into()) {
             reader.read(shard, &kv::row_range(), |key, value| {
                 if self.source.client.json {
-                    return lines.json(&row_json(key, value));
+                    return lines.json(&export::to_json(key, value));
                 }
-                let plain =
-                    |bytes| str::from_utf8(bytes).ok().filter(|it| !it.contains(['\t', '\n']));
-                let Some((key, value)) = plain(key).zip(plain(value)) else {
-                    let cause = format!(
-                        "is needed, because the row {} does not fit into a line of text",
-                        key.escape_ascii()
-                    );
-                    return Err(Error::Option { option: "--json", cause });
-                };
-                lines.text(format_args!("{key}\t{value}"))
+                lines.text(format_args!("{}", export::to_line(key, value)))
             })?;
         }
         lines.finish()
@@ -138,25 +119,5 @@ impl Reader {
             }
         }
         Ok(())
-    }
-}
-
-/// Returns a row. A field that is not UTF-8 is named `key_base64` or `value_base64`.
-fn row_json(key: &[u8], value: &[u8]) -> Value {
-    let field = |(name, bytes): (&str, &[u8])| match str::from_utf8(bytes) {
-        Ok(text) => (name.to_owned(), text.to_owned()),
-        Err(_) => (format!("{name}_base64"), BASE64_STANDARD.encode(bytes)),
-    };
-    [("key", key), ("value", value)].into_iter().map(field).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn binary_rows_are_exported_without_loss() {
-        assert_eq!(
-            super::row_json(b"a\t", b"\xFF").to_string(),
-            r#"{"key":"a\t","value_base64":"/w=="}"#
-        );
     }
 }

@@ -1,22 +1,18 @@
-//! `outrigger backup configure` and `outrigger backup promote`.
+//! `outrigger backup configure`.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use outrigger_archive::{FollowMode, Location};
+use outrigger_archive::Location;
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::archive::{ArchiveReport, ArchiveSettings};
 use outrigger_node::settings::archive::parse_retention;
-use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use super::history_loss;
 use crate::Error;
 use crate::cli::admin_client::{AdminClient, Confirm};
-use crate::cli::page::Page;
-use crate::launcher::archive::{self, POLL_INTERVAL};
-use crate::output::print_json;
+use crate::launcher::archive;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Configure {
@@ -53,7 +49,7 @@ pub(super) async fn report(client: &AdminClient) -> Result<ArchiveReport, Error>
         .unwrap_or_default())
 }
 
-async fn set(client: &AdminClient, settings: &ArchiveSettings) -> Result<(), Error> {
+pub(super) async fn set(client: &AdminClient, settings: &ArchiveSettings) -> Result<(), Error> {
     client.execute(&Request::SetArchiveSettings(settings.encode())).await.map(drop)
 }
 
@@ -100,76 +96,5 @@ impl Configure {
             done.push_str(&format!("; it keeps {}", wanted.options.retention()));
         }
         client.print_done(&done)
-    }
-}
-
-#[derive(Debug, Args)]
-pub(in crate::cli) struct Promote {
-    /// Do not read the rest of the archive, because it is lost or cannot be followed
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    confirm: Confirm,
-    #[command(flatten)]
-    client: AdminClient,
-}
-
-impl Promote {
-    pub(super) async fn run(self) -> Result<(), Error> {
-        let client = &self.client;
-        let before = report(client).await?;
-        let mut settings = before.settings.clone();
-        let follow = settings
-            .follow
-            .as_mut()
-            .ok_or_else(|| Error::refused("this cluster follows no archive"))?;
-        if let Some(failure) = before.follow_failure().filter(|it| !it.is_over && !self.force) {
-            return Err(Error::refused(format!(
-                "{}. With --force, the site is promoted with what it has; `outrigger restore` \
-                     into a new cluster may give later commits",
-                failure.cause
-            )));
-        }
-        let mut plan = Page::default();
-        plan.line(format!(
-            "plan: stop following {} for good; later commits of the source never arrive here",
-            follow.location.url
-        ));
-        if self.force {
-            let until = before.followed_until().map_or("unknown".to_owned(), |it| it.to_string());
-            plan.line(format!(
-                "the rest of the archive is not read: commits after this site's last complete \
-                 moment ({until}) may be lost"
-            ));
-        }
-        self.confirm.plan(&plan, client, "Promote this site?").await?;
-        follow.mode = if self.force { FollowMode::PromoteNow } else { FollowMode::Promote };
-        set(client, &settings).await?;
-        let (mut reached, mut moved) = (None, Instant::now());
-        let time = loop {
-            let now = report(client).await?;
-            match now.followed_until() {
-                Some(time) if now.shards.iter().all(|it| it.follow.is_promoted) => break time,
-                time if time > reached => (reached, moved) = (time, Instant::now()),
-                _ if moved.elapsed() < client.timeouts.stall() => {}
-                _ => {
-                    let cause =
-                        now.follow_failure().map_or("a primary does not answer", |it| &it.cause);
-                    return Err(Error::Partial(format!(
-                        "the promotion has begun, and waits: {cause}. Repeat the command, if need be with --force"
-                    )));
-                }
-            }
-            sleep(POLL_INTERVAL).await;
-        };
-        set(client, &ArchiveSettings { follow: None, ..settings }).await?;
-        let done = format!(
-            "this cluster is independent, and has every commit of its source before {time}"
-        );
-        if client.json {
-            print_json(&json!({ "done": done, "complete_until": time.to_string() }))
-        } else {
-            client.print_done(&done)
-        }
     }
 }

@@ -1,0 +1,127 @@
+//! The source of a second site, as its archive shows it: its history, its expansions, and whether
+//! it still runs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::clock::Uptime;
+use crate::cluster_manifest::Layout;
+use crate::error::{ArchiveError, Result};
+use crate::inventory::{Inventory, Plan, ShardPlan};
+use crate::manifest::{Manifest, not_archived};
+use crate::target::Target;
+use crate::timeline::Timeline;
+
+/// The time that a live source may need beyond its interval, for a slow upload or a failover.
+const SILENCE_MARGIN: Duration = Duration::from_secs(5);
+
+/// The history that a second site was restored from, and follows.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct FollowSource {
+    /// The fingerprint of the layout. No follower goes beyond the end of its period.
+    pub layout: u64,
+    pub(crate) shards: BTreeMap<i32, FollowedLog>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct FollowedLog {
+    log: u128,
+    timeline: u64,
+    /// The LSN at which the site began to follow.
+    pub(crate) from: u64,
+}
+
+impl FollowedLog {
+    const fn new(plan: &ShardPlan, from: u64) -> Self {
+        Self { log: plan.log, timeline: plan.timeline, from }
+    }
+
+    pub(crate) fn timeline_in<'a>(&self, manifest: &'a Manifest) -> Result<&'a Timeline> {
+        if manifest.log != self.log {
+            let cause = "the archive is not that of this site's source; create the site again";
+            return Err(ArchiveError::NotRestorable(cause.to_owned()));
+        }
+        manifest.timeline(self.timeline)
+    }
+}
+
+/// One look at the signs of life of a source. A primary that reaches its archive changes them in
+/// every interval, even without commits, so comparing two looks needs no common clock.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SourceActivity {
+    uptimes: Vec<Uptime>,
+    /// The time without a change after which the source counts as down.
+    pub silence_limit: Duration,
+    /// Whether all primaries were stopped in order, and a follower can reach their last commits.
+    pub is_stopped: bool,
+}
+
+impl FollowSource {
+    /// Returns the history that a plan restores.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        let shards = plan.shards.iter().map(|it| (it.shard, FollowedLog::new(it, it.end.lsn)));
+        Self { layout: plan.layout.fingerprint(), shards: shards.collect() }
+    }
+
+    /// Returns the layout that the followers have, or are on their way to.
+    ///
+    /// # Errors
+    /// The archive no longer has it.
+    pub fn layout_in<'a>(&self, inventory: &'a Inventory) -> Result<&'a Layout> {
+        Ok(&inventory.cluster.period(self.layout)?.layout)
+    }
+
+    /// Returns this history continued to the latest layout, if rows have moved at the source. A new
+    /// shard is followed from a position at which it had no rows.
+    ///
+    /// # Errors
+    /// The archive lacks some of the log that leads there.
+    pub fn expanded(&self, inventory: &Inventory) -> Result<Option<Self>> {
+        let (plan, own) =
+            (inventory.plan(&Target::Latest)?, inventory.cluster.period(self.layout)?);
+        let version = |layout: &Layout| layout.map.as_ref().map(|map| map.version);
+        if version(&plan.layout) <= version(&own.layout) {
+            return Ok(None);
+        }
+        let mut shards = self.shards.clone();
+        for plan in &plan.shards {
+            let shard = plan.shard;
+            let manifest = inventory.shards.get(&shard).ok_or_else(|| not_archived(shard))?;
+            let mut periods = inventory.cluster.periods.iter();
+            let before = periods.rfind(|it| *it == own || !it.layout.shards.contains(&shard));
+            let from = before
+                .and_then(|period| period.last.positions.get(&shard))
+                .filter(|at| {
+                    manifest.windows().any(|it| it.contains(**at) && it.contains(plan.end))
+                })
+                .ok_or_else(|| manifest.expired())?;
+            let followed = shards.entry(shard).or_insert(FollowedLog::new(plan, from.lsn));
+            if followed.timeline_in(manifest)?.number != plan.timeline {
+                return Err(manifest.expired());
+            }
+        }
+        Ok(Some(Self { layout: plan.layout.fingerprint(), shards }))
+    }
+
+    /// Returns the source's signs of life.
+    ///
+    /// # Errors
+    /// The archive does not have this history.
+    pub fn activity(&self, inventory: &Inventory) -> Result<SourceActivity> {
+        for (shard, log) in &self.shards {
+            log.timeline_in(inventory.shards.get(shard).ok_or_else(|| not_archived(*shard))?)?;
+        }
+        let manifests = || inventory.shards.values();
+        let interval = manifests().map(|it| it.interval).max().unwrap_or_default();
+        Ok(SourceActivity {
+            uptimes: manifests().map(|it| it.uptime).collect(),
+            silence_limit: interval.saturating_add(SILENCE_MARGIN),
+            is_stopped: manifests().all(|it| it.closed_at == Some(it.current.end()))
+                && inventory.missing_shards().next().is_none()
+                && inventory.cluster.periods.last().is_some_and(|it| it.is_open),
+        })
+    }
+}

@@ -1,0 +1,86 @@
+//! The way of a second site through an expansion of its source, and to its promotion.
+//!
+//! The followers repeat the source's moves of rows like any other log, each at its own pace. So
+//! between two layouts a row may have left one shard and not reached the other. The catalog records
+//! the new layout before they set out, and gets its partition map when all have arrived. Meanwhile
+//! the site is *in transit*: it is not promoted, and its own archive records no cut.
+
+use outrigger_archive::{ArchiveError, FollowMode, Inventory, Layout};
+use outrigger_wal::ShardId;
+
+use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
+use crate::catalog::{Change, MoveProgress, PartitionMap};
+
+impl PartitionMap {
+    /// Returns the map of an archived layout.
+    #[must_use]
+    pub fn of_layout(layout: &Layout) -> Option<Self> {
+        layout.map.as_ref().map(|map| Self {
+            version: map.version,
+            shards: layout.shards.iter().copied().map(ShardId).collect(),
+            moves: map.moves.map(|(moved, planned)| MoveProgress { moved, planned }),
+            value: map.value.clone().into(),
+        })
+    }
+}
+
+impl FollowSettings {
+    /// Returns whether the followers head for another layout than the site's `own`.
+    pub(super) fn is_in_transit(&self, own: &Layout) -> bool {
+        own.map.is_some() && own.fingerprint() != self.source.layout
+    }
+
+    /// Returns whether [`Self::next_change`] is worth the requests for an inventory.
+    pub(super) fn is_change_due(&self, own: &Layout, shards: &[ShardReport]) -> bool {
+        match self.mode {
+            _ if self.is_in_transit(own) => true,
+            FollowMode::Follow => shards.iter().any(|it| it.follow.is_layout_over),
+            mode => mode == FollowMode::PreparePromotion,
+        }
+    }
+
+    /// Returns the next change of the catalog, which has these `settings` and the layout `own`.
+    /// `may_move` tells whether the site's own archive is ready for moves of rows.
+    pub(super) fn next_change(
+        &self,
+        settings: &ArchiveSettings,
+        own: &Layout,
+        shards: &[ShardReport],
+        may_move: bool,
+        source: &Inventory,
+    ) -> Result<Option<Change>, ArchiveError> {
+        let Some(expected) = own.map.as_ref().map(|map| map.version) else { return Ok(None) };
+        if self.is_in_transit(own) {
+            let layout = self.source.layout_in(source)?;
+            let arrived = shards.iter().filter(|it| it.follow.has_layout).map(|it| &it.shard);
+            let map = PartitionMap::of_layout(layout).filter(|_| arrived.eq(&layout.shards));
+            return Ok(map.map(|map| {
+                // A rebuilt catalog has given its map a version of its own.
+                let version = map.version.max(expected.saturating_add(1));
+                Change::SetPartitionMap { expected, map: PartitionMap { version, ..map }.into() }
+            }));
+        }
+        let (mut next, is_last) = (self.clone(), self.mode == FollowMode::PreparePromotion);
+        if let Some(expanded) = self.source.expanded(source)? {
+            let layout = expanded.layout_in(source)?;
+            if layout.shards.len() > shards.len() {
+                return Err(ArchiveError::NotRestorable(format!(
+                    "the source was expanded to {} contents; give this site as many with \
+                     `outrigger expand`, and it follows on",
+                    layout.shards.len()
+                )));
+            }
+            // A site in transit depends on the archive, so it crosses an expansion in one go.
+            let is_settled = layout.map.as_ref().is_some_and(|map| map.moves.is_none());
+            if may_move && (is_settled || is_last) {
+                next.source = expanded;
+            }
+        } else if is_last {
+            next.mode = FollowMode::Promote;
+        }
+        Ok((next != *self).then(|| {
+            let settings = ArchiveSettings { follow: Some(next), ..settings.clone() };
+            Change::SetArchiveSettings(settings.encode())
+        }))
+    }
+}

@@ -1,0 +1,61 @@
+//! The removal of a stopped cluster from a host, after which its agent is like a new one.
+
+use std::path::Path;
+
+use outrigger_node::Error;
+use outrigger_node::ownership::{self, Removal};
+use outrigger_wal::disk::plain;
+
+use super::machine::{self, Machine};
+use super::restores::Restores;
+use super::{AgentLoop, AgentVoter};
+use crate::agent::{Agent, AgentResponse, AgentState};
+use crate::catalog::tables::DesiredState;
+use crate::daemon::known_addresses;
+
+impl AgentLoop {
+    pub(super) fn wipe(&mut self) -> Result<AgentResponse, Error> {
+        if let Some(dbid) = self.children.any_running() {
+            return Err(Error::refused(format!("dbid {dbid} runs; stop the cluster first")));
+        }
+        // ORDER: after an interruption, no instance starts on what is left.
+        let mut state = self.agent.state().clone();
+        for spec in state.specs.values_mut().filter(|it| it.desired_state.should_run()) {
+            spec.desired_state = DesiredState::Down;
+        }
+        self.save(&state)?;
+        self.agent = Agent::new(state);
+
+        Restores::new(&self.config).discard()?;
+        let mut kept = Vec::new();
+        for spec in self.agent.state().specs.values() {
+            let dir = Path::new(&spec.data_dir);
+            // An earlier instance may have had the same directory.
+            kept.retain(|earlier| *earlier != spec.data_dir);
+            if self.children.data_dirs.check_permitted(dir).is_err()
+                || ownership::remove(dir, spec.instance)? == Removal::OtherFilesRemain
+            {
+                kept.push(spec.data_dir.clone());
+            }
+        }
+
+        let (dir, new) = (&self.config.data_dir, AgentState::default());
+        for name in ["voter-0", "voter-1", "voter-new", machine::FILE_NAME] {
+            remove_file(&dir.join(name))?;
+        }
+        known_addresses::forget_retired(dir)?;
+        self.voter = AgentVoter::open(dir);
+        self.machine = Machine::open(dir, &self.config.listen, &new, self.client.clone())?;
+        // ORDER: the state goes last, because a repeated request finds the directories in it.
+        self.save(&new)?;
+        self.agent = Agent::new(new);
+        tracing::info!("an administrator has wiped this host; the agent is in no cluster now");
+        Ok(AgentResponse::Wiped { kept })
+    }
+}
+
+/// Durably removes a file of the agent, if it exists.
+pub(super) fn remove_file(path: &Path) -> Result<(), Error> {
+    plain::remove_all(path)
+        .map_err(|cause| Error::file("cannot be removed", path, std::io::Error::other(cause)))
+}

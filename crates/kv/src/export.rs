@@ -1,0 +1,44 @@
+//! Rows as lines of text that keep every byte.
+//!
+//! A line is the key, a tab and the value, or a JSON object if they do not fit into that. JSON has
+//! no bare tab and there is no header, so exports can be filtered and joined with any tool.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use serde_json::Value;
+
+/// Returns a row as JSON. A field that is not UTF-8 is named `key_base64` or `value_base64`.
+#[must_use]
+pub fn to_json(key: &[u8], value: &[u8]) -> Value {
+    let field = |(name, bytes): (&str, &[u8])| match str::from_utf8(bytes) {
+        Ok(text) => (name.to_owned(), text.to_owned()),
+        Err(_) => (format!("{name}_base64"), BASE64_STANDARD.encode(bytes)),
+    };
+    [("key", key), ("value", value)].into_iter().map(field).collect()
+}
+
+/// Returns the line of a row, without its end.
+#[must_use]
+pub fn to_line(key: &[u8], value: &[u8]) -> String {
+    // Readers drop a byte order mark.
+    let is_special = |it: char| it.is_control() || it == '\u{FEFF}';
+    let plain = |bytes| str::from_utf8(bytes).ok().filter(|it| !it.contains(is_special));
+    match plain(key).zip(plain(value)) {
+        Some((key, value)) => format!("{key}\t{value}"),
+        None => to_json(key, value).to_string(),
+    }
+}
+
+/// Returns the key and the value in a line of either form.
+#[must_use]
+pub fn parse_line(line: &str) -> Option<(Bytes, Bytes)> {
+    if let Some((key, value)) = line.split_once('\t') {
+        return (!value.contains('\t')).then(|| (key.to_owned().into(), value.to_owned().into()));
+    }
+    let object: Value = serde_json::from_str(line).ok()?;
+    let field = |name: &str| match object.get(format!("{name}_base64")) {
+        Some(encoded) => BASE64_STANDARD.decode(encoded.as_str()?).ok().map(Bytes::from),
+        None => Some(object.get(name)?.as_str()?.to_owned().into()),
+    };
+    field("key").zip(field("value"))
+}

@@ -1,0 +1,91 @@
+//! `outrigger wipe`: deletes a stopped cluster from the hosts of its file.
+//!
+//! Hosts that only the agents know are never wiped, because those of a copy know the original's.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
+use outrigger_cluster::archive::ArchiveSettings;
+use outrigger_cluster::catalog::tables::Host;
+use outrigger_node::process;
+
+use super::admin_client::{AdminClient, Confirm};
+use super::hosts::{ask_host, hosts_from_file};
+use super::page::Page;
+use crate::launcher::host_survey::HostSurvey;
+use crate::{Error, Verdict};
+
+#[derive(Debug, Args)]
+pub(super) struct Wipe {
+    /// Cluster file that lists the hosts
+    #[arg(value_name = "FILE.toml")]
+    file: PathBuf,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    client: AdminClient,
+}
+
+impl Wipe {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        process::runtime()?.block_on(self.wipe())
+    }
+
+    async fn wipe(self) -> Result<Verdict, Error> {
+        let (client, (config, hosts)) = (&self.client, hosts_from_file(&self.file)?);
+        let hosts: Vec<_> = hosts.into_iter().map(|(_, host)| host).collect();
+        // All must answer before one is wiped. The client keeps to the cluster of the first.
+        for host in &hosts {
+            ask_host(client, host, &AgentRequest::Inspect).await?;
+        }
+        let survey = HostSurvey::ask(&client.cluster, hosts.clone()).await;
+        let plan = plan(&config.name, &hosts, &survey)?;
+        self.confirm.plan_for(&config.name, &plan, client.json, "Delete all rows?")?;
+        let mut page = Page::default();
+        for host in &hosts {
+            if let AgentResponse::Wiped { kept } =
+                ask_host(client, host, &AgentRequest::Wipe).await?
+            {
+                for dir in kept {
+                    page.remark("kept", format!("{}:{dir} keeps files of others", host.name));
+                }
+            }
+        }
+        page.remark("done", "the hosts belong to no cluster now").print(client.json)?;
+        Ok(Verdict::Good)
+    }
+}
+
+fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error> {
+    let (mut plan, catalog) = (Page::default(), &survey.backup.rows);
+    if !catalog.name.is_empty() && catalog.name != name {
+        return Err(Error::refused(format!(
+            "these hosts belong to {}, not to {name}",
+            catalog.name
+        )));
+    }
+    plan.line("plan: delete the cluster with all its rows, for good");
+    for (Host { name: host, .. }, instances) in &survey.hosts {
+        let action = if listed.iter().any(|it| it.name == *host) {
+            "delete"
+        } else {
+            "not in the file: keep"
+        };
+        for instance in instances.iter().flatten().filter(|it| it.process != ProcessState::Removed)
+        {
+            if !matches!(instance.process, ProcessState::Stopped | ProcessState::Exited { .. }) {
+                return Err(Error::refused(format!("{name} runs on {host}; `outrigger stop` it")));
+            }
+            plan.line(format!("{action} {host}:{}", instance.spec.data_dir));
+        }
+    }
+    plan.line(match ArchiveSettings::of(catalog).location {
+        Some(location) => format!("the archive at {} stays", location.url),
+        None => "warning: the cluster has no archive".to_owned(),
+    });
+    for lack in survey.unarchived() {
+        plan.line(format!("warning: {lack}"));
+    }
+    Ok(plan)
+}
