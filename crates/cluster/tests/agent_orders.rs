@@ -149,6 +149,39 @@ fn ended(good: bool) -> Input {
 }
 
 #[test]
+fn a_process_is_restarted_once_and_only_by_the_newest_coordinator() {
+    let restart = |coordinator_epoch| AgentRequest::Restart {
+        cluster: CLUSTER,
+        coordinator_epoch,
+        dbid: ONE,
+        pid: 77,
+    };
+    let mut host = Host::claimed();
+    host.want(3, DesiredState::Up, 1);
+    host.step(Input::Started { dbid: ONE, pid: 77 });
+    host.ask(restart(2));
+    assert_eq!(host.asked(), ["start 2 Up"]);
+    for event in [ended(true), Input::Started { dbid: ONE, pid: 78 }] {
+        host.ask(restart(3));
+        host.ask(restart(3));
+        host.step(event);
+    }
+    host.ask(restart(3));
+    assert_eq!(host.asked(), ["stop 2", "start 2 Up"]);
+}
+
+#[test]
+fn the_reason_of_an_exit_outlasts_the_next_start() {
+    let mut host = Host::claimed();
+    host.want(3, DesiredState::Up, 1);
+    host.step(ended(false));
+    host.step(Input::StartAgain { dbid: ONE });
+    host.step(Input::Started { dbid: ONE, pid: 78 });
+    let AgentResponse::Status { instances, .. } = host.agent.status() else { panic!("no status") };
+    assert_eq!(instances[0].last_exit.as_deref(), Some("signal 9"));
+}
+
+#[test]
 fn a_repeated_order_is_executed_once() {
     let mut host = Host::claimed();
     assert_eq!(host.want(3, DesiredState::New, 1), Some(AgentResponse::Accepted { number: 7 }));

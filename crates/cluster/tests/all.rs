@@ -12,6 +12,7 @@ mod coordinator_admin_requests;
 mod coordinator_creates_clusters;
 mod coordinator_fails_over;
 mod coordinator_moves_votes;
+mod coordinator_operations;
 mod coordinator_partial_failures;
 mod coordinator_recovers;
 mod coordinator_serves_instances;

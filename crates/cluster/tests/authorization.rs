@@ -1,7 +1,7 @@
 //! Tests of authorization: every command for every principal.
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{ArchiveRequest, ClusterSpec, LossPolicy, RecoverMode, Request};
+use outrigger_cluster::admin::{ArchiveRequest, ClusterSpec, LossPolicy, Request, Task};
 use outrigger_cluster::agent::AgentRequest;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_net::message::Role;
@@ -28,18 +28,14 @@ fn allowed(service: Service) -> String {
 #[test]
 fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
     let (shard, body) = (ShardId(1), Bytes::new());
-    let (mode, max_rate_bytes) = (RecoverMode::Auto, 0);
     let coordinator = [
         (Request::Promote { shard, loss: LossPolicy::None }, "o"),
         (Request::State, "oic"),
         (Request::LookUp { shard }, "oic"),
         (Request::CreateCluster(ClusterSpec::default()), "o"),
-        (Request::RecoverReplicas { shards: Vec::new(), mode, max_rate_bytes }, "o"),
-        (Request::Rebalance, "o"),
-        (Request::Start, "o"),
-        (Request::Stop { host: None }, "o"),
-        (Request::AddReplicas { hosts: Vec::new(), rows: Vec::new() }, "o"),
-        (Request::DropReplicas { dbids: Vec::new() }, "o"),
+        (Request::Submit(Task::Stop), "o"),
+        (Request::Cancel(Default::default()), "o"),
+        (Request::Operations, "o"),
         (Request::RemoveHost { host: String::new() }, "o"),
         (Request::SetVote { host: String::new(), votes: true }, "o"),
         (Request::Archive(ArchiveRequest::Continue { id: 1 }), "o"),
@@ -47,7 +43,6 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::Diagnostics, "o"),
         (Request::History { limit: 1 }, "o"),
         (Request::Set { key: "a".to_owned(), value: 1 }, "o"),
-        (Request::Expand(ClusterSpec::default()), "o"),
         (Request::Activate { force: true }, "o"),
         (Request::Restore { body: body.clone() }, "o"),
         (Request::HeartbeatKey { key: 1 }, "i"),
@@ -114,7 +109,7 @@ fn the_certificate_decides_and_not_the_claimed_role() {
 
 #[test]
 fn a_request_cannot_travel_under_a_service_with_fewer_rights() {
-    let stop = Request::Stop { host: None }.encode().unwrap();
+    let stop = Request::Submit(Task::Stop).encode().unwrap();
     assert!(Request::decode_for(Service::ClusterAdmin, &stop).is_ok());
     assert!(Request::decode_for(Service::ClusterStatus, &stop).is_err());
 }

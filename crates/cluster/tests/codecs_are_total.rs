@@ -6,7 +6,7 @@ use bytes::Bytes;
 use outrigger_cluster::admin::{
     Answer, Caveat, CaveatKind, CertificateEnd, ClusterSpec, ClusterState, Diagnostics, HostState,
     Incident, InstanceCondition, InstanceState, LossPolicy, RecoverMode, ReplicaRole, ReplicaState,
-    Request, ShardCondition, ShardLocation, ShardState, Subject, VoteState, VoteStatus,
+    Request, ShardCondition, ShardLocation, ShardState, Subject, Task, VoteState, VoteStatus,
 };
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::state::SegmentStatus;
@@ -209,24 +209,12 @@ fn a_request() -> impl Strategy<Value = Request> {
         (shard.clone(), a_loss()).prop_map(|(shard, loss)| Request::Promote { shard, loss }),
         Just(Request::State),
         a_founding().prop_map(Request::CreateCluster),
-        a_founding().prop_map(Request::Expand),
+        a_founding().prop_map(|spec| Request::Submit(Task::Expand(spec))),
         any::<bool>().prop_map(|force| Request::Activate { force }),
         any::<u128>().prop_map(|key| Request::HeartbeatKey { key }),
-        (vec(shard.clone(), 0..4), a_recover_mode(), any::<u64>()).prop_map(
-            |(shards, mode, max_rate_bytes)| Request::RecoverReplicas {
-                shards,
-                mode,
-                max_rate_bytes
-            }
-        ),
-        Just(Request::Rebalance),
-        Just(Request::Start),
-        proptest::option::of("\\PC{0,20}").prop_map(|host| Request::Stop { host }),
-        a_founding().prop_map(|founding| Request::AddReplicas {
-            hosts: founding.hosts,
-            rows: founding.rows
-        }),
-        vec(any::<u16>().prop_map(Dbid), 0..4).prop_map(|dbids| Request::DropReplicas { dbids }),
+        a_recover_mode().prop_map(|mode| Request::Submit(Task::Recover(mode))),
+        "\\PC{0,20}".prop_map(|host| Request::Submit(Task::StopHost(host))),
+        a_founding().prop_map(|spec| crate::support::operations::addition(spec.hosts, spec.rows)),
         Just(Request::CheckVotes),
         Just(Request::Diagnostics),
         any::<u32>().prop_map(|limit| Request::History { limit }),
@@ -296,7 +284,6 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
                 text.clone(),
                 CertificateEnd { at_seconds: at.into(), name: text },
             )],
-            is_expanding: flag,
             archive: Default::default(),
         }
     })
@@ -380,6 +367,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
                 hosts,
                 instances,
                 settings,
+                operations: Vec::new(),
                 expansion_progress: expanding,
             }
         },

@@ -1,6 +1,6 @@
 //! Tests of failover by the coordinator: when it must act, and when it must not.
 
-use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request};
+use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
 use outrigger_cluster::catalog::Change;
 use outrigger_cluster::coordinator::{Action, Input};
 use outrigger_net::message::{Envelope, Role};
@@ -123,7 +123,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
 }
 
 fn recover_request(mode: RecoverMode) -> Request {
-    Request::RecoverReplicas { shards: vec![SHARD], mode, max_rate_bytes: 0 }
+    Request::Submit(Task::Recover(mode))
 }
 
 /// A mirror that fell behind was readmitted, and does not come in sync.
@@ -339,7 +339,7 @@ fn a_deposed_coordinator_does_nothing_more() {
 fn instances_stopped_on_purpose_are_not_failed_over() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.shrinks = false;
-    fleet.done(&Request::Stop { host: None });
+    fleet.done(&Request::Submit(Task::Stop));
     fleet.run(5_000);
     assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, false))));
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
@@ -483,11 +483,7 @@ fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration()
     fleet.restart(4, true);
     fleet.run(2_000);
     let before = fleet.config(0);
-    fleet.done(&Request::RecoverReplicas {
-        shards: Vec::new(),
-        mode: RecoverMode::Auto,
-        max_rate_bytes: 0,
-    });
+    fleet.done(&Request::Submit(Task::Recover(RecoverMode::Auto)));
     assert_eq!(
         fleet.config(0),
         before,

@@ -10,7 +10,8 @@ use outrigger_net::rpc::Encoding;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
 
 use crate::support::CLUSTER;
-use crate::support::fleet::{Fleet, dbid_of, host, loss_in, own};
+use crate::support::fleet::{Fleet, host, instance_of, loss_in, own};
+use crate::support::operations::removal;
 
 /// A cluster with one pair on sdw1 and sdw2. These two and cdw vote at first.
 struct Cluster {
@@ -171,7 +172,7 @@ fn a_host_is_removed_with_its_vote_once_it_has_no_replica() {
     let remove = Request::RemoveHost { host: "sdw2".to_owned() };
     cluster.fleet.lose_host("sdw2");
     assert!(cluster.fleet.denied(&remove).contains("still has dbid 11"));
-    cluster.fleet.done(&Request::DropReplicas { dbids: vec![dbid_of(0, true)] });
+    cluster.fleet.done(&removal(instance_of(0, true)));
     cluster.voters();
     cluster.fleet.done(&remove);
     assert_eq!(cluster.voters(), "cdw sdw1");

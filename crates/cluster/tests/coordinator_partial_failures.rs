@@ -1,6 +1,6 @@
 //! Instances that run while a disk or a channel fails, and recoveries that race with their past.
 
-use outrigger_cluster::admin::{RecoverMode, Request};
+use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::coordinator::Action;
 use outrigger_cluster::detect::DiskVerdict;
 use outrigger_cluster::heartbeat::FlappingReplica;
@@ -10,8 +10,7 @@ use outrigger_net::rpc::Encoding;
 use crate::support::fleet::{Fleet, dbid_of, instance_of};
 use crate::support::next;
 
-const RECOVER: Request =
-    Request::RecoverReplicas { shards: Vec::new(), mode: RecoverMode::Auto, max_rate_bytes: 0 };
+const RECOVER: Request = Request::Submit(Task::Recover(RecoverMode::Auto));
 
 #[test]
 fn the_primary_is_told_that_the_disk_of_its_mirror_hangs() {
@@ -132,6 +131,7 @@ fn recover_begins_a_new_count_for_a_flapping_mirror() {
 
 /// Recovers a mirror that is down and still counts as in sync.
 fn assert_recovers_before_its_removal(fleet: &mut Fleet) {
+    fleet.fake(0, true).silent = true;
     fleet.done(&RECOVER);
     // Only now does the primary give up on the mirror, which is still starting.
     (fleet.shrinks, fleet.fake(0, true).silent) = (true, true);
@@ -146,7 +146,7 @@ fn assert_recovers_before_its_removal(fleet: &mut Fleet) {
 fn recover_right_after_the_stop_of_a_host_brings_its_mirror_back() {
     let mut fleet = Fleet::with_cluster(1, 2, true);
     fleet.shrinks = false;
-    fleet.done(&Request::Stop { host: Some(fleet.host_of(dbid_of(0, true))) });
+    fleet.done(&Request::Submit(Task::StopHost(fleet.host_of(dbid_of(0, true)))));
     fleet.run(100);
     assert_recovers_before_its_removal(&mut fleet);
 }
@@ -187,7 +187,7 @@ fn a_mirror_that_is_stopped_soon_after_its_recovery_stays_stopped() {
     fleet.done(&RECOVER);
     fleet.run(2_000);
     fleet.shrinks = true;
-    fleet.done(&Request::StopReplica { dbid });
+    fleet.done(&Request::Submit(Task::StopHost(fleet.host_of(dbid))));
     fleet.run(2_000);
     assert!(!fleet.running(dbid));
 }

@@ -1,7 +1,7 @@
 //! Tests of recovering excluded replicas, and of adding and removing replicas, including the
 //! standby.
 
-use outrigger_cluster::admin::{RecoverMode, Request};
+use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, PreferredRole, Rebuild};
 use outrigger_cluster::coordinator::{CATALOG, Input};
@@ -11,13 +11,14 @@ use outrigger_wal::{InstanceId, ShardId};
 use proptest::prelude::*;
 
 use crate::support::fleet::{Fleet, STANDBY, catalog_row, dbid_of, host, instance_of, row};
-use crate::support::next;
+use crate::support::operations::{addition, removal};
+use crate::support::{COORDINATOR, next};
 
 const DIFFERENTIAL: DesiredState = DesiredState::Rebuild(Rebuild::Differential);
 const FULL: DesiredState = DesiredState::Rebuild(Rebuild::Full);
 
 fn recover_request(mode: RecoverMode) -> Request {
-    Request::RecoverReplicas { shards: Vec::new(), mode, max_rate_bytes: 0 }
+    Request::Submit(Task::Recover(mode))
 }
 
 /// A pair whose mirror was killed and excluded.
@@ -43,14 +44,14 @@ fn an_excluded_replica_stays_out_until_it_is_recovered() {
         .map(|(shard, mirror)| fleet.row(dbid_of(shard, mirror)).run)
         .to_vec();
     let text = fleet.done(&recover_request(RecoverMode::Auto));
-    assert!(text.contains("1 instances"), "{text}");
+    assert!(text == "recover dbid 11", "{text}");
     fleet.run(2_000);
     assert_eq!((fleet.note(0), fleet.fake(0, true).starts), ("ok".to_owned(), 2));
     let after: Vec<u64> = [(0, false), (1, false), (1, true)]
         .map(|(shard, mirror)| fleet.row(dbid_of(shard, mirror)).run)
         .to_vec();
     assert_eq!(before, after, "no other instance is restarted");
-    assert!(fleet.done(&recover_request(RecoverMode::Auto)).contains("every replica is in sync"));
+    assert!(fleet.done(&recover_request(RecoverMode::Auto)).contains("nothing has to be done"));
 }
 
 #[test]
@@ -85,7 +86,7 @@ fn a_running_excluded_replica_is_readmitted_without_a_restart() {
     fleet.fake(0, true).silent = false;
     assert!(fleet.config(0).is_excluded(instance_of(0, true)));
     let text = fleet.done(&recover_request(RecoverMode::Auto));
-    assert!(text.contains("1 instances"), "{text}");
+    assert!(text == "recover dbid 11", "{text}");
     fleet.run(2_000);
     assert_eq!((fleet.note(0), fleet.fake(0, true).starts), ("ok".to_owned(), 1));
 }
@@ -101,7 +102,7 @@ fn recovery_includes_in_sync_replicas_on_disconnected_hosts() {
     fleet.run(30_000);
     assert!(fleet.note(0).starts_with("double fault"), "{}", fleet.note(0));
     let text = fleet.done(&recover_request(RecoverMode::Auto));
-    assert!(text.contains("2 instances"), "{text}");
+    assert!(text == "recover dbid 10, 11", "{text}");
     fleet.restore_host("sdw1");
     fleet.restore_host("sdw2");
     fleet.run(3_000);
@@ -112,7 +113,7 @@ fn recovery_includes_in_sync_replicas_on_disconnected_hosts() {
 #[test]
 fn recovery_is_refused_while_the_cluster_is_down() {
     let mut fleet = with_excluded_mirror();
-    fleet.ask(&Request::Stop { host: None });
+    fleet.ask(&Request::Submit(Task::Stop));
     fleet.run(2_000);
     let before = fleet.row(dbid_of(0, true)).run;
     let text = fleet.denied(&recover_request(RecoverMode::Auto));
@@ -145,11 +146,9 @@ fn a_replica_that_came_in_sync_meanwhile_is_not_rebuilt() {
     fleet.grows = true;
     fleet.run(50);
     assert!(!fleet.world.waiting.is_empty(), "it is about to come in sync");
-    let op = fleet.begin(&recover_request(RecoverMode::Full));
+    fleet.begin(&recover_request(RecoverMode::Full));
     fleet.applies = true;
     fleet.run(1_000);
-    let text = format!("{:?}", fleet.world.answer(op));
-    assert!(text.contains("Denied") && text.contains("its data is needed"), "{text}");
     assert_eq!(fleet.note(0), "ok");
     assert!(!orders_of(&fleet, dbid_of(0, true)).contains(&FULL));
 }
@@ -352,13 +351,13 @@ fn a_moved_mirror_is_in_sync_before_the_old_one_is_removed() {
     fourth.1.instance = InstanceId(0x4444);
     fourth.1.host = "sdw4".to_owned();
     let rows = vec![fourth];
-    let text = fleet.denied(&Request::AddReplicas { hosts: vec![host("sdw4")], rows });
+    let text = fleet.denied(&addition(vec![host("sdw4")], rows));
     assert!(text.contains("more than 3 replicas"), "{text}");
     assert!(fleet.orders.iter().all(|(dbid, ..)| *dbid != Dbid(101)));
     let dbid = dbid_of(0, true);
     fleet.orders.clear();
     fleet.shrinks = false;
-    fleet.done(&Request::DropReplicas { dbids: vec![dbid] });
+    fleet.done(&removal(instance_of(0, true)));
     fleet.run(3_000);
     assert_eq!(
         orders_of(&fleet, dbid),
@@ -387,11 +386,10 @@ fn the_replacement_of_a_lost_primary_takes_over_its_role() {
     let third = (dbid, third);
     fleet.add(std::slice::from_ref(&third));
     fleet.run(3_000);
-    fleet.done(&Request::DropReplicas { dbids: vec![dbid_of(0, false)] });
+    fleet.done(&removal(instance_of(0, false)));
     fleet.run(3_000);
     assert_eq!(fleet.row(dbid_of(0, false)).desired_state, DesiredState::Removed);
-    let text = fleet.done(&Request::Rebalance);
-    assert!(text.contains("1 switchovers follow"), "{text}");
+    fleet.done(&Request::Submit(Task::Rebalance));
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), third.1.instance);
 }
@@ -403,7 +401,7 @@ fn a_replica_that_waits_for_its_removal_is_not_recovered() {
     fleet.run(3_000);
     fleet.lose_host("sdw2");
     fleet.run(2_000);
-    fleet.done(&Request::DropReplicas { dbids: vec![dbid_of(0, true)] });
+    fleet.done(&removal(instance_of(0, true)));
     fleet.done(&recover_request(RecoverMode::Auto));
     fleet.run(2_000);
     assert_eq!(fleet.config(0).replicas.len(), 2);
@@ -421,15 +419,15 @@ fn a_replica_that_waits_for_its_removal_is_not_recovered() {
 fn replicas_that_cannot_be_added_or_removed_are_refused() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     let before = fleet.world.catalog.read(Clone::clone);
-    let text = fleet.denied(&Request::DropReplicas { dbids: vec![dbid_of(0, false)] });
+    let text = fleet.denied(&removal(instance_of(0, false)));
     assert!(text.contains("is primary"), "{text}");
-    assert!(fleet.denied(&Request::DropReplicas { dbids: vec![Dbid(77)] }).contains("no instance"));
+    assert!(fleet.denied(&removal(InstanceId(77))).contains("no instance"));
     let on = |host: &str| {
         let (dbid, mut row) = third_replica();
         row.host = host.to_owned();
         vec![(dbid, row)]
     };
-    let mut add = |rows| fleet.denied(&Request::AddReplicas { hosts: Vec::new(), rows });
+    let mut add = |rows| fleet.denied(&addition(Vec::new(), rows));
     assert!(add(on("sdw1")).contains("a replica on host sdw1 already"));
     assert!(add(on("sdw9")).contains("no host"));
     let (_, third) = third_replica();
@@ -448,7 +446,7 @@ fn mirrors_are_added_to_an_unmirrored_cluster() {
             )
         })
         .collect();
-    fleet.done(&Request::AddReplicas { hosts: Vec::new(), rows });
+    fleet.done(&addition(Vec::new(), rows));
     fleet.run(3_000);
     assert!((0..4).all(|shard| fleet.note(shard) == "ok"));
     assert!((0..4).all(|shard| fleet.config(shard).in_sync_set().count() == 2));
@@ -459,7 +457,7 @@ fn mirrors_are_added_to_an_unmirrored_cluster() {
 fn add_standby_request(host_name: &str) -> Request {
     let mut row = catalog_row(STANDBY, host_name);
     row.desired_state = DesiredState::New;
-    Request::AddReplicas { hosts: vec![host(host_name)], rows: vec![(Dbid(2), row)] }
+    addition(vec![host(host_name)], vec![(Dbid(2), row)])
 }
 
 /// The voters record the proposed configuration.
@@ -496,7 +494,7 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     assert_eq!(fleet.fakes[&Dbid(2)].starts, 1);
     // Its removal: stop it, take it out of the in-sync set and the configuration, then remove its
     // data and its row.
-    fleet.done(&Request::DropReplicas { dbids: vec![Dbid(2)] });
+    fleet.done(&removal(STANDBY));
     fleet.run(1_000);
     assert_eq!(orders_of(&fleet, Dbid(2)).last(), Some(&DesiredState::Down));
     assert_eq!(fleet.swaps.len(), asked, "no proposal before it has left the in-sync set");
@@ -535,10 +533,10 @@ fn a_new_standby_is_created_while_the_host_of_the_old_one_is_lost() {
     let other = || {
         let mut row = catalog_row(InstanceId(0xC2), "sdw1");
         row.desired_state = DesiredState::New;
-        Request::AddReplicas { hosts: Vec::new(), rows: vec![(Dbid(3), row)] }
+        addition(Vec::new(), vec![(Dbid(3), row)])
     };
     assert!(fleet.denied(&other()).contains("there is a standby already, on host smdw"));
-    fleet.done(&Request::DropReplicas { dbids: vec![Dbid(2)] });
+    fleet.done(&removal(STANDBY));
     // The configuration still names the old standby.
     assert!(fleet.denied(&other()).contains("there is a standby already, on host smdw"));
     fleet.run(1_000);
@@ -559,7 +557,7 @@ fn a_manually_started_standby_is_removed_when_its_host_returns() {
     // remove the data had the same number and was ignored, so the old coordinator's data stayed
     // forever.
     let mut fleet = with_lost_standby();
-    fleet.done(&Request::DropReplicas { dbids: vec![Dbid(2)] });
+    fleet.done(&removal(STANDBY));
     fleet.run(1_000);
     record_own_config(&mut fleet);
     let run = fleet.row(Dbid(2)).run;
@@ -579,15 +577,15 @@ fn an_invalid_standby_is_refused() {
     other_port.desired_state = DesiredState::New;
     other_port.addresses = vec!["sdw1:9999".to_owned()];
     let rows = vec![(Dbid(2), other_port)];
-    let text = fleet.denied(&Request::AddReplicas { hosts: Vec::new(), rows });
+    let text = fleet.denied(&addition(Vec::new(), rows));
     assert!(text.contains("port 5432"), "{text}");
     fleet.done(&add_standby_request("smdw"));
     let mut second = catalog_row(InstanceId(0xC2), "sdw1");
     second.desired_state = DesiredState::New;
     let rows = vec![(Dbid(3), second)];
-    let text = fleet.denied(&Request::AddReplicas { hosts: Vec::new(), rows });
+    let text = fleet.denied(&addition(Vec::new(), rows));
     assert!(text.contains("there is a standby already, on host smdw"), "{text}");
-    assert!(fleet.denied(&Request::DropReplicas { dbids: vec![Dbid(1)] }).contains("is primary"));
+    assert!(fleet.denied(&removal(COORDINATOR)).contains("is primary"));
 }
 
 #[test]

@@ -1,19 +1,25 @@
 //! Tests of stopping, starting and rebalancing a cluster, as a whole or host by host.
 
-use outrigger_cluster::admin::{Answer, LossPolicy, Request, ShardCondition};
+use outrigger_cluster::admin::{LossPolicy, Request, ShardCondition, Task};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState};
 use outrigger_cluster::coordinator::{Action, Input};
-use outrigger_replica::config::Denial;
 use outrigger_wal::ShardId;
 
 use crate::support::OPERATOR;
 use crate::support::fleet::{Fleet, dbid_of, instance_of};
 
-const STOP: Request = Request::Stop { host: None };
+const STOP: Request = Request::Submit(Task::Stop);
 
 fn stop_host(host: &str) -> Request {
-    Request::Stop { host: Some(host.to_owned()) }
+    Request::Submit(Task::StopHost(host.to_owned()))
+}
+
+/// Submits a start, and returns what it waits for.
+fn waiting_start(fleet: &mut Fleet) -> String {
+    let id = fleet.submit(Task::Start);
+    fleet.run(500);
+    fleet.operation(id).waits.remove(0).text
 }
 
 /// Returns the instances in the order in which they were stopped.
@@ -77,19 +83,18 @@ fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
     fleet.kill(dbid_of(0, false));
     fleet.run(1_000);
     fleet.bad = vec![(dbid_of(0, false), "the data directory is missing".to_owned())];
-    let text = fleet.denied(&Request::Start);
+    let text = fleet.failures_of(Task::Start);
     assert!(text.contains("content 0") && text.contains("directory is missing"), "{text}");
     fleet.bad.clear();
     fleet.lose_host("sdw2");
-    let text = fleet.denied(&Request::Start);
+    let text = waiting_start(&mut fleet);
     assert!(text.contains("content 1") && text.contains("the agent of host sdw2"), "{text}");
     assert!((0..2).all(|shard| !fleet.running(dbid_of(shard, false))), "nothing is served");
     fleet.restore_host("sdw2");
-    fleet.done(&Request::Start);
     fleet.settle();
     assert_eq!(fleet.up(), ClusterRunState::Running);
     assert!((0..2).all(|shard| fleet.running(dbid_of(shard, false))));
-    assert!(fleet.done(&Request::Start).contains("was not stopped"));
+    assert_eq!(fleet.failures_of(Task::Start), "");
 }
 
 #[test]
@@ -99,13 +104,13 @@ fn a_start_of_a_running_cluster_starts_the_instances_that_are_missing() {
     fleet.kill(mirror);
     fleet.run(2_000);
     assert!(!fleet.running(mirror));
-    assert!(fleet.done(&Request::Start).starts_with("1 instance"));
+    fleet.submit(Task::Start);
     fleet.settle();
     assert!(fleet.running(mirror));
 }
 
 #[test]
-fn a_start_is_refused_while_instances_are_still_stopping() {
+fn a_start_waits_while_instances_are_still_stopping() {
     // An unmirrored cluster was started right after its shutdown. An instance that was still
     // stopping reported in its heartbeats that it was down, which shut the cluster down again.
     let mut fleet = Fleet::with_cluster(2, 2, false);
@@ -114,29 +119,25 @@ fn a_start_is_refused_while_instances_are_still_stopping() {
     assert!(!fleet.up().is_running());
     fleet.fake(1, false).process = ProcessState::Running { pid: 7 };
     fleet.status("sdw2");
-    assert!(fleet.denied(&Request::Start).contains("is still going down"));
+    assert!(waiting_start(&mut fleet).contains("is still going down"));
     fleet.fake(1, false).process = ProcessState::Stopped;
     fleet.status("sdw2");
-    fleet.done(&Request::Start);
     fleet.run(2_000);
     assert!(fleet.up().is_running());
 }
 
 #[test]
-fn a_start_fails_if_an_agent_disconnects_before_it_answers() {
+fn a_start_asks_an_agent_again_that_disconnects_before_it_answers() {
     let mut fleet = Fleet::with_cluster(2, 2, false);
     fleet.done(&STOP);
     fleet.run(1_000);
     fleet.unresponsive.insert("sdw2".to_owned());
-    let one = fleet.begin(&Request::Start);
-    fleet.run(100);
-    assert!(fleet.denied(&Request::Start).contains("under way"), "two starts cannot overlap");
-    assert_eq!(fleet.world.answer(one), None);
+    assert!(waiting_start(&mut fleet).contains("sdw2 has not answered"));
     fleet.lose_host("sdw2");
-    let Some(Answer::Denied(Denial { text, .. })) = fleet.world.answer(one) else {
-        panic!("no answer")
-    };
-    assert!(text.contains("sdw2"), "{text}");
+    fleet.unresponsive.clear();
+    fleet.restore_host("sdw2");
+    fleet.settle();
+    assert!(fleet.up().is_running());
 }
 
 #[test]
@@ -210,7 +211,7 @@ fn a_coordinator_started_in_a_stopped_cluster_keeps_running() {
     fleet.orders.clear();
     fleet.run(3_000);
     assert!(!stop_order(&fleet).contains(&Dbid(1)), "{:?}", fleet.orders);
-    fleet.done(&Request::Start);
+    fleet.done(&Request::Submit(Task::Start));
     fleet.settle();
     assert_eq!([fleet.note(0), fleet.note(1)], ["ok", "ok"]);
     assert_eq!(fleet.world.coordinator.counters().promotions, 0);
@@ -238,7 +239,7 @@ fn a_host_is_stopped_after_its_primaries_were_switched_over() {
 fn a_host_that_is_still_needed_is_not_stopped() {
     let mut fleet = Fleet::with_cluster(4, 4, true);
     assert!(fleet.denied(&stop_host("nowhere")).contains("no host"));
-    assert!(fleet.denied(&stop_host("cdw")).contains("the coordinator or its standby"));
+    assert!(fleet.denied(&stop_host("cdw")).contains("no standby is in sync"));
     fleet.kill(dbid_of(0, true));
     fleet.run(2_000);
     let text = fleet.denied(&stop_host("sdw1"));
@@ -250,27 +251,26 @@ fn a_host_that_is_still_needed_is_not_stopped() {
 fn a_host_whose_primary_does_not_switch_over_is_not_stopped() {
     let mut fleet = Fleet::with_cluster(4, 4, true);
     fleet.steps_down = false;
-    let op = fleet.begin(&stop_host("sdw1"));
+    let id = fleet.submit(Task::StopHost("sdw1".to_owned()));
     fleet.run(1_000);
-    assert!(fleet.denied(&stop_host("sdw2")).contains("host sdw1 is being stopped"));
-    assert!(fleet.denied(&Request::Rebalance).contains("host sdw1 is being stopped"));
-    assert_eq!(fleet.world.answer(op), None);
-    fleet.run(25_000);
-    let Some(Answer::Denied(Denial { text, .. })) = fleet.world.answer(op) else {
-        panic!("no answer")
-    };
+    assert!(fleet.denied(&stop_host("sdw2")).contains("(stop host sdw1) is still running"));
+    assert!(
+        fleet
+            .denied(&Request::Submit(Task::Switchover(ShardId(2))))
+            .contains("(stop host sdw1) is still running")
+    );
+    let text = fleet.finish(id).failures.remove(0);
     assert!(text.contains("content 0 could not switch over"), "{text}");
     assert!(fleet.running(dbid_of(0, false)));
 }
 
 #[test]
-fn a_host_stop_that_has_failed_does_not_come_true_later() {
+fn a_host_stop_goes_on_without_its_command() {
     let mut fleet = Fleet::with_cluster(4, 4, true);
     fleet.begin(&stop_host("sdw1"));
     fleet.world.step(Input::Closed(OPERATOR));
     fleet.run(3_000);
-    assert!(fleet.running(dbid_of(0, false)));
-    assert_eq!(fleet.history("host sdw1 is not stopped"), 1);
+    assert!(!fleet.running(dbid_of(0, false)));
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn a_stop_that_has_failed_does_not_come_true_later() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     // Without a majority the catalog commits nothing, and the command gives up.
     fleet.applies = false;
-    fleet.begin(&Request::Stop { host: None });
+    fleet.begin(&Request::Submit(Task::Stop));
     fleet.world.step(Input::Closed(OPERATOR));
     fleet.applies = true;
     fleet.settle();
@@ -308,11 +308,7 @@ fn unbalanced() -> Fleet {
         fleet.kill(dbid_of(shard, false));
     }
     fleet.run(2_000);
-    fleet.done(&Request::RecoverReplicas {
-        shards: Vec::new(),
-        mode: outrigger_cluster::admin::RecoverMode::Auto,
-        max_rate_bytes: 0,
-    });
+    fleet.done(&Request::Submit(Task::Recover(outrigger_cluster::admin::RecoverMode::Auto)));
     fleet.run(3_000);
     assert!((0..4).all(|shard| fleet.note(shard) == "ok"));
     assert_eq!(fleet.primary(0), instance_of(0, true));
@@ -324,9 +320,7 @@ fn a_rebalance_switches_one_pair_at_a_time() {
     let mut fleet = unbalanced();
     // The first pair cannot come in sync again while its old primary sends nothing.
     fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().quiet = true;
-    let text = fleet.done(&Request::Rebalance);
-    assert!(text.contains("2 switchovers"), "{text}");
-    fleet.done(&Request::Rebalance);
+    assert_eq!(fleet.submit(Task::Rebalance), fleet.submit(Task::Rebalance));
     fleet.run(3_000);
     assert_eq!(fleet.switchovers.len(), 1, "{:?}", fleet.switchovers);
     assert_eq!(fleet.primary(0), instance_of(0, false));
@@ -334,7 +328,7 @@ fn a_rebalance_switches_one_pair_at_a_time() {
     fleet.run(3_000);
     assert_eq!(fleet.switchovers.len(), 2, "{:?}", fleet.switchovers);
     assert!((0..4).all(|shard| fleet.primary(shard) == instance_of(shard, false)));
-    assert!(fleet.done(&Request::Rebalance).contains("preferred role"));
+    assert!(fleet.done(&Request::Submit(Task::Rebalance)).contains("nothing has to be done"));
 }
 
 #[test]
@@ -342,15 +336,9 @@ fn a_rebalance_skips_a_pair_that_is_not_in_sync_with_the_reason() {
     let mut fleet = unbalanced();
     fleet.kill(dbid_of(0, false));
     fleet.run(2_000);
-    let text = fleet.done(&Request::Rebalance);
-    assert!(
-        text.contains("1 switchovers") && text.contains("content 0: the replicas are not in sync"),
-        "{text}"
-    );
-    fleet.run(3_000);
+    let text = fleet.failures_of(Task::Rebalance);
+    assert!(text.contains("0 could not switch over: the replicas are not in sync"), "{text}");
     assert_eq!(fleet.primary(1), instance_of(1, false));
-    let text = fleet.denied(&Request::Rebalance);
-    assert!(text.contains("not in sync"), "{text}");
 }
 
 #[test]
@@ -361,7 +349,7 @@ fn a_rebalance_waits_for_the_first_heartbeat_of_a_returned_replica() {
     fleet.shrinks = false;
     fleet.fakes.get_mut(&dbid_of(0, false)).unwrap().silent = true;
     fleet.run(1_000);
-    assert!(fleet.done(&Request::Rebalance).contains("2 switchovers"));
+    fleet.submit(Task::Rebalance);
     fleet.run(500);
     assert_eq!(fleet.primary(0), instance_of(0, true));
     fleet.fakes.get_mut(&dbid_of(0, false)).unwrap().silent = false;
@@ -375,22 +363,22 @@ fn a_rebalance_skips_a_pair_that_stays_incomplete_and_continues() {
     fleet.shrinks = false;
     fleet.fakes.get_mut(&dbid_of(0, false)).unwrap().silent = true;
     fleet.run(1_000);
-    fleet.done(&Request::Rebalance);
-    fleet.run(5_000);
+    fleet.done(&Request::Submit(Task::Rebalance));
+    fleet.run(25_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
     assert_eq!(fleet.primary(1), instance_of(1, false));
-    assert_eq!(fleet.history("contentid 0: not both replicas are up"), 1);
+    assert_eq!(fleet.history("0 could not switch over: not both replicas are up"), 1);
 }
 
 #[test]
 fn an_unresponsive_primary_delays_a_rebalance_only_for_a_while() {
     let mut fleet = unbalanced();
     fleet.refusing.insert(instance_of(0, true));
-    fleet.done(&Request::Rebalance);
+    fleet.done(&Request::Submit(Task::Rebalance));
     fleet.run(30_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
     assert_eq!(fleet.primary(1), instance_of(1, false));
-    assert_eq!(fleet.history("it took too long"), 1);
+    assert_eq!(fleet.history("the primary has not stepped down"), 1);
 }
 
 #[test]
@@ -398,10 +386,10 @@ fn a_rebalance_stops_while_a_switched_pair_is_not_in_sync() {
     // The first pair never comes in sync again, so the second one keeps its roles.
     let mut fleet = unbalanced();
     fleet.fakes.get_mut(&dbid_of(0, true)).unwrap().quiet = true;
-    fleet.done(&Request::Rebalance);
-    fleet.run(25_000);
+    fleet.done(&Request::Submit(Task::Rebalance));
+    fleet.run(45_000);
     assert_eq!(fleet.primary(1), instance_of(1, true));
-    assert_eq!(fleet.history("planned switchovers are cancelled"), 1);
+    assert_eq!(fleet.history("is not in sync again"), 1);
 }
 
 #[test]

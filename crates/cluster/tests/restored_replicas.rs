@@ -4,7 +4,7 @@
 //! never returned. The durable floors were in the coordinator's memory only, so the mirror was
 //! promoted.
 
-use outrigger_cluster::admin::{CaveatKind, RecoverMode, Request};
+use outrigger_cluster::admin::{CaveatKind, RecoverMode, Request, Task};
 use outrigger_cluster::agent::ExitCause;
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
 use outrigger_net::message::{Envelope, Message, Role, SessionId};
@@ -93,7 +93,7 @@ fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_un
     assert_eq!(found, [(dbid, CaveatKind::HasLostCommits)]);
     fleet.fake(0, false).fails = Some((ExitCause::Failed, "needs a base backup".to_owned()));
     fleet.kill(dbid);
-    let recover = |mode| Request::RecoverReplicas { shards: Vec::new(), mode, max_rate_bytes: 0 };
+    let recover = |mode| Request::Submit(Task::Recover(mode));
     fleet.done(&recover(RecoverMode::Auto));
     fleet.settle();
     assert_eq!(fleet.row(dbid).desired_state, DesiredState::Up);

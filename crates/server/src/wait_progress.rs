@@ -27,6 +27,14 @@ impl WaitProgress {
         self.set_template("{bar:20} {pos} of {len} {msg} ({elapsed})");
     }
 
+    /// Shows how far a step is, and what it does.
+    pub(crate) fn set_percent(&self, percent: u64, step: String) {
+        self.0.set_length(100);
+        self.0.set_position(percent);
+        self.0.set_message(step);
+        self.set_template("{bar:20} {pos:>3}% ({elapsed}) step {wide_msg}");
+    }
+
     fn set_template(&self, template: &str) {
         if let Ok(style) = ProgressStyle::with_template(template) {
             self.0.set_style(style);

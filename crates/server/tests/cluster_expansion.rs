@@ -63,9 +63,10 @@ fn an_expansion_keeps_every_acknowledged_row_exactly_once_despite_crashes() {
     let expand = |more: &[&str]| {
         run(&[&["expand", &large, "-a", "--coordinator", COORDINATORS], more].concat()).ok()
     };
-    expand(&["--no-wait"]);
+    let first = expand(&["--no-wait"]);
+    wait_until(|| expanding().flatten().is_some());
     let again = expand(&["--no-wait"]);
-    assert!(again.contains("all hosts of the file are in the cluster"), "{again}");
+    assert!(again.contains("goes on") && first.ends_with(&again), "{again}");
     let mut killed_at = None;
     wait_until(|| {
         killed_at = expanding().flatten();

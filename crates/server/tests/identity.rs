@@ -5,7 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::admin::Request;
+use outrigger_cluster::admin::{Request, Task};
 use outrigger_cluster::agent::{AgentRequest, AgentResponse};
 use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_cluster::catalog::tables::Dbid;
@@ -53,7 +53,7 @@ async fn every_listener_serves_only_connections_that_name_it() {
     let rows = (Service::Rows, rows.encode().unwrap());
     let listeners = [
         ("sdw3:7070", -1, Role::Operator, agent),
-        ("sdw1:7000", -1, Role::Operator, encoded(&Request::Rebalance)),
+        ("sdw1:7000", -1, Role::Operator, encoded(&Request::Submit(Task::Rebalance))),
         ("sdw1:7000", -1, Role::Client, rows.clone()),
         ("sdw1:6000", 0, Role::Client, rows),
         // A standby serves nothing else.

@@ -70,7 +70,7 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
         |env| cluster.shell(&format!("{env} outrigger state -e")).out.contains('\x1b');
     assert!(has_colours("NO_COLOR= CLICOLOR_FORCE=1"));
     assert!(!has_colours("CLICOLOR_FORCE=") && !has_colours("NO_COLOR=1 CLICOLOR_FORCE=1"));
-    assert_says(&cluster.ask("recover -r -a").out, "content 1: dbid 3 excluded; run `outrigger");
+    assert_says(&cluster.ask("recover -r -a").out, "are not in sync; run `outrigger");
     cluster.ask("recover -a").ok();
     for log in logs {
         assert_one_warning(&cluster, log, "dbid 3 (sdw2:6000) is back in the in-sync set");
@@ -126,8 +126,7 @@ fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
     assert_says(&shown, "sdw3");
 
     cluster.ask(&format!("{activate} --force -a")).ok();
-    let line =
-        "dbid 8 (sdw2:7000) replaces dbid 1 (sdw1:7000) as the coordinator: an administrator";
+    let line = "dbid 8 (sdw2:7000) replaces dbid 1 (sdw1:7000) as the coordinator: ";
     cluster.start_agent(1);
     for log in ["sdw2/agent/instances/8.log", "sdw1/etc/agent.log", "sdw3/etc/agent.log"] {
         assert_one_warning(&cluster, &format!("data/{log}"), line);

@@ -3,6 +3,8 @@
 //! `OUTRIGGER_PREVIOUS` names the program of an earlier commit; `.ci/soak` builds one. Without it,
 //! both programs have the same code. The earlier one is stamped as release 0.0.0 in either case.
 
+use rustix::process::Signal;
+
 use crate::support::hosts::Hosts;
 use crate::support::runbook::situation;
 use crate::support::{BINARY, wait_until};
@@ -62,6 +64,16 @@ fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
     let primary = |cluster: &Hosts| {
         cluster.replicas(1).into_iter().find(|it| it["role"] == "primary").unwrap()["dbid"].clone()
     };
+    let mut book = situation("Follow or cancel an operation");
+    // Without its agent the restart cannot get past its first step.
+    cluster.signal_agent(3, Signal::STOP);
+    book.run(&mut cluster, "restart");
+    assert!(book.run(&mut cluster, "operations").contains("restarting dbid 6"));
+    cluster.kill(1);
+    cluster.signal_agent(3, Signal::CONT);
+    wait_until(|| cluster.ask("operations").code == Some(0));
+    book.run(&mut cluster, "operations follow");
+    assert!(book.run(&mut cluster, "operations cancel").contains("is not running"));
     let mut book = situation("Switch over or restart one content");
     book.run(&mut cluster, "switchover");
     assert_eq!(primary(&cluster), 6);

@@ -51,7 +51,7 @@ fn lost_replicas_are_recovered() {
     cluster.wait_for_state("-Q", "Down");
     gone.run(&mut cluster, "state -e");
     let left = gone.run(&mut cluster, "recover -r -a");
-    assert!(left.contains("not in sync") && left.contains("0 of 1 pairs"), "{left}");
+    assert!(left.contains("not in sync") && left.contains("could not switch over"), "{left}");
     gone.run(&mut cluster, "recover -a");
     cluster.assert_all_rows();
     let table = gone.run(&mut cluster, "state -m");
@@ -156,20 +156,21 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     cluster.ask("config --set fts_probe_interval=100ms").ok();
 
     let mut work = situation("Maintain a host");
-    cluster.expect_refusal("stop --host sdw1 -a", "has the coordinator or its standby");
-    cluster.expect_refusal("stop --host sdw2 -a", "has the coordinator or its standby");
     cluster.expect_refusal("stop --host sdw9 -a", "there is no host");
     cluster.kill(8);
     cluster.wait_dropped(8);
     cluster.expect_refusal("stop --host sdw3 -a", "content 2 would have no");
     cluster.ask("recover -a").ok();
-    work.run(&mut cluster, "stop --host sdw3");
+    work.run(&mut cluster, "stop --host sdw1");
+    cluster.kill_host(1);
     cluster.assert_all_rows();
     cluster.write(50);
+    cluster.expect_refusal("stop --host sdw2 -a", "in-sync replica outside of host sdw2");
     work.run(&mut cluster, "state -e");
-    work.run(&mut cluster, "recover -a");
-    work.run(&mut cluster, "recover -r -a");
+    cluster.start_agent(1);
+    work.run(&mut cluster, "start --host sdw1");
     cluster.wait_in_sync();
+    cluster.ask("state -e --coordinator sdw1:7000").ok();
     cluster.assert_all_rows();
 
     let mut down = situation("Stop and start the cluster");

@@ -141,6 +141,11 @@ counters! {
     duplicate_answers [Cluster] "row 56: two processes answer under one identity";
     flaps [Cluster] "row 57: mirrors disconnect and reconnect under load";
     stopped_hosts [Cluster] "row 58: a host is stopped normally and started again under load";
+    operation_kills [Cluster] "the coordinator is killed during a step of an operation";
+    cancelled_operations [Cluster] "an operation is cancelled";
+    moved_mirrors [Cluster] "a mirror moves to another host";
+    expansions [Cluster] "a shard is added to a running cluster";
+    planned_activations [Cluster] "an operation moves the coordinator";
     invalid_requests [Cluster] "row 59: an invalid request is refused";
     blackouts [Cluster] "row 60: all hosts lose power at once";
     restored_agents [Cluster] "row 61: an agent is restored from a snapshot that lacks votes";

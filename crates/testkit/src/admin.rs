@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{
-    Answer, ClusterState, InstanceState, RecoverMode, Request, ShardState,
+    Answer, ClusterState, InstanceState, RecoverMode, Request, ShardState, Task,
 };
 use outrigger_cluster::admin_rpc;
 use outrigger_cluster::agent::{AgentRequest, ProcessState};
@@ -91,7 +91,7 @@ impl Cluster {
     /// Requests the recovery of all replicas until they are in sync, and returns that state.
     pub async fn recover(&self, limit: Duration) -> Result<ClusterState, Error> {
         let mode = RecoverMode::Auto;
-        let request = Request::RecoverReplicas { shards: Vec::new(), mode, max_rate_bytes: 0 };
+        let request = Request::Submit(Task::Recover(mode));
         let mut due = Instant::now();
         retry(limit, async || {
             let state = self.state().await?;
@@ -115,7 +115,7 @@ impl Cluster {
             let switched = switched_shards(&self.recover(limit).await?);
             if !switched.is_empty() && Instant::now() >= due {
                 due = Instant::now() + REBALANCE_INTERVAL;
-                refusal = self.ask(&Request::Rebalance).await.err();
+                refusal = self.ask(&Request::Submit(Task::Rebalance)).await.err();
             }
             ensure(switched.is_empty(), &format!("{switched:?} stay switched: {refusal:?}"))
         })
@@ -160,7 +160,7 @@ impl Cluster {
             })
             .await?;
         }
-        self.ask(&Request::Stop { host: None }).await?;
+        self.ask(&Request::Submit(Task::Stop)).await?;
         let is_stopped = |placed: &PlacedInstance| self.instance_processes(placed.dbid).is_empty();
         let are_stopped = || self.layout.instances.iter().all(is_stopped);
         retry(limit, async || ensure(are_stopped(), "instances are still running")).await

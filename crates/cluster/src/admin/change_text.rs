@@ -15,6 +15,7 @@ impl Request {
             | Self::LookUp { .. }
             | Self::CheckVotes
             | Self::ReadSource(_)
+            | Self::Operations
             | Self::History { .. }
             | Self::HeartbeatKey { .. }
             | Self::Introduce { .. } => return None,
@@ -25,16 +26,9 @@ impl Request {
                 format!("promote the mirror of content {shard}, even if commits are lost")
             }
             Self::CreateCluster(_) => "create the cluster".to_owned(),
-            Self::RecoverReplicas { .. } => "recover failed replicas".to_owned(),
-            Self::Rebalance => "restore the preferred roles".to_owned(),
-            Self::Switchover { shard } => format!("switch content {shard} over"),
-            Self::StopReplica { dbid } => format!("stop dbid {dbid}"),
-            Self::Start => "start the cluster".to_owned(),
-            Self::Stop { host: None } => "stop the cluster".to_owned(),
-            Self::Stop { host: Some(host) } => format!("stop host {host}"),
+            Self::Submit(_) => "begin an operation".to_owned(),
+            Self::Cancel(id) => format!("cancel operation {id}"),
             Self::Readdress { .. } => "change the addresses of the hosts".to_owned(),
-            Self::AddReplicas { rows, .. } => format!("add {} replicas", rows.len()),
-            Self::DropReplicas { dbids } => format!("remove {} replicas", dbids.len()),
             Self::RemoveHost { host } => format!("remove host {host}"),
             Self::SetVote { host, votes: true } => format!("give host {host} a vote"),
             Self::SetVote { host, votes: false } => format!("take the vote of host {host}"),
@@ -42,7 +36,6 @@ impl Request {
                 let setting = Setting::find(crate::settings::table(), key);
                 format!("set {key} to {}", setting.map_or(value.to_string(), |it| it.text(*value)))
             }
-            Self::Expand(_) => "expand the cluster".to_owned(),
             Self::Activate { .. } => "activate the standby".to_owned(),
             Self::Restore { .. } => "rebuild the catalog".to_owned(),
             Self::SetArchiveSettings(value) => super::archive::describe_settings(value),

@@ -14,8 +14,6 @@ pub struct Diagnostics {
     pub incidents: Vec<(Subject, Incident)>,
     /// The certificates of the hosts, by the host's name.
     pub certificates: Vec<(String, CertificateEnd)>,
-    /// Whether rows move to new shards, or will once these are in sync.
-    pub is_expanding: bool,
     /// The status of the archive, in the encoding of the processes; empty if there is none.
     pub archive: Bytes,
 }

@@ -8,6 +8,7 @@ mod caveat;
 mod change_text;
 mod diagnostics;
 mod journal;
+mod operation;
 mod state;
 mod votes;
 
@@ -28,6 +29,9 @@ pub use archive::{ArchiveChange, ArchiveRequest};
 pub use caveat::{Caveat, CaveatKind};
 pub use diagnostics::{Diagnostics, Incident, Subject};
 pub use journal::{Journal, Notice};
+pub use operation::{
+    OperationId, OperationState, Outcome, Replacement, ReplicaPlan, ReplicaResult, Task, Wait,
+};
 pub use state::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
     ShardCondition, ShardState,
@@ -53,42 +57,19 @@ pub enum Request {
     /// Create the cluster: its hosts, instances and settings. Repeating the request changes
     /// nothing.
     CreateCluster(ClusterSpec),
-    /// Readmit excluded replicas.
-    RecoverReplicas {
-        /// The shards; empty: all.
-        shards: Vec<ShardId>,
-        /// How to recover them.
-        mode: RecoverMode,
-        /// The limit of a rebuild in bytes per second; 0 is no limit.
-        max_rate_bytes: u64,
-    },
-    /// Return every instance to its preferred role (S9), one shard after the other.
-    Rebalance,
-    /// Make an in-sync mirror the primary of its shard (S9).
-    Switchover { shard: ShardId },
-    /// Stop a mirror of a shard with data, or a primary that counts as dead, until it is recovered.
-    StopReplica { dbid: Dbid },
-    /// Start the cluster.
-    Start,
-    /// Stop the cluster in order, or all instances of one host after a switchover of its primaries.
-    Stop {
-        /// The host; `None`: the whole cluster.
-        host: Option<String>,
-    },
+    /// Begin an operation. The answer is [`Answer::Submitted`] once it is in the catalog, or
+    /// [`Answer::Done`] if nothing has to be done.
+    Submit(Task),
+    /// End a running operation before its next step.
+    Cancel(OperationId),
+    /// Return the running and the latest finished operations, by id.
+    Operations,
     /// Give hosts and their instances other addresses. The instances with data stop until the next
-    /// [`Request::Start`].
+    /// [`Task::Start`].
     Readdress {
         /// Hosts of the catalog. Only their names and addresses count.
         hosts: Vec<Host>,
     },
-    /// Add mirrors, or a standby. They are rebuilt from their primaries.
-    AddReplicas {
-        /// Hosts that the catalog may not know yet.
-        hosts: Vec<Host>,
-        rows: Vec<(Dbid, Instance)>,
-    },
-    /// Remove replicas that are not primary, with their data, as soon as no commit waits for them.
-    DropReplicas { dbids: Vec<Dbid> },
     /// Remove a host that has no replicas, with its vote.
     RemoveHost { host: String },
     /// Give a host a vote that stays there, or take its vote for good.
@@ -110,8 +91,6 @@ pub enum Request {
         key: String,
         value: u64,
     },
-    /// Add shards on new hosts, and move rows to them.
-    Expand(ClusterSpec),
     /// Activate a standby as coordinator (S8). Only the standby handles this.
     Activate {
         /// Activate it even if it cannot be shown to be in sync.
@@ -202,12 +181,20 @@ pub enum Answer {
     /// A part of the objects that were read; empty after a change.
     Archive(Bytes),
     Source(SourceActivity),
-    /// The request was carried out or started; `outrigger state` shows the progress.
+    /// The request was carried out.
     Done {
         text: String,
     },
     /// The history, newest entry last.
     History(Vec<HistoryEntry>),
+    Submitted(OperationId),
+    Operations(Vec<OperationState>),
+}
+
+impl From<String> for Answer {
+    fn from(text: String) -> Self {
+        Self::Done { text }
+    }
 }
 
 /// The location of a shard.

@@ -5,6 +5,7 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::caveat::Caveat;
+use super::operation::OperationState;
 use super::votes::VoteState;
 use crate::agent::ProcessState;
 use crate::catalog::state::SegmentStatus;
@@ -29,6 +30,8 @@ pub struct ClusterState {
     pub instances: Vec<InstanceState>,
     /// The settings that were changed, by name.
     pub settings: Vec<(String, u64)>,
+    /// The operations that are running.
+    pub operations: Vec<OperationState>,
     /// The progress of an expansion: (moved buckets, planned buckets).
     pub expansion_progress: Option<(u32, u32)>,
 }

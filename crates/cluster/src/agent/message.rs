@@ -47,6 +47,15 @@ pub enum AgentRequest {
         /// Whether it should run.
         up: bool,
     },
+    /// Replace this process of an instance by a new one. Nothing changes if it has exited already,
+    /// so the request can be repeated.
+    Restart {
+        cluster: ClusterId,
+        /// The agent refuses epochs lower than the highest it has seen (S0).
+        coordinator_epoch: u64,
+        dbid: Dbid,
+        pid: u32,
+    },
     /// Write an event that concerns this host into the agent's log.
     LogEvent {
         /// The line.
@@ -192,6 +201,8 @@ pub struct InstanceStatus {
     /// The number of the specification that was carried out last, or is being carried out.
     pub run: u64,
     pub process: ProcessState,
+    /// Why its last process exited, if that was not ordered. It outlasts the next start.
+    pub last_exit: Option<String>,
 }
 
 /// A catalog backup that a coordinator has stored at the agent.
@@ -335,6 +346,7 @@ impl Call for AgentRequest {
             Self::Claim { .. }
             | Self::CreateVoter { .. }
             | Self::SetDesiredStates { .. }
+            | Self::Restart { .. }
             | Self::CheckDataDirs
             | Self::LogEvent { .. }
             | Self::Certificate => Service::AgentOrders,

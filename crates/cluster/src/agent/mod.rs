@@ -175,8 +175,11 @@ struct LocalProcess {
     busy: bool,
     /// The process was told to stop.
     stopping: bool,
-    /// The process has exited by itself, and is started again under its number.
+    /// It stops only to be started again.
+    restarts: bool,
+    /// The process has exited, and is started again under its number if it should run.
     starts_again: bool,
+    last_exit: Option<String>,
 }
 
 /// The agent of a host. See the module documentation.
@@ -352,6 +355,19 @@ impl Agent {
                     out.push(Action::Respond { op, response: AgentResponse::Denied(text.into()) });
                 }
             },
+            AgentRequest::Restart { cluster, coordinator_epoch, dbid, pid } => {
+                let fenced = self.fence(cluster, coordinator_epoch);
+                if let Some(local) = self.processes.get_mut(&dbid).filter(|_| fenced.is_ok())
+                    && local.process == (ProcessState::Running { pid })
+                    && !local.stopping
+                {
+                    (local.stopping, local.restarts) = (true, true);
+                    out.push(Action::Stop { dbid });
+                }
+                let accepted = |()| AgentResponse::Accepted { number: 0 };
+                let response = fenced.map_or_else(AgentResponse::Denied, accepted);
+                out.push(Action::Respond { op, response });
+            }
             AgentRequest::Inspect => {
                 let specs = self.state.specs.iter();
                 let specs = specs.map(|(dbid, spec)| (*dbid, spec.clone())).collect();
@@ -522,6 +538,8 @@ impl Agent {
         let rebuilt = rebuilding
             && cause.is_success()
             && matches!(local.process, ProcessState::Rebuilding { .. });
+        local.last_exit = (!was_stopping && !rebuilt).then(|| text.clone());
+        local.starts_again = std::mem::take(&mut local.restarts);
         let process = match (was_stopping, rebuilt) {
             (true, _) => ProcessState::Stopped,
             (false, true) => ProcessState::Rebuilt,
@@ -654,6 +672,7 @@ impl Agent {
                 .processes
                 .get(dbid)
                 .map_or(ProcessState::Stopped, |local| local.process.clone()),
+            last_exit: self.processes.get(dbid).and_then(|local| local.last_exit.clone()),
         };
         AgentResponse::Status {
             generation: self.generation,

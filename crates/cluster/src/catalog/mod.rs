@@ -9,6 +9,7 @@
 pub mod addresses;
 mod backup;
 mod image;
+pub(crate) mod operation;
 mod partition_map;
 pub(crate) mod record;
 pub mod state;
@@ -27,6 +28,7 @@ use parking_lot::{Mutex, RwLock};
 
 pub use backup::{CatalogBackup, MAX_BACKUP_BYTES};
 pub(crate) use image::encode as encode_image;
+pub use operation::Operation;
 pub use partition_map::{MoveProgress, PartitionMap};
 pub use record::{Change, Record, Ticket};
 pub use state::{CatalogError, CatalogState, ShardEntry};

@@ -10,6 +10,7 @@ use outrigger_replica::config::register::{DurableReport, Initiator};
 use outrigger_wal::{ClusterId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::operation::Operation;
 use super::partition_map::PartitionMap;
 use super::tables::{ClusterRunState, Dbid, Host, Instance};
 
@@ -117,6 +118,8 @@ pub enum Change {
         dbid: Dbid,
         text: String,
     },
+    /// Adds or replaces operations, all at once.
+    PutOperations(Vec<Operation>),
 }
 
 impl Encoding for Record {

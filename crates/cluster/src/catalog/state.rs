@@ -15,12 +15,14 @@ use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::operation::Operation;
 use super::partition_map::{MoveProgress, PartitionMap};
 use super::record::Change;
 use super::tables::{
     ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, MAX_HISTORY, MAX_HOSTS,
     MAX_INSTANCES,
 };
+use crate::admin::OperationId;
 
 /// The setting with the last epoch that began with a forced activation or a rebuilt catalog. The
 /// catalog is unverified since then.
@@ -162,6 +164,10 @@ pub struct CatalogState {
     pub partition_map: Option<Arc<PartitionMap>>,
     /// The settings of the archive, which only the processes read; empty if it never had any.
     pub archive_settings: Bytes,
+    /// The running and the latest finished operations, in the order of their last change.
+    pub operations: Vec<Operation>,
+    /// The highest id that an operation has had.
+    pub last_operation: OperationId,
 }
 
 /// Role, mode and status of an instance, as the WarehousePG tables show them.
@@ -272,6 +278,10 @@ impl CatalogState {
                     Dbid(0),
                     "the settings of the archive were changed".to_owned(),
                 );
+                Ok(())
+            }
+            Change::PutOperations(operations) => {
+                operations.iter().for_each(|operation| self.put_operation(at, operation));
                 Ok(())
             }
             Change::Restore { body } => self.restore(at, body),

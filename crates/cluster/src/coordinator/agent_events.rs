@@ -19,6 +19,9 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) {
         self.votes.forget(host);
+        if let Some(check) = &mut self.operations.start_check {
+            check.forget(host);
+        }
         let instances = self.agents.set_connected(host, connected, self.now);
         if connected || self.catalog.epoch().is_none() {
             return;
@@ -26,10 +29,6 @@ impl Coordinator {
         for instance in instances {
             self.detect(detect::Input::AgentDisconnected { instance }, out);
         }
-        if let Some(check) = &mut self.start_check {
-            check.agent_disconnected(host, &self.catalog);
-        }
-        self.settle_start(out);
     }
 
     pub(super) fn agent_responded(
@@ -54,10 +53,9 @@ impl Coordinator {
                 }
             }
             AgentResponse::DataDirsChecked { unusable } => {
-                if let Some(check) = &mut self.start_check {
-                    check.host_checked(host, unusable);
+                if let Some(check) = &mut self.operations.start_check {
+                    check.answered(host, unusable);
                 }
-                self.settle_start(out);
             }
             AgentResponse::Voted { body } => self.voter_read(host, &body, out),
             // Only commands ask for these.

@@ -344,7 +344,8 @@ mod tests {
     fn an_instance_that_was_never_started_has_not_ended() {
         let ends = |run| {
             let (dbid, instance, process) = (Dbid(2), InstanceId(2), ProcessState::Stopped);
-            let status = InstanceStatus { dbid, shard: CATALOG, instance, run, process };
+            let status =
+                InstanceStatus { dbid, shard: CATALOG, instance, run, process, last_exit: None };
             Agents::default().set_statuses("sdw1", vec![status]).len()
         };
         assert_eq!((ends(0), ends(1)), (0, 1));

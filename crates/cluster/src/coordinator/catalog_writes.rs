@@ -27,7 +27,7 @@ impl Coordinator {
         if self.verification.must_wait(&change, &self.catalog, &self.reports) {
             return false;
         }
-        let utc_micros = self.options.utc_micros.saturating_add(self.now.0);
+        let utc_micros = self.utc_micros();
         self.records.append(epoch.number, utc_micros, change, pending, out)
     }
 
@@ -39,9 +39,6 @@ impl Coordinator {
         text: String,
         out: &mut Vec<Action>,
     ) {
-        // An operation of several steps goes on without its requester.
-        let waits = |requester: &Requester| self.connections.peer(requester.link).is_some();
-        let requester = requester.filter(waits);
         let id = self.batches.insert(BatchOrder::Concurrent, changes, requester, text);
         self.advance_batch(id, out);
     }
@@ -73,15 +70,12 @@ impl Coordinator {
                 break;
             }
         }
-        match self.batches.take_answer(id) {
-            Some(BatchAnswer { requester, result: Ok(text) }) => {
-                self.respond_done(requester, text, out);
-            }
-            Some(BatchAnswer { requester, result: Err(text) }) => {
-                self.is_stopping_cluster &= !self.catalog.is_running();
-                self.deny(requester, text, out);
-            }
-            None => {}
+        let Some(BatchAnswer { requester, result }) = self.batches.take_answer(id) else { return };
+        self.operation_batch_decided(id, result.as_ref().err());
+        match (requester, result) {
+            (Some(requester), Ok(answer)) => self.respond(requester, &answer, out),
+            (Some(requester), Err(text)) => self.deny(requester, text, out),
+            (None, _) => {}
         }
     }
 

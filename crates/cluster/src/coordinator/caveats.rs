@@ -84,7 +84,7 @@ impl Coordinator {
             );
             self.add_caveat(shard, instance, CaveatKind::HasLostCommits, &text, out);
         } else if is_late && !is_accepted && self.catalog.read(should_run) {
-            self.recovery.await_verification(vec![shard]);
+            self.recovery.await_verification(shard);
         }
     }
 
@@ -182,7 +182,7 @@ impl Coordinator {
         let dbid = self.catalog.dbid_of(instance);
         let text = format!("dbid {dbid} of content {shard} {text}");
         self.add_history(dbid, text.clone(), out);
-        let since_micros = self.options.utc_micros.saturating_add(self.now.0);
+        let since_micros = self.utc_micros();
         self.caveats.found.insert(instance, Caveat { kind, dbid, since_micros, text });
     }
 }

@@ -1,7 +1,7 @@
 //! Batches of catalog changes that belong together.
 //!
 //! The changes are appended in order. Many may be in flight at once, or only one if a later change
-//! must not be made without an earlier one. The change that marks the cluster as running waits for
+//! must not be made without an earlier one. A change of the run state or of an operation waits for
 //! all others. The requester gets one answer: when all changes are decided, or when one was
 //! refused. Changes after a refused one are not appended.
 //!
@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::connections::Requester;
+use crate::admin::Answer;
 use crate::catalog::Change;
 
 #[derive(Debug)]
@@ -20,7 +21,7 @@ struct ChangeBatch {
     in_flight: usize,
     requester: Option<Requester>,
     /// The answer to the requester after success.
-    text: String,
+    answer: Answer,
     failure: Option<String>,
     order: BatchOrder,
     /// Whether the catalog accepts changes, and the requester still waits.
@@ -38,15 +39,16 @@ pub(super) enum BatchOrder {
 
 /// The answer to the requester of a batch.
 pub(super) struct BatchAnswer {
-    pub(super) requester: Requester,
-    /// The text after success, or the reason of the failure.
-    pub(super) result: Result<String, String>,
+    pub(super) requester: Option<Requester>,
+    /// The answer after success, or the reason of the failure.
+    pub(super) result: Result<Answer, String>,
 }
 
 impl ChangeBatch {
     /// Returns whether the next change must wait for those in flight.
     fn must_wait(&self) -> bool {
-        let alone = matches!(self.queued.front(), Some(Change::SetRunState(_)));
+        let alone =
+            matches!(self.queued.front(), Some(Change::SetRunState(_) | Change::PutOperations(_)));
         self.in_flight > 0 && (alone || !self.is_confirmed || self.order == BatchOrder::Sequential)
     }
 
@@ -75,20 +77,21 @@ impl ChangeBatches {
         self.batches.is_empty()
     }
 
-    /// Adds a batch, and returns its number. `requester` gets `text` as answer when all changes are
+    /// Adds a batch, and returns its number. `requester` gets `answer` when all changes are
     /// made.
     pub(super) fn insert(
         &mut self,
         order: BatchOrder,
         changes: Vec<Change>,
         requester: Option<Requester>,
-        text: String,
+        answer: impl Into<Answer>,
     ) -> u64 {
+        let answer = answer.into();
         self.last_id = self.last_id.wrapping_add(1);
         let (queued, in_flight, failure) = (VecDeque::from(changes), 0, None);
         let is_confirmed = requester.is_none() || queued.is_empty();
         let batch =
-            ChangeBatch { queued, in_flight, requester, text, failure, order, is_confirmed };
+            ChangeBatch { queued, in_flight, requester, answer, failure, order, is_confirmed };
         self.batches.insert(self.last_id, batch);
         self.last_id
     }
@@ -152,17 +155,17 @@ impl ChangeBatches {
         }
     }
 
-    /// Removes a complete batch. Returns the answer if someone waits for it.
+    /// Removes a batch if it is complete, and returns its answer.
     pub(super) fn take_answer(&mut self, id: u64) -> Option<BatchAnswer> {
         if !self.batches.get(&id)?.is_over() {
             return None;
         }
-        let ChangeBatch { requester, text, failure, .. } = self.batches.remove(&id)?;
+        let ChangeBatch { requester, answer, failure, .. } = self.batches.remove(&id)?;
         let result = match failure {
-            None => Ok(text),
+            None => Ok(answer),
             Some(reason) => Err(format!("not all changes were recorded: {reason}")),
         };
-        Some(BatchAnswer { requester: requester?, result })
+        Some(BatchAnswer { requester, result })
     }
 }
 
@@ -193,7 +196,7 @@ mod tests {
         assert!(batches.take_answer(id).is_none());
         batches.change_decided(id, Ok(()), |_| true);
         let answer = batches.take_answer(id).map(|answer| answer.result);
-        assert_eq!(answer, Some(Ok("done".to_owned())));
+        assert_eq!(answer, Some(Ok("done".to_owned().into())));
         assert!(batches.is_empty());
     }
 

@@ -14,6 +14,7 @@ use outrigger_wal::{InstanceId, ShardId};
 use super::change_batches::BatchOrder;
 use super::connections::Requester;
 use super::event::{Action, Event};
+use super::operations::Command;
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
 use crate::admin::{Answer, LossPolicy, Request};
@@ -41,8 +42,10 @@ impl Coordinator {
             return;
         }
         let entry = self.connections.administrator(requester).zip(request.change());
-        // Only an empty catalog can be restored, so nothing may be added before that.
-        let entry = entry.filter(|_| !matches!(request, Request::Restore { .. }));
+        // Only an empty catalog can be restored, so nothing may be added before that. An operation
+        // makes its own entry.
+        let entry =
+            entry.filter(|_| !matches!(request, Request::Restore { .. } | Request::Submit(_)));
         let denials = self.counters.denials;
         self.carry_out(requester, request, out);
         // The entry does not wait for the outcome, which may come under another coordinator.
@@ -67,19 +70,21 @@ impl Coordinator {
                 None => self.deny(requester, no_shard(shard), out),
             },
             Request::CreateCluster(spec) => self.create_cluster(requester, spec, out),
-            Request::RecoverReplicas { shards, mode, max_rate_bytes } => {
-                self.recover_replicas(requester, &shards, mode, max_rate_bytes, out);
+            Request::Submit(task) => {
+                let administrator = self.connections.administrator(requester).unwrap_or_default();
+                self.operations.enqueue(requester, Command::Submit { task, administrator });
+            }
+            Request::Cancel(id) => self.operations.enqueue(requester, Command::Cancel(id)),
+            Request::Operations => {
+                let mut all: Vec<_> = self.catalog.read(|state| {
+                    state.operations.iter().map(|it| self.operation_state(it)).collect()
+                });
+                all.sort_by_key(|operation| operation.id);
+                self.respond(requester, &Answer::Operations(all), out);
             }
             // The driver answers this itself, if it has a journal.
             Request::Diagnostics => self.deny(requester, "this coordinator has no journal", out),
-            Request::Rebalance => self.rebalance(requester, out),
-            Request::Switchover { shard } => self.plan_switchover(requester, shard, out),
-            Request::StopReplica { dbid } => self.stop_replica(requester, dbid, out),
-            Request::Start => self.start(requester, out),
-            Request::Stop { host } => self.stop(requester, host, out),
             Request::Readdress { hosts } => self.readdress(requester, &hosts, out),
-            Request::AddReplicas { hosts, rows } => self.add_replicas(requester, hosts, rows, out),
-            Request::DropReplicas { dbids } => self.drop_replicas(requester, &dbids, out),
             Request::RemoveHost { host } => self.remove_host(requester, &host, out),
             Request::SetVote { host, votes } => self.set_vote(requester, &host, votes, out),
             Request::CheckVotes => match self.pending_vote_change() {
@@ -146,7 +151,6 @@ impl Coordinator {
                 let change = Change::SetPartitionMap { expected: 0, map: map.into() };
                 self.submit_changes(vec![change], Some(requester), text, out);
             }
-            Request::Expand(spec) => self.expand(requester, spec, out),
             // The driver answers this itself, because a certificate takes precedence.
             Request::Introduce { .. } => self.deny(requester, "no names are recorded", out),
             Request::HeartbeatKey { .. } => {

@@ -9,6 +9,7 @@ use outrigger_replica::config::voters::{RegisterValue, VoterChange};
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
+use crate::admin::OperationId;
 use crate::agent::{AgentRequest, AgentResponse};
 use crate::catalog::tables::Dbid;
 use crate::catalog::{Change, PartitionMap, Ticket};
@@ -161,6 +162,8 @@ pub enum Action {
     },
     /// Ask the voters to change their list. [`Input::Voters`] brings the result.
     ChangeVoters(VoterChange),
+    /// Ask the voters to activate this standby, without force, for the operation of an administrator.
+    Activate { administrator: String },
     /// Report an event to administrators.
     Event(Event),
 }
@@ -201,6 +204,11 @@ pub enum Event {
     InstanceDisconnected {
         shard: ShardId,
         instance: InstanceId,
+    },
+    /// This coordinator has taken up a step of an operation.
+    OperationStep {
+        id: OperationId,
+        step: String,
     },
     /// A peer or a request was refused.
     Refused {

@@ -1,43 +1,22 @@
 //! Expansion of the cluster: new shards on new hosts, and the rows that move to them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::connections::Requester;
 use super::event::Action;
 use super::{CATALOG, Coordinator, PendingRecord};
-use crate::admin::ClusterSpec;
-use crate::catalog::tables::{ClusterRunState, Dbid, Instance};
+use crate::admin::{ClusterSpec, Wait};
+use crate::archive::ArchiveSettings;
+use crate::catalog::tables::{Dbid, Instance};
 use crate::catalog::{CatalogState, Change, MoveProgress, PartitionMap};
 
 impl Coordinator {
-    /// Adds hosts and instances. Rows move to the new shards as soon as these are in sync.
-    pub(super) fn expand(
+    /// Returns what is missing of new shards. Rows move to them as soon as they are in sync.
+    pub(super) fn shard_additions(
         &mut self,
-        requester: Requester,
-        spec: ClusterSpec,
-        out: &mut Vec<Action>,
-    ) {
-        let fresh = match self.catalog.read(|state| missing_parts(state, &spec)) {
-            Ok(fresh) => fresh,
-            Err(text) => return self.deny(requester, text, out),
-        };
-        if fresh.rows.is_empty() {
-            let text = "all of these instances exist already".to_owned();
-            return self.respond_done(requester, text, out);
-        }
-        let shards: BTreeSet<_> = fresh.rows.iter().map(|(_, row)| row.shard).collect();
-        match self.creation_changes(fresh) {
-            Ok(changes) => {
-                let many = shards.len();
-                let text = format!(
-                    "{many} contents are being created; rows move there once they are in \
-                             sync"
-                );
-                self.submit_changes(changes, Some(requester), text, out);
-            }
-            Err(text) => self.deny(requester, text, out),
-        }
+        state: &CatalogState,
+        spec: &ClusterSpec,
+    ) -> Result<Vec<Change>, String> {
+        self.creation_changes(missing_parts(state, spec)?)
     }
 
     /// Returns whether all planned shards exist, so that rows can be distributed over them.
@@ -66,17 +45,23 @@ impl Coordinator {
     }
 }
 
-/// Returns the parts of the specification that do not exist yet. Fails if they cannot be added.
-fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec, String> {
-    match &state.run_state {
-        ClusterRunState::Running => {}
-        ClusterRunState::Creating => {
-            return Err("there is no cluster yet; `outrigger init` creates one".to_owned());
-        }
-        ClusterRunState::Stopped | ClusterRunState::ShutDown { .. } => {
-            return Err("the cluster is down; start it with `outrigger start` first".to_owned());
-        }
+/// Returns what an expansion waits for, unless every shard has its rows.
+pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
+    // The new shards of a second site get their rows from the log of its source.
+    let map =
+        state.partition_map.as_ref().filter(|_| ArchiveSettings::of(state).follow.is_none())?;
+    if let Some(MoveProgress { moved, planned }) = map.moves {
+        let text = format!("{moved} of {planned} buckets of rows have moved");
+        let (done, total) = (moved.into(), planned.into());
+        return Some(Wait { text, done, total, position: done, is_blocked: false });
     }
+    let empty = state.shards.keys().find(|shard| !map.shards.contains(shard))?;
+    let text = format!("content {empty} gets its rows once all new contents are in sync");
+    Some(Wait { text, ..Wait::default() })
+}
+
+/// Checks whether an expansion may begin.
+pub(super) fn check_ready(state: &CatalogState) -> Result<(), String> {
     if let Some(MoveProgress { moved, planned }) = state.move_progress() {
         return Err(format!(
             "an expansion is in progress: {moved} of {planned} buckets have moved; wait until it \
@@ -92,11 +77,16 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
         let late = late.join(", ");
         return Err(format!("not in sync: {late}; use `outrigger recover` first"));
     }
+    Ok(())
+}
+
+/// Returns the parts of the specification that do not exist yet. Fails if they cannot be added.
+fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec, String> {
     let mut rows: Vec<(Dbid, Instance)> = Vec::new();
     for (dbid, row) in &spec.rows {
         match state.instances.get(dbid) {
             Some(known) if (known.instance, known.shard) == (row.instance, row.shard) => {
-                // An earlier request was interrupted before it had created the shard.
+                // An earlier coordinator was interrupted before it had created the shard.
                 if row.shard.0 >= 0 && !state.shards.contains_key(&row.shard) {
                     rows.push((*dbid, row.clone()));
                 }

@@ -170,6 +170,8 @@ impl Source<'_> {
                 ));
             }
             DesiredState::Removed if primary => DesiredState::Up,
+            // A standby that was to be stopped has been activated since.
+            DesiredState::Down if row.instance == self.own_instance() => DesiredState::Up,
             // The rebuild is complete: the replica is in sync.
             DesiredState::Rebuild(_) if needed => DesiredState::Up,
             wanted => wanted,

@@ -28,8 +28,8 @@
 //! - `mirror_removals`: requests to remove healthy mirrors, until their primary has answered
 //! - `primary_changes`: failover decisions, and the changes of primary that were started
 //! - `pending_records`, `change_batches`: changes on their way through the catalog
-//! - `recovery_schedule`, `switchover_queue`, `step_down_requests`, `standby`, `start_check`:
-//!   operations that take several steps
+//! - `operations`: what administrators submit: recovery, moves, maintenance, start and stop
+//! - `recovery_schedule`, `step_down_requests`, `standby`: other changes that take several steps
 //!
 //! The routes, by subject:
 //! - `event`: input and actions
@@ -37,9 +37,9 @@
 //!   other messages of peers
 //! - `catalog_writes`: changes, from the proposal to the answer
 //! - `commands`: requests of administrators and clients; `registration`: new instances
-//! - `failover`, `forced_promotion`, `rebalance`: changes of primary
+//! - `failover`, `forced_promotion`: changes of primary
 //! - `replica_recovery`, `replica_changes`: readmission, addition and removal of replicas
-//! - `cluster_creation`, `expansion`, `lifecycle`: creation, expansion, start and stop of a cluster
+//! - `cluster_creation`, `expansion`: creation and expansion of a cluster
 //! - `host_changes`: removal of hosts; votes that are given and taken
 //! - `status`: the state of the cluster for administrators
 
@@ -60,23 +60,20 @@ mod forced_promotion;
 mod handshake;
 mod host_changes;
 mod instance_specs;
-mod lifecycle;
 mod messages;
 mod min_in_sync;
 mod mirror_removals;
+mod operations;
 mod pending_records;
 mod primary_changes;
-mod rebalance;
 mod recovery_schedule;
 mod replica_changes;
 mod replica_recovery;
 mod replica_reports;
 mod served_catalog;
 mod standby;
-mod start_check;
 mod status;
 mod step_down_requests;
-mod switchover_queue;
 mod verification;
 mod vote_placement;
 mod votes;
@@ -88,6 +85,7 @@ use caveats::Caveats;
 use change_batches::ChangeBatches;
 use connections::Connections;
 use detection::Detection;
+use operations::Operations;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Micros, ShardId};
 use pending_records::{PendingRecord, PendingRecords};
 use primary_changes::PrimaryChanges;
@@ -95,9 +93,7 @@ use recovery_schedule::RecoverySchedule;
 use replica_reports::{ReplicaReports, ReportedProgress};
 use served_catalog::ServedCatalog;
 use standby::StandbyChanges;
-use start_check::StartCheck;
 use step_down_requests::StepDownRequests;
-use switchover_queue::SwitchoverQueue;
 use verification::Verification;
 use votes::Votes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -125,7 +121,7 @@ pub struct CoordinatorOptions {
     /// The limit of changes that wait to be applied. Default 1,024.
     pub max_pending: usize,
     /// The wall-clock time at the zero of the coordinator's clock, in microseconds UTC. Only the
-    /// history uses it. Default 0.
+    /// history and the age of operations use it. Default 0.
     pub utc_micros: u64,
     /// The cluster from which this one was copied. A catalog that still has that id is taken over.
     /// Default `None`.
@@ -196,11 +192,10 @@ pub struct Coordinator {
     records: PendingRecords,
     batches: ChangeBatches,
     recovery: RecoverySchedule,
-    switchovers: SwitchoverQueue,
+    operations: Operations,
     step_downs: StepDownRequests,
     standby: StandbyChanges,
-    start_check: Option<StartCheck>,
-    /// Whether this coordinator is stopping the cluster, and stops itself last.
+    /// Whether this coordinator has stopped the cluster, and now stops its standby and itself.
     is_stopping_cluster: bool,
 }
 
@@ -235,10 +230,9 @@ impl Coordinator {
             records: PendingRecords::new(options.max_pending),
             batches: ChangeBatches::default(),
             recovery: RecoverySchedule::default(),
-            switchovers: SwitchoverQueue::default(),
+            operations: Operations::default(),
             step_downs: StepDownRequests::default(),
             standby: StandbyChanges::default(),
-            start_check: None,
             is_stopping_cluster: false,
         }
     }
@@ -263,7 +257,7 @@ impl Coordinator {
         self.settle_failover(out);
         self.settle_forced_promotions(out);
         // ORDER: failover expires old switchover requests, which are then repeated here.
-        self.settle_rebalance(out);
+        self.settle_operations(out);
         // The order of these does not matter: a change that loses is proposed again.
         self.settle_recovery(out);
         self.settle_removals(out);
@@ -340,7 +334,7 @@ impl Coordinator {
             self.verification.deadline(now),
             self.votes.deadline(now),
             self.step_downs.deadline(),
-            self.switchovers.deadline(now),
+            self.operations.deadline(),
             self.recovery.deadline(rejoin_micros, now),
             self.standby.deadline(now),
         ];
@@ -356,6 +350,10 @@ impl Coordinator {
     #[must_use]
     pub const fn counters(&self) -> Counters {
         self.counters
+    }
+
+    const fn utc_micros(&self) -> u64 {
+        self.options.utc_micros.saturating_add(self.now.0)
     }
 
     /// Starts or stops serving when the coordinator's replica of the catalog becomes primary, or no
@@ -377,10 +375,9 @@ impl Coordinator {
         self.mirror_removals.clear();
         self.primary_changes = PrimaryChanges::default();
         self.recovery = RecoverySchedule::default();
-        self.switchovers = SwitchoverQueue::default();
+        self.operations = Operations::default();
         self.step_downs = StepDownRequests::default();
         self.standby = StandbyChanges::default();
-        self.start_check = None;
         self.is_stopping_cluster = false;
         let cluster = self.catalog.identity().cluster;
         let options = self

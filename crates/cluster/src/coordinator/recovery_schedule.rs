@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use crate::agent::ExitCause;
-use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
+use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
 
 /// The pause before a replica is started again. It doubles with every failure, up to
 /// [`MAX_PAUSE_MICROS`].
@@ -25,20 +25,14 @@ const MAX_PAUSE_MICROS: u64 = 60_000_000;
 /// it.
 pub(super) const MAX_FULL_REBUILDS: u32 = 3;
 
-/// How long an administrator's readmission of a replica outweighs what happened before it.
-const READMISSION_MICROS: u64 = 10_000_000;
-
 /// The excluded replicas, and the recovery attempts.
 #[derive(Debug, Default)]
 pub(super) struct RecoverySchedule {
     excluded_since: BTreeMap<InstanceId, Micros>,
-    /// The replicas that an administrator has just started while they still counted as in sync:
-    /// when, and under which number.
-    readmitted: BTreeMap<(ShardId, InstanceId), (Micros, u64)>,
     /// When the replicas of each shard were last readmitted.
     readmitted_at: BTreeMap<ShardId, Micros>,
     attempts: BTreeMap<Dbid, Attempts>,
-    /// Shards whose replicas an administrator has readmitted, but that are not verified yet (S8).
+    /// Shards with a replica that was only late after a restart, until they are verified (S8).
     awaiting_verification: BTreeSet<ShardId>,
     /// When the deletion of removed replicas was last proposed.
     deleted_at: Option<Micros>,
@@ -136,44 +130,9 @@ impl RecoverySchedule {
         due
     }
 
-    /// Records that an administrator has started a replica that still counts as in sync.
-    pub(super) fn record_readmission(&mut self, row: &Instance, now: Micros) {
-        self.readmitted.insert((row.shard, row.instance), (now, row.run));
-    }
-
-    /// Forgets the readmissions of replicas that have failed or were stopped since. `ended_run`
-    /// returns the number under which that has happened.
-    pub(super) fn forget_outdated_readmissions(
-        &mut self,
-        ended_run: impl Fn(InstanceId) -> Option<u64>,
-    ) {
-        self.readmitted.retain(|(_, instance), (_, run)| {
-            ended_run(*instance).is_none_or(|ended| ended < *run)
-        });
-    }
-
-    /// Returns the shards with a replica that was excluded again right after its readmission: the
-    /// primary had not removed it yet for its absence before. Each replica is returned once.
-    pub(super) fn excluded_again(
-        &mut self,
-        is_excluded: impl Fn(ShardId, InstanceId) -> bool,
-        now: Micros,
-    ) -> BTreeSet<ShardId> {
-        let mut shards = BTreeSet::new();
-        self.readmitted.retain(|(shard, instance), (since, _)| {
-            let is_recent = now.since(*since) < READMISSION_MICROS;
-            let is_out = is_recent && is_excluded(*shard, *instance);
-            if is_out {
-                shards.insert(*shard);
-            }
-            is_recent && !is_out
-        });
-        shards
-    }
-
-    /// Readmits the replicas of these shards again once they are verified.
-    pub(super) fn await_verification(&mut self, shards: Vec<ShardId>) {
-        self.awaiting_verification.extend(shards);
+    /// Readmits the replicas of this shard once it is verified.
+    pub(super) fn await_verification(&mut self, shard: ShardId) {
+        self.awaiting_verification.insert(shard);
     }
 
     /// Removes and returns the shards that are verified now.

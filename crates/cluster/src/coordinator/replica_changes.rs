@@ -8,49 +8,38 @@ use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::agents::Agents;
-use super::change_batches::BatchOrder;
 use super::commands::no_shard;
-use super::connections::Requester;
 use super::event::Action;
-use super::lifecycle::reissue;
 use super::served_catalog::ServedCatalog;
 use super::standby::can_add_standby;
 use super::{CATALOG, Coordinator};
+use crate::admin::ClusterSpec;
 use crate::agent::ProcessState;
 use crate::catalog::tables::{Dbid, DesiredState, Host, Instance};
 use crate::catalog::{CatalogState, Change};
 
 impl Coordinator {
-    /// Adds replicas: their hosts, rows and places in the configurations. They are rebuilt from
-    /// their primaries.
-    pub(super) fn add_replicas(
-        &mut self,
-        requester: Requester,
-        hosts: Vec<Host>,
-        rows: Vec<(Dbid, Instance)>,
-        out: &mut Vec<Action>,
-    ) {
-        let judged = self.catalog.read(|state| {
-            rows.iter()
-                .try_for_each(|(dbid, row)| can_add(&self.catalog, state, &hosts, *dbid, row))
-        });
-        if let Err(text) = judged {
-            return self.deny(requester, text, out);
-        }
-        let mut changes: Vec<_> = hosts.into_iter().map(Change::PutHost).collect();
+    /// Returns what is missing of new replicas: their hosts, rows and places in the configurations.
+    pub(super) fn replica_additions(
+        &self,
+        state: &CatalogState,
+        spec: &ClusterSpec,
+    ) -> Result<Vec<Change>, String> {
+        let hosts = spec.hosts.iter().filter(|host| !state.hosts.contains_key(&host.name));
+        let mut changes: Vec<_> = hosts.cloned().map(Change::PutHost).collect();
         let mut configs: BTreeMap<ShardId, ShardConfig> = BTreeMap::new();
-        for (dbid, row) in rows {
+        for (dbid, row) in &spec.rows {
             let shard = row.shard;
-            if shard == CATALOG {
-                // The voters record the change of the catalog's configuration: see
-                // `settle_standby`.
-                changes.push(Change::PutInstance { dbid, row });
+            if state.row_of(row.instance).is_none() {
+                can_add(&self.catalog, state, &spec.hosts, *dbid, row)?;
+                changes.push(Change::PutInstance { dbid: *dbid, row: row.clone() });
+            }
+            // The voters record the catalog's own configuration: see `settle_standby`.
+            if shard == CATALOG || state.shard_of(row.instance).is_some() {
                 continue;
             }
             let known = configs.get(&shard).cloned().or_else(|| self.catalog.config(shard));
-            let Some(config) = known else {
-                return self.deny(requester, no_shard(shard), out);
-            };
+            let config = known.ok_or_else(|| no_shard(shard))?;
             let seen = config.version;
             let mut new = ShardConfig { version: seen.next(), ..config };
             let most = self.options.replicas.saturating_add(1);
@@ -60,7 +49,7 @@ impl Coordinator {
                      way out; finish that move with `outrigger recover`, or give up a failed one \
                      with `outrigger recover -p HOST`"
                 );
-                return self.deny(requester, text, out);
+                return Err(text);
             }
             new.replicas.push(new_replica(row.instance, &row.addresses));
             if new.missing_copies() > 0 {
@@ -70,48 +59,20 @@ impl Coordinator {
             configs.insert(shard, new.clone());
             let proposer = Initiator::Operator;
             let reports = Vec::new();
-            changes.push(Change::PutInstance { dbid, row });
             changes.push(Change::SwapConfig { shard, seen, new, proposer, reports });
         }
-        // Sequential, because a configuration must not contain an instance whose row was refused.
-        let text = "the replicas are being created".to_owned();
-        let id = self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
-        self.advance_batch(id, out);
+        for (key, value) in &spec.settings {
+            crate::settings::check(key, *value)?;
+            changes.push(Change::Set { key: key.clone(), value: *value });
+        }
+        Ok(changes)
     }
 
-    /// Removes replicas that are not primary. They are stopped, which takes them out of the in-sync
-    /// set, and then deleted.
-    pub(super) fn drop_replicas(
-        &mut self,
-        requester: Requester,
-        dbids: &[Dbid],
-        out: &mut Vec<Action>,
-    ) {
-        let mut changes = Vec::new();
-        for dbid in dbids {
-            let row = self.catalog.read(|state| state.instances.get(dbid).cloned());
-            let Some(row) = row else {
-                return self.deny(requester, format!("there is no instance {dbid}"), out);
-            };
-            let config = self.catalog.config(row.shard);
-            if config.as_ref().is_some_and(|config| config.primary == row.instance) {
-                let text = format!("instance {dbid} is primary; switch over to another one first");
-                return self.deny(requester, text, out);
-            }
-            if row.desired_state == DesiredState::Removed {
-                continue;
-            }
-            // An administrator may have raised the number of a standby at its agent.
-            let seen = self.agents.last_status(*dbid, &row).map_or(0, |seen| seen.run);
-            let row = Instance { run: row.run.max(seen), ..row };
-            changes.push(reissue(*dbid, &row, DesiredState::Removed));
-        }
-        self.submit_changes(
-            changes,
-            Some(requester),
-            "the replicas are being removed".to_owned(),
-            out,
-        );
+    /// Like [`reissue`], but also for a standby, whose number an administrator may have raised at
+    /// its agent.
+    pub(super) fn order(&self, dbid: Dbid, row: &Instance, wanted: DesiredState) -> Change {
+        let seen = self.agents.last_status(dbid, row).map_or(0, |seen| seen.run);
+        reissue(dbid, &Instance { run: row.run.max(seen), ..row.clone() }, wanted)
     }
 
     /// Deletes removed replicas: from the configuration once no commit waits for them, and then
@@ -136,6 +97,12 @@ impl Coordinator {
             self.submit_changes(vec![change], None, String::new(), out);
         }
     }
+}
+
+/// Returns the change that gives an instance a desired state under a new number.
+pub(super) fn reissue(dbid: Dbid, row: &Instance, wanted: DesiredState) -> Change {
+    let row = Instance { desired_state: wanted, run: row.run.saturating_add(1), ..row.clone() };
+    Change::PutInstance { dbid, row }
 }
 
 /// Returns a replica that has no data yet.
@@ -195,8 +162,8 @@ fn can_add(
     row: &Instance,
 ) -> Result<(), String> {
     let shard = row.shard;
-    if state.instances.contains_key(&dbid) || state.row_of(row.instance).is_some() {
-        return Err(format!("instance {dbid}, or one with its identity, exists already"));
+    if state.instances.contains_key(&dbid) {
+        return Err(format!("instance {dbid} exists already"));
     }
     if !matches!(row.desired_state, DesiredState::New | DesiredState::Rebuild(_)) {
         return Err(format!("instance {dbid} is new, so it must be created or rebuilt"));

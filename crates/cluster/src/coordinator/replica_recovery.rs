@@ -10,92 +10,31 @@
 use std::collections::BTreeSet;
 
 use outrigger_net::shard_config::{ReplicaKind, ShardConfig};
-use outrigger_replica::config::register::Initiator;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::agents::Agents;
-use super::commands::no_shard;
-use super::connections::Requester;
 use super::event::Action;
-use super::lifecycle::reissue;
 use super::recovery_schedule::{MAX_FULL_REBUILDS, NextStep};
-use super::replica_changes::set_replicas;
+use super::replica_changes::{reissue, set_replicas};
 use super::served_catalog::ServedCatalog;
-use super::standby::standby_recovery;
 use super::{CATALOG, Coordinator};
 use crate::admin::{CaveatKind, RecoverMode};
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
 
-/// Who asks for replicas to be readmitted, and how they are rebuilt if they need it.
-#[derive(Clone, Copy)]
-struct Readmission {
-    by: Initiator,
-    mode: RecoverMode,
-    max_rate_bytes: u64,
+/// Which replicas of a shard are readmitted, and how they are rebuilt if they need it.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Readmission {
+    /// The one that an administrator has named; `None` for all that should run.
+    pub(super) instance: Option<InstanceId>,
+    pub(super) mode: RecoverMode,
+    pub(super) max_rate_bytes: u64,
 }
 
 impl Coordinator {
-    /// Readmits the replicas of these shards, or of all if there are none.
-    pub(super) fn recover_replicas(
-        &mut self,
-        requester: Requester,
-        shards: &[ShardId],
-        mode: RecoverMode,
-        max_rate_bytes: u64,
-        out: &mut Vec<Action>,
-    ) {
-        if !self.catalog.is_running() {
-            let text = "the cluster is not up; `outrigger start` brings it up".to_owned();
-            return self.deny(requester, text, out);
-        }
-        let unknown = self
-            .catalog
-            .read(|state| shards.iter().find(|shard| !state.shards.contains_key(*shard)).copied());
-        if let Some(shard) = unknown {
-            return self.deny(requester, no_shard(shard), out);
-        }
-        let named = |shard: &ShardId| shards.is_empty() || shards.contains(shard);
-        let all: Vec<_> = self.catalog.read(|state| state.shards.keys().copied().collect());
-        let unverified = all.into_iter().filter(|shard| named(shard) && !self.is_verified(*shard));
-        self.recovery.await_verification(unverified.collect());
-        let readmission = Readmission { by: Initiator::Operator, mode, max_rate_bytes };
-        let changes = self.catalog.read(|state| {
-            let mut changes = Vec::new();
-            for (shard, row) in state.shards.iter().filter(|(shard, _)| named(shard)) {
-                if let Some(config) = row.register.config() {
-                    self.readmission_changes(state, *shard, config, readmission, &mut changes);
-                }
-            }
-            changes.extend(standby_recovery(&self.catalog, &self.agents, state));
-            changes
-        });
-        let text = if changes.is_empty() {
-            "every replica is in sync or being recovered".to_owned()
-        } else {
-            let count = self.catalog.read(|state| count_instances(state, &changes));
-            format!("{count} instances are being recovered")
-        };
-        // An administrator has intervened, so earlier attempts no longer count.
-        for change in &changes {
-            match change {
-                Change::PutInstance { dbid, row } => {
-                    self.recovery.forget(*dbid);
-                    let config = self.catalog.config(row.shard);
-                    if config.is_some_and(|config| config.is_in_sync(row.instance)) {
-                        self.recovery.record_readmission(row, self.now);
-                    }
-                }
-                Change::SwapConfig { new, .. } => self.detection.forget_flapping(new),
-                _ => {}
-            }
-        }
-        self.submit_changes(changes, Some(requester), text, out);
-    }
-
     /// Appends the changes that readmit and start the replicas of a shard.
-    fn readmission_changes(
+    pub(super) fn readmission_changes(
         &self,
         state: &CatalogState,
         shard: ShardId,
@@ -103,13 +42,11 @@ impl Coordinator {
         readmission: Readmission,
         changes: &mut Vec<Change>,
     ) {
-        let Readmission { by, mode, max_rate_bytes } = readmission;
+        let Readmission { instance, mode, max_rate_bytes } = readmission;
         let mut replicas = config.replicas.clone();
         // Only an administrator readmits an instance that was stopped on purpose.
-        let stays = |row: &Instance| match row.desired_state {
-            DesiredState::Removed => true,
-            DesiredState::Down => by == Initiator::Coordinator,
-            _ => false,
+        let stays = |row: &Instance| {
+            instance.map_or(!row.desired_state.should_run(), |named| named != row.instance)
         };
         let out = |instance| state.row_of(instance).is_some_and(|(_, row)| stays(row));
         for replica in replicas.iter_mut().filter(|replica| !out(replica.instance)) {
@@ -177,29 +114,12 @@ impl Coordinator {
         let by_policy =
             self.recovery.due_for_rejoin(excluded, limit.saturating_mul(1000), self.now);
         let (verification, catalog, reports) = (&self.verification, &self.catalog, &self.reports);
-        let asked_for =
+        let late =
             self.recovery.take_verified(|shard| verification.is_verified(shard, catalog, reports));
-        let agents = &self.agents;
-        self.recovery.forget_outdated_readmissions(|instance| {
-            catalog.read(|state| {
-                let (dbid, row) = state.row_of(instance)?;
-                let has_exited = exit_cause(agents, dbid, row).is_some();
-                (has_exited || !row.desired_state.should_run()).then_some(row.run)
-            })
-        });
-        let again = self.recovery.excluded_again(
-            |shard, instance| {
-                catalog.config(shard).is_some_and(|config| config.is_excluded(instance))
-            },
-            self.now,
-        );
-        let asked_for: BTreeSet<_> = asked_for.union(&again).copied().collect();
-        let by_policy = by_policy.into_iter().map(|shard| (shard, Initiator::Coordinator));
-        let asked_for = asked_for.into_iter().map(|shard| (shard, Initiator::Operator));
-        for (shard, by) in by_policy.chain(asked_for) {
+        for &shard in by_policy.union(&late) {
             let Some(config) = self.catalog.config(shard) else { continue };
             self.detection.forget_flapping(&config);
-            let readmission = Readmission { by, mode: RecoverMode::Auto, max_rate_bytes: 0 };
+            let readmission = Readmission::default();
             self.catalog.read(|state| {
                 self.readmission_changes(state, shard, &config, readmission, &mut changes);
             });
@@ -307,26 +227,4 @@ const fn requested_by(mode: RecoverMode) -> DesiredState {
         RecoverMode::Differential => DesiredState::Rebuild(Rebuild::Differential),
         RecoverMode::Full => DesiredState::Rebuild(Rebuild::Full),
     }
-}
-
-/// Counts the instances that these changes affect.
-fn count_instances(state: &CatalogState, changes: &[Change]) -> usize {
-    let mut named = BTreeSet::new();
-    for change in changes {
-        match change {
-            Change::PutInstance { row, .. } => {
-                named.insert(row.instance);
-            }
-            Change::SwapConfig { shard, new, .. } => {
-                let row = state.shards.get(shard);
-                let old = row.and_then(|row| row.register.config());
-                let freed = new.replicas.iter().filter(|replica| {
-                    !replica.excluded && old.is_some_and(|old| old.is_excluded(replica.instance))
-                });
-                named.extend(freed.map(|replica| replica.instance));
-            }
-            _ => {}
-        }
-    }
-    named.len()
 }

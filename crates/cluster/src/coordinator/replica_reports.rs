@@ -137,12 +137,11 @@ impl ReplicaReports {
         self.progress.get(&(shard, at)).copied()
     }
 
-    /// Returns whether every replica is in sync and has reported in the recorded epoch.
+    /// Returns whether a mirror is in sync, and all in-sync replicas have reported in this epoch.
     pub(super) fn is_settled(&self, shard: ShardId, config: &ShardConfig) -> bool {
-        config.replicas.iter().all(|replica| {
-            let progress = self.progress(shard, replica.instance);
-            replica.in_sync && progress.is_some_and(|at| at.epoch == config.epoch.number)
-        })
+        let epoch_of = |instance| self.progress(shard, instance).map(|at| at.epoch);
+        config.in_sync_set().count() > 1
+            && config.in_sync_set().all(|instance| epoch_of(instance) == Some(config.epoch.number))
     }
 
     /// Returns the epoch and LSN at which the log of a replica ends, from its last report on this

@@ -90,6 +90,11 @@ impl ServedCatalog {
         self.catalog.read(look)
     }
 
+    /// Returns the catalog, for a reader that changes the coordinator meanwhile.
+    pub(super) fn shared(&self) -> Arc<Catalog> {
+        Arc::clone(&self.catalog)
+    }
+
     pub(super) fn rules(&self) -> Rules {
         self.catalog.rules()
     }

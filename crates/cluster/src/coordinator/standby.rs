@@ -16,8 +16,7 @@ use outrigger_wal::Micros;
 use super::CATALOG;
 use super::agents::Agents;
 use super::event::Action;
-use super::lifecycle::reissue;
-use super::replica_changes::new_replica;
+use super::replica_changes::{new_replica, reissue};
 use super::served_catalog::ServedCatalog;
 use crate::agent::ProcessState;
 use crate::catalog::tables::{Dbid, DesiredState, Instance};
@@ -119,20 +118,6 @@ pub(super) fn can_add_standby(
     Ok(())
 }
 
-/// Returns the change that starts a standby that is not in sync. If its directory is empty, as on a
-/// replaced machine, it is created again.
-pub(super) fn standby_recovery(
-    catalog: &ServedCatalog,
-    agents: &Agents,
-    state: &CatalogState,
-) -> Option<Change> {
-    let replica = catalog.own_config()?.replicas.iter().find(|replica| !replica.in_sync)?;
-    let (dbid, row) = state.row_of(replica.instance)?;
-    let run = agents.last_status(dbid, row).map_or(row.run, |seen| seen.run.max(row.run));
-    let row = Instance { run, ..row.clone() };
-    (row.desired_state == DesiredState::Up).then(|| reissue(dbid, &row, DesiredState::New))
-}
-
 /// Returns the next step for a replica of the catalog.
 fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instance) -> Option<Step> {
     let own = catalog.own_config()?;
@@ -162,6 +147,9 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
                     Some(Step::Row(reissue(dbid, &row, DesiredState::Removed)))
                 }
             }
+        }
+        (DesiredState::Down, _) if own.primary == row.instance => {
+            Some(Step::Row(reissue(dbid, row, DesiredState::Up)))
         }
         // The standby is complete. From now on it only has to run.
         (DesiredState::New | DesiredState::Rebuild(_), Some(replica)) if replica.in_sync => {

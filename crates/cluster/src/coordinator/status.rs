@@ -41,6 +41,7 @@ impl Coordinator {
                 caveats: self.caveats.list(state),
                 instances: rows.map(|(dbid, row)| self.instance_state(state, *dbid, row)).collect(),
                 settings: state.settings.iter().map(|(key, at)| (key.clone(), *at)).collect(),
+                operations: state.running_operations().map(|it| self.operation_state(it)).collect(),
                 expansion_progress: state.move_progress().map(|moves| (moves.moved, moves.planned)),
             }
         })

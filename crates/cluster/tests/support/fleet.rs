@@ -57,6 +57,17 @@ pub(crate) struct FakeInstance {
     pub(crate) link: Option<LinkId>,
 }
 
+impl FakeInstance {
+    fn start(&mut self) {
+        self.starts += 1;
+        self.incarnation += 1;
+        self.process = match &self.fails {
+            Some((cause, how)) => ProcessState::Exited { cause: *cause, text: how.clone() },
+            None => ProcessState::Running { pid: self.starts },
+        };
+    }
+}
+
 pub(crate) struct Fleet {
     pub(crate) world: World,
     pub(crate) hosts: BTreeMap<String, bool>,
@@ -296,6 +307,7 @@ impl Fleet {
     pub(crate) fn done(&mut self, request: &Request) -> String {
         match self.ask(request) {
             Answer::Done { text } => text,
+            Answer::Submitted(id) => self.operation(id).title,
             other => panic!("not done: {other:?}"),
         }
     }
@@ -380,6 +392,7 @@ impl Fleet {
             instance: fake.instance,
             run: fake.done,
             process: fake.process.clone(),
+            last_exit: None,
         });
         let say = AgentResponse::Status {
             generation: 1,
@@ -543,6 +556,11 @@ impl Fleet {
                 }
                 self.status(host);
             }
+            AgentRequest::Restart { dbid, pid, .. } if self.fakes[&dbid].starts == pid => {
+                self.kill(dbid);
+                self.fakes.get_mut(&dbid).unwrap().start();
+                self.status(host);
+            }
             AgentRequest::CheckDataDirs if self.unresponsive.contains(host) => {}
             AgentRequest::CheckDataDirs => {
                 let bad = self.bad.clone();
@@ -599,12 +617,7 @@ impl Fleet {
             DesiredState::New | DesiredState::Up if running => {}
             DesiredState::New | DesiredState::Up | DesiredState::Rebuild(_) if fresh => {
                 closed = fake.link.take();
-                fake.starts += 1;
-                fake.incarnation += 1;
-                fake.process = match &fake.fails {
-                    Some((cause, how)) => ProcessState::Exited { cause: *cause, text: how.clone() },
-                    None => ProcessState::Running { pid: fake.starts },
-                };
+                fake.start();
             }
             _ => {}
         }
@@ -637,7 +650,8 @@ impl Fleet {
         let dbids: Vec<_> = self.fakes.keys().copied().collect();
         for dbid in dbids {
             let fake = self.fakes[&dbid].clone();
-            if fake.shard == CATALOG || !self.running(dbid) || fake.silent {
+            let is_known = self.world.catalog.read(|it| it.shards.contains_key(&fake.shard));
+            if !is_known || !self.running(dbid) || fake.silent {
                 continue;
             }
             let named = self.config(fake.shard.0).replica(fake.instance).is_some();
@@ -695,12 +709,6 @@ impl Fleet {
             let ask = Message::CompareAndSwap { op: 1, expected: config.version, new };
             self.send_message(fake, ask);
         }
-    }
-
-    /// Adds replicas and their hosts.
-    pub(crate) fn add(&mut self, rows: &[(Dbid, Instance)]) {
-        let hosts = rows.iter().map(|(_, row)| host(&row.host)).collect();
-        self.done(&Request::AddReplicas { hosts, rows: rows.to_vec() });
     }
 
     /// Records an operator's change directly, without the coordinator.

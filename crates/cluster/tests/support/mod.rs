@@ -5,6 +5,7 @@
 #[path = "../../../replica/tests/configs/mod.rs"]
 mod configs;
 pub(crate) mod fleet;
+pub(crate) mod operations;
 
 pub(crate) use self::configs::{A, B, C, CLUSTER, epoch, next, pair, replica};
 

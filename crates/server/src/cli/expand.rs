@@ -4,28 +4,23 @@
 //! coordinator then moves rows to the new shards, whether the command waits or not.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterSpec, ClusterState, Request};
+use outrigger_cluster::admin::{ClusterSpec, ClusterState, Task};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance, PreferredRole};
 use outrigger_cluster::placement::{HostSpec, Layout, Mirroring, Role, expand};
 use outrigger_node::process;
-use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{
     check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
 };
 use super::layout::{addresses_of, existing_layout, new_row, next_dbid};
+use super::operations::Follow;
 use super::page::{Cell, Label, Page, Row};
-use super::state::findings;
-use super::state::replicas::{CATALOG, data_pairs};
-use super::votes::wait_for_vote_moves;
-use crate::wait_progress::WaitProgress;
+use super::state::replicas::CATALOG;
 use crate::{Error, Verdict};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PLAN: &[Label] = &[
     ("Dbid", "dbid"),
     ("Content", "content"),
@@ -45,9 +40,8 @@ pub(super) struct Expand {
     /// the next one
     #[arg(long)]
     spread: bool,
-    /// Do not wait until the rows have moved
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    follow: Follow,
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
@@ -71,11 +65,7 @@ impl Expand {
         let fresh: Vec<_> =
             planned.into_iter().filter(|host| before.host(&host.name).is_none()).collect();
         if fresh.is_empty() {
-            let moves = state.expansion_progress.map(|(moved, planned)| {
-                format!("; {moved} of {planned} buckets of rows have moved")
-            });
-            let moves = moves.unwrap_or_default();
-            return self.finish(&format!("all hosts of the file are in the cluster{moves}")).await;
+            return self.finish(ClusterSpec::default()).await;
         }
         let mirroring = match (before.segments(Role::Mirror).is_empty(), self.spread) {
             (true, false) => Mirroring::None,
@@ -92,60 +82,13 @@ impl Expand {
         claim_agents(client, &state, &hosts).await?;
         let segment_bytes = config.segment_bytes;
         let founding = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };
-        let text = client.execute(&Request::Expand(founding)).await?;
-        self.finish(&text).await
+        self.finish(founding).await
     }
 
-    async fn finish(&self, text: &str) -> Result<Verdict, Error> {
-        if self.no_wait || !self.client.json {
-            self.client.print_done(text)?;
-        }
-        if !self.no_wait {
-            return follow(&self.client).await;
-        }
-        wait_for_vote_moves(&self.client).await;
-        Ok(Verdict::Good)
+    async fn finish(&self, spec: ClusterSpec) -> Result<Verdict, Error> {
+        let report = self.follow.run(&self.client, Task::Expand(spec)).await?;
+        report.print(&self.client, "the rows are distributed over all contents")
     }
-}
-
-/// Shows the progress until all rows have moved, or nothing moves any more.
-async fn follow(client: &AdminClient) -> Result<Verdict, Error> {
-    let progress = WaitProgress::new("waiting for the new contents", !client.json);
-    let (mut best, mut changed) = ((0, 0), Instant::now());
-    while changed.elapsed() < client.timeouts.stall() {
-        // An expansion continues under another coordinator, so errors are waited out.
-        if client.diagnostics().await.is_some_and(|found| !found.is_expanding) {
-            drop(progress);
-            wait_for_vote_moves(client).await;
-            client.print_done("the rows are distributed over all contents")?;
-            return Ok(Verdict::Good);
-        }
-        if let Ok(state) = client.state().await {
-            let pairs = data_pairs(&state);
-            let replicas = pairs.iter().flat_map(|pair| &pair.replicas);
-            let ready = replicas.clone().filter(|at| at.in_sync() && at.is_alive()).count();
-            let (moved, planned) = state.expansion_progress.unwrap_or_default();
-            match planned {
-                0 => progress.set(ready, replicas.count(), "instances are in sync"),
-                _ => progress.set(moved as usize, planned as usize, "buckets of rows have moved"),
-            }
-            if (moved, ready) > best {
-                (best, changed) = ((moved, ready), Instant::now());
-            }
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    drop(progress);
-    let mut page = Page::default();
-    page.remark("failed", "no progress within --timeout; the expansion continues when it can");
-    findings::add(
-        &mut page,
-        &client.state().await?,
-        &client.diagnostics().await.unwrap_or_default(),
-        None,
-    );
-    page.print(client.json)?;
-    Ok(Verdict::Wrong)
 }
 
 /// Returns rows for the instances that the new layout adds.

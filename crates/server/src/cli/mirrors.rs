@@ -1,15 +1,14 @@
 //! `outrigger add-mirrors` and `outrigger move-mirrors`.
 //!
 //! Both show their plan before they change anything. A new mirror is in sync before the old one is
-//! removed, and the file that undoes a move exists before the move begins. An interrupted command
-//! resumes when it is run again.
+//! removed, and the file that undoes a move exists before the move begins.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterState, Request};
+use outrigger_cluster::admin::{ClusterSpec, ClusterState, RecoverMode, Replacement, ReplicaPlan};
 use outrigger_cluster::catalog::tables::{Dbid, Instance, PreferredRole};
 use outrigger_cluster::placement::{
     InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role, add_mirrors,
@@ -25,10 +24,9 @@ use super::hosts::{
     check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
 };
 use super::layout::{addresses_of, existing_layout, new_row, place_of, with_dbids};
+use super::operations::Follow;
 use super::page::{Cell, Label, Page, Row};
-use super::recover::follow::{FULL, ProgressMode, RecoveryResult, follow};
-use super::recover::removal::{wait_until_removed, warn_of_lost_commits};
-use super::recover::result_page;
+use super::recover::lost_commits::warn_of_lost_commits;
 use super::state::replicas::{Pair, data_pairs};
 use super::time::stamp;
 use crate::output::print_error;
@@ -58,6 +56,8 @@ pub(super) struct AddMirrors {
     #[arg(long)]
     spread: bool,
     #[command(flatten)]
+    follow: Follow,
+    #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
     client: AdminClient,
@@ -69,17 +69,11 @@ pub(super) struct MoveMirrors {
     #[arg(short = 'i', long = "input", value_name = "FILE")]
     input: PathBuf,
     #[command(flatten)]
+    follow: Follow,
+    #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
     client: AdminClient,
-}
-
-fn refusal_error(refusal: PlacementError) -> Error {
-    Error::refused(refusal)
-}
-
-const fn progress_mode(client: &AdminClient) -> ProgressMode {
-    if client.json { ProgressMode::Hidden } else { ProgressMode::Bars }
 }
 
 impl AddMirrors {
@@ -108,9 +102,9 @@ impl AddMirrors {
         let after = add_mirrors(&before, mirroring).map_err(|refusal| match refusal {
             PlacementError::HasMirrors { .. } => Error::refused(format!(
                 "{refusal}; to wait for mirrors that are being created, run \
-                               `outrigger recover`"
+                               `outrigger operations`"
             )),
-            other => refusal_error(other),
+            other => Error::refused(other),
         })?;
         let rows = mirror_rows(&state, &after)?;
         check_data_dirs(client, &state, &hosts, &rows).await?;
@@ -119,20 +113,14 @@ impl AddMirrors {
         plan.rows("mirrors", "", PLAN, rows.iter().map(|(_, row)| plan_row(row)).collect());
         self.confirm.plan(&plan, client, "Add these mirrors?").await?;
         claim_agents(client, &state, &hosts).await?;
-        let ids: Vec<_> = rows.iter().map(|(_, row)| (row.instance, FULL)).collect();
-        client.execute(&Request::AddReplicas { hosts, rows }).await?;
-        let mut settings = vec![("mirroring", MirroringPolicy::from(mirroring).to_number())];
+        let policy = MirroringPolicy::from(mirroring).to_number();
+        let mut settings = vec![("mirroring".to_owned(), policy)];
         if let Mirroring::Block { hosts } = mirroring {
-            settings.push(("block_hosts", hosts as u64));
+            settings.push(("block_hosts".to_owned(), hosts as u64));
         }
-        for (key, value) in settings {
-            client.execute(&Request::Set { key: key.to_owned(), value }).await?;
-        }
-        let ends = follow(client, &ids, progress_mode(client)).await?;
-        super::votes::wait_for_vote_moves(client).await;
-        let (page, wrong) = result_page(&ends);
-        page.print(client.json)?;
-        Ok(Verdict::good_if(!wrong))
+        let added = ClusterSpec { hosts, rows, settings, ..ClusterSpec::default() };
+        let task = ReplicaPlan { added, ..ReplicaPlan::default() }.into();
+        self.follow.run(client, task).await?.print(client, "every content has a mirror")
     }
 }
 
@@ -198,10 +186,11 @@ fn parse(text: &str) -> Result<Vec<MoveRequest>, (usize, String)> {
 struct PlannedMove {
     shard: ShardId,
     old: Dbid,
+    old_instance: InstanceId,
     preferred: PreferredRole,
     from: InstanceLocation,
     to: InstanceLocation,
-    /// The new mirror, if an interrupted command has already created it.
+    /// The new mirror, if an earlier operation has already created it.
     replacement: Option<InstanceId>,
 }
 
@@ -238,13 +227,17 @@ impl MoveMirrors {
         let fresh = planned.iter().filter(|one| one.replacement.is_none());
         let moves: Vec<_> =
             fresh.map(|one| MirrorMove { dbid: one.old, to: one.to.clone() }).collect();
-        move_mirrors(&layout, &moves).map_err(refusal_error)?;
-        let mut rows = Vec::new();
-        for one in planned.iter_mut().filter(|one| one.replacement.is_none()) {
+        move_mirrors(&layout, &moves).map_err(Error::refused)?;
+        let (mut rows, mut changes) = (Vec::new(), ReplicaPlan::default());
+        for one in &planned {
             let row =
                 new_row(one.shard, one.preferred, &one.to, addresses_of(&layout, &one.to.host), 0)?;
-            one.replacement = Some(row.instance);
-            rows.push(row);
+            let new = one.replacement.unwrap_or(row.instance);
+            changes.replaced.push(Replacement { old: one.old_instance, new });
+            match one.replacement {
+                Some(_) => changes.recovered.push((new, RecoverMode::Auto)),
+                None => rows.push(row),
+            }
         }
         let rows = with_dbids(&state, rows);
         check_data_dirs(client, &state, &[], &rows).await?;
@@ -254,24 +247,11 @@ impl MoveMirrors {
         warn_of_lost_commits(&mut plan, &state, planned.iter().map(|one| one.old));
         self.confirm.plan(&plan, client, "Move these mirrors?").await?;
         let undo_file = write_undo_file(path, &planned)?;
-        if !rows.is_empty() {
-            client.execute(&Request::AddReplicas { hosts: Vec::new(), rows }).await?;
-        }
-        let ids: Vec<_> = planned.iter().filter_map(|one| Some((one.replacement?, FULL))).collect();
-        let ends = follow(client, &ids, progress_mode(client)).await?;
-        // ORDER: the new mirror is in sync before the old one is removed.
-        let dbids = replaced_dbids(&planned, &ends);
-        let (mut page, wrong) = result_page(&ends);
-        if !dbids.is_empty() {
-            client.execute(&Request::DropReplicas { dbids: dbids.clone() }).await?;
-            wait_until_removed(client, &dbids, &mut page).await?;
-        }
-        page.remark(
-            "notes",
-            format!("to undo this, run: outrigger move-mirrors -i {}", undo_file.display()),
-        );
-        page.print(client.json)?;
-        Ok(Verdict::good_if(!wrong))
+        changes.added.rows = rows;
+        let mut report = self.follow.run(client, changes.into()).await?;
+        let undo = format!("to undo this, run: outrigger move-mirrors -i {}", undo_file.display());
+        report.page.remark("notes", undo);
+        report.print(client, "the mirrors have moved")
     }
 }
 
@@ -311,6 +291,7 @@ fn resolve_move(
     Ok(Some(PlannedMove {
         shard: line.shard,
         old: dbid,
+        old_instance: old.id(),
         preferred: if old.prefers_primary() {
             PreferredRole::Primary
         } else {
@@ -344,12 +325,6 @@ fn move_row(one: &PlannedMove) -> Row {
         u64::from(one.to.port).into(),
         one.to.data_dir.as_str().into(),
     ])
-}
-
-/// Returns the old mirrors whose replacements are in sync.
-fn replaced_dbids(planned: &[PlannedMove], ends: &[RecoveryResult]) -> Vec<Dbid> {
-    let good = |id| ends.iter().any(|end| Some(end.instance) == id && end.failed.is_none());
-    planned.iter().filter(|one| good(one.replacement)).map(|one| one.old).collect()
 }
 
 /// Returns the lines of the file that undoes these moves.
@@ -450,7 +425,7 @@ mod tests {
 
     #[test]
     fn an_interrupted_move_is_resumed() {
-        // The new mirror has its row, and the command was killed before it removed the old one.
+        // The new mirror has its row, and the old one is not removed yet.
         let mut state = three_hosts();
         let mut new = sample_clusters::instance(&mut state, 4).clone();
         new.dbid = Dbid(7);

@@ -21,6 +21,7 @@ mod manual;
 mod mirrors;
 mod monitoring;
 mod network_check;
+mod operations;
 mod page;
 mod process;
 mod promote;
@@ -29,7 +30,6 @@ mod rebuild;
 mod rebuild_catalog;
 mod recover;
 mod remove_host;
-mod rolling_restart;
 mod settings;
 mod standby;
 mod state;
@@ -77,6 +77,8 @@ enum Verb {
     Top(monitoring::top::Top),
     /// Recover failed instances, and wait until they are in sync
     Recover(recover::Recover),
+    /// List, follow and cancel operations, such as a recovery or a rolling restart
+    Operations(operations::Operations),
     /// Swap the roles of a content's primary and mirror, without a failed write
     Switchover(switchover::Switchover),
     /// Configure, verify and read the archive, and manage a second site
@@ -84,9 +86,9 @@ enum Verb {
     Backup(backup::Backup),
     /// Read and write rows
     Kv(kv::Kv),
-    /// Start a cluster
+    /// Start a cluster, or a host after its maintenance
     Start(lifecycle::Start),
-    /// Stop a cluster, or the instances of one host
+    /// Stop a cluster, or a host for its maintenance
     Stop(lifecycle::Stop),
     /// Restart a cluster, one content or one host
     Restart(lifecycle::Restart),
@@ -215,6 +217,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Standby(Standby::Remove(it)) | Verb::RemoveStandby(it) => it.run(),
         Verb::Standby(Standby::Activate(it)) | Verb::ActivateStandby(it) => it.run(),
         Verb::RebuildCatalog(rebuild) => rebuild.run(),
+        Verb::Operations(operations) => operations.run(),
         Verb::State(state) => state.run(),
         Verb::Top(top) => top.run(),
         Verb::Catalog(catalog) => catalog.run(),

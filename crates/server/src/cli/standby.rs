@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::admin::{Answer, ClusterState, Request};
+use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, ReplicaPlan, Request};
 use outrigger_cluster::admin_rpc::ask;
 use outrigger_cluster::catalog::tables::{DesiredState, Instance, PreferredRole};
 use outrigger_cluster::placement::InstanceLocation;
@@ -16,10 +16,8 @@ use tokio::time::{Instant, sleep};
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::hosts::check_data_dirs;
 use super::layout::{new_row, place_of, with_dbids};
+use super::operations::Follow;
 use super::page::{Fact, Page};
-use super::recover::follow::{INCREMENTAL, ProgressMode, follow};
-use super::recover::removal::wait_until_removed;
-use super::recover::result_page;
 use super::state::replicas::{CATALOG, Pair, pairs};
 use crate::{Error, Verdict};
 
@@ -87,16 +85,12 @@ impl InitStandby {
             (("Standby data directory", "datadir"), row.data_dir.as_str().into()),
         ];
         plan.facts("standby", "Standby coordinator", facts);
-        let instance = row.instance;
         let rows = with_dbids(&state, vec![row]);
         check_data_dirs(client, &state, &[], &rows).await?;
         self.confirm.plan(&plan, client, "Create this standby?").await?;
-        client.execute(&Request::AddReplicas { hosts: Vec::new(), rows }).await?;
-        let show = if client.json { ProgressMode::Hidden } else { ProgressMode::Bars };
-        let ends = follow(client, &[(instance, INCREMENTAL)], show).await?;
-        let (page, wrong) = result_page(&ends);
-        page.print(client.json)?;
-        Ok(Verdict::good_if(!wrong))
+        let added = ClusterSpec { rows, ..ClusterSpec::default() };
+        let task = ReplicaPlan { added, ..ReplicaPlan::default() }.into();
+        Follow::default().run(client, task).await?.print(client, "the standby is in sync")
     }
 
     /// Returns the catalog row of the new standby.
@@ -178,10 +172,8 @@ impl RemoveStandby {
         let standby = pair
             .as_ref()
             .and_then(|pair| pair.mirrors().find(|replica| !replica.is_being_removed()));
-        let Some((standby, dbid)) = standby.and_then(|replica| Some((replica, replica.dbid()?)))
-        else {
-            return Err(refusal("Standby coordinator instance not configured"));
-        };
+        let standby =
+            standby.ok_or_else(|| refusal("Standby coordinator instance not configured"))?;
         let mut plan = Page::default();
         plan.line(format!(
             "plan: stop the standby on host {} and remove its files in {}; without a standby nothing fails \
@@ -190,12 +182,8 @@ impl RemoveStandby {
             standby.data_dir()
         ));
         self.confirm.plan(&plan, client, "Remove the standby?").await?;
-        client.execute(&Request::DropReplicas { dbids: vec![dbid] }).await?;
-        let mut page = Page::default();
-        wait_until_removed(client, &[dbid], &mut page).await?;
-        page.remark("notes", "the standby was removed");
-        page.print(client.json)?;
-        Ok(Verdict::Good)
+        let task = ReplicaPlan { removed: vec![standby.id()], ..ReplicaPlan::default() }.into();
+        Follow::default().run(client, task).await?.print(client, "the standby was removed")
     }
 }
 

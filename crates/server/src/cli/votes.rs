@@ -87,9 +87,8 @@ pub(super) async fn wait_for_voters(
 /// Waits until the votes have followed a change of the hosts, and warns if they have not.
 ///
 /// A host that is lost before that may take the majority with it.
-pub(super) async fn wait_for_vote_moves(client: &AdminClient) {
+async fn wait_for_vote_moves(client: &AdminClient) {
     let answer = client.ask_until_ready(&Request::CheckVotes).await;
-    // A coordinator of the release before cannot tell, and denies the request for another reason.
     if let Ok(Answer::Denied(Denial { reason: DenialReason::NotReady, text })) = answer {
         print_error(format_args!("warning: {text}; see `outrigger votes`"));
     }

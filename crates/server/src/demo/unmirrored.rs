@@ -4,7 +4,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_cluster::admin::Request;
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid};
 use outrigger_cluster::placement::CATALOG;
@@ -41,7 +40,7 @@ impl Story<'_> {
         let dir = PathBuf::from(&lost.location.data_dir);
         let moved_dir = dir.with_extension("away");
         move_to(&dir, &moved_dir)?;
-        let refusal = self.cluster.ask(&Request::Start).await.err();
+        let refusal = self.cluster.run(&["start"]).await.err();
         let refusal = refusal.ok_or("the start was not refused although a shard has no replica")?;
         self.say(format!("\nWithout its data directory, the start is refused: {refusal}"))?;
         summary.start_refused = Some(refusal.to_string());

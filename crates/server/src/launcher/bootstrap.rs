@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, InstanceState, Request};
+use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, InstanceState, Request, Task};
 use outrigger_cluster::admin_rpc;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, ProcessState};
 use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent, read_voters};
@@ -109,7 +109,15 @@ async fn wait_in_sync(
                 missing = ended.join("; ");
                 if first_exit.is_none() && state.run_state.is_running() {
                     // The cause may be gone, and the agent's next attempt a minute away.
-                    drop(admin_rpc::ask(cluster, address, &Request::Start, REQUEST_TIMEOUT).await);
+                    drop(
+                        admin_rpc::ask(
+                            cluster,
+                            address,
+                            &Request::Submit(Task::Start),
+                            REQUEST_TIMEOUT,
+                        )
+                        .await,
+                    );
                 }
                 if first_exit.get_or_insert_with(Instant::now).elapsed() >= EXITED_PROCESS_TIMEOUT {
                     return Err(Error::Partial(format!("{missing}; {REPEAT}")));

@@ -215,7 +215,10 @@ impl ClusterSim {
                 self.stop_process(node_of(dbid)?);
                 None
             }
-            Action::Remove { dbid, .. } => Some(Input::Removed { dbid }),
+            Action::Remove { dbid, .. } => {
+                self.on_data_removed(node_of(dbid)?);
+                Some(Input::Removed { dbid })
+            }
             Action::CheckDataDirs { op, specs } => {
                 let unusable = specs.iter().filter_map(|(dbid, _)| {
                     let is_partial = self.control.instances[node_of(*dbid)?].is_partly_rebuilt;

@@ -15,7 +15,7 @@ impl ClusterSim {
         let [(coordinator, epoch)] = serving[..] else {
             return Some(format!("{} coordinators serve", serving.len()));
         };
-        for node in CATALOG_NODES.end..self.nodes.len() {
+        for node in (CATALOG_NODES.end..self.nodes.len()).filter(|node| self.is_in_sync(*node)) {
             let known = self.core(node).map_or(0, |core| core.control().coordinator_epoch);
             if known != epoch {
                 return Some(format!("n{node} knows coordinator epoch {known}, not {epoch}"));
@@ -28,6 +28,9 @@ impl ClusterSim {
         }
         if let Some(shard) = state.shards.iter().find(|shard| shard.note != "ok") {
             return Some(format!("shard {}: {}", shard.shard, shard.note));
+        }
+        if let Some(operation) = state.operations.first() {
+            return Some(format!("{operation:?} has no outcome"));
         }
         let votes = state.vote_count();
         if votes.voting < votes.voters {

@@ -86,7 +86,7 @@ impl ClusterSim {
         self.after_if_alive(10_000, self.process_id(node), move |world| world.watch_peers(node));
     }
 
-    /// Periodically checks the silence of the catalog's primary, and the connections to agents.
+    /// Periodically checks the other replica of the catalog, and the connections to agents.
     fn watch_peers(&mut self, node: usize) {
         let micros = self.rng.range(50_000..120_000);
         self.after_if_alive(micros, self.process_id(node), move |world| world.watch_peers(node));
@@ -96,6 +96,18 @@ impl ClusterSim {
         if self.control.plan.takeover_millis.is_some() {
             self.report_primary_silence(node);
         }
+        let other = 1 - node;
+        let core = self.core(other).filter(|_| !self.is_paused(other));
+        let core = core.filter(|_| self.can_reach(self.nodes[other].host, self.nodes[node].host));
+        let commit = core.map(|core| core.commit()).unwrap_or_default();
+        let progress = coordinator::Input::CatalogReplicaProgress {
+            instance: instance(other),
+            connected: core.is_some(),
+            durable: commit,
+            commit,
+            applied: commit,
+        };
+        self.step_coordinator(node, progress);
         (0..self.host_count).for_each(|host| self.update_agent_connection(node, host));
     }
 
@@ -287,6 +299,11 @@ impl ClusterSim {
             Action::ChangeVoters(change) => {
                 waiting.push_back(voters::Input::ChangeVoters(change).into());
             }
+            Action::Activate { .. } => {
+                let op = self.control.new_id();
+                self.stats.planned_activations += 1;
+                waiting.push_back(voters::Input::Activate { op, force: false }.into());
+            }
             Action::AskAgent { host, request } => self.send_order(node, &host, request),
             Action::Ping { address, ping } => self.send_heartbeat_request(node, &address, ping),
             Action::Event(event) => self.on_coordinator_event(node, &event),
@@ -317,6 +334,7 @@ impl ClusterSim {
                     self.kill_later(promoted.unwrap_or(node), micros);
                 }
             }
+            coordinator::Event::OperationStep { .. } => self.on_operation_step(node),
             coordinator::Event::Alarm { kind, .. } => {
                 self.stats.alarms += 1;
                 self.stats.stale_coordinators += u64::from(*kind == AlarmKind::Superseded);

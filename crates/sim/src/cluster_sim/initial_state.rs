@@ -15,7 +15,7 @@ use super::faults::ForcedScenario;
 use super::instances::{Instance, dbid};
 use super::operator::Operator;
 use super::snapshots::Snapshots;
-use super::{CATALOG_NODES, Cluster, ClusterPlan, ClusterSim, DATA_SHARDS};
+use super::{CATALOG_NODES, Cluster, ClusterPlan, ClusterSim, DATA_SHARDS, LAST_SHARD};
 use crate::world::{CLUSTER, LOG, Plan, SEGMENT_BYTES, Store, first_config, instance};
 
 impl ClusterSim {
@@ -41,7 +41,9 @@ impl ClusterSim {
         world.add_shard(CATALOG, CATALOG_NODES);
         let first_host = world.rng.index(hosts);
         for (shard, id) in DATA_SHARDS.zip(0..) {
-            world.add_shard(ShardId(id), [0, 1].map(|slot| (first_host + shard + slot) % hosts));
+            let nodes = 2 + usize::from(shard == LAST_SHARD && world.control.plan.moves_mirror);
+            world
+                .add_shard(ShardId(id), (0..nodes).map(|slot| (first_host + shard + slot) % hosts));
             world.add_clients(shard);
         }
         for (number, node) in world.nodes.iter().enumerate() {

@@ -24,6 +24,7 @@ pub(super) struct Instance {
     pub(super) address: String,
     /// Its log and control file exist.
     is_created: bool,
+    pub(super) is_removed: bool,
     /// A process is rebuilding it.
     is_rebuilding: bool,
     /// A rebuild is running or was interrupted.

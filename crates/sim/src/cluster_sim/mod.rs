@@ -12,6 +12,7 @@ mod faults;
 mod heartbeats;
 mod initial_state;
 mod instances;
+mod operations;
 mod operator;
 mod outage;
 mod plan;
@@ -31,10 +32,14 @@ use self::instances::Instance;
 use self::operator::Operator;
 pub use self::plan::{Bug, ClusterFaults, ClusterPlan};
 use self::snapshots::Snapshots;
-use crate::world::{ControlPlane, Exit, Outcome, Packet, World};
+use crate::world::{ControlPlane, Exit, Outcome, Packet, World, instance};
 
 const CATALOG_NODES: Range<usize> = 0..2;
 const DATA_SHARDS: Range<usize> = 1..3;
+/// The shard that an expansion adds, and whose mirror is moved.
+const LAST_SHARD: usize = 2;
+/// The node to which that mirror moves, in the runs that have one.
+const SPARE_NODE: usize = 6;
 
 /// Runs a plan to its end: a phase with faults, one in which a host stays dead, and one with all
 /// hosts in which the cluster must converge.
@@ -116,8 +121,8 @@ impl ControlPlane for Cluster {
         world.unconverged_coordinator_reason()
     }
 
-    fn may_lag(_world: &ClusterSim, _node: usize) -> bool {
-        false
+    fn may_lag(world: &ClusterSim, node: usize) -> bool {
+        world.shard_of(node).config.replica(instance(node)).is_none()
     }
 
     fn must_progress(world: &ClusterSim, shard: usize) -> bool {

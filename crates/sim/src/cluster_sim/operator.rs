@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_cluster::admin::{Answer, ClusterSpec, LossPolicy, RecoverMode, Request};
+use outrigger_cluster::admin::{
+    Answer, ClusterSpec, LossPolicy, RecoverMode, ReplicaPlan, Request, Task,
+};
 use outrigger_cluster::agent::AgentRequest;
 use outrigger_cluster::catalog::tables::{
     ClusterRunState, Dbid, DesiredState, Host, Instance, PreferredRole,
@@ -22,12 +24,12 @@ use outrigger_wal::{Epoch, InstanceId, LogId, Micros, ShardId};
 
 use super::agents::{agent_address, host_name};
 use super::instances::dbid;
-use super::{CATALOG_NODES, ClusterSim};
+use super::{CATALOG_NODES, ClusterSim, LAST_SHARD, SPARE_NODE};
 use crate::world::{CLUSTER, ProcessId, SEGMENT_BYTES, instance};
 
 /// The kind of a request to a coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum RequestKind {
+pub(super) enum RequestKind {
     Other,
     Promote,
     Invalid,
@@ -73,7 +75,7 @@ impl ClusterSim {
             return;
         };
         self.control.operator.no_coordinator_since = None;
-        let Some(catalog) = self.nodes[node].store.catalog() else { return };
+        let Some(catalog) = self.nodes[node].store.catalog().cloned() else { return };
         let run_state = catalog.read(|state| state.run_state.clone());
         let hosts = self.cluster_spec().hosts;
         let has_names = catalog.read(|state| state.hosts.values().eq(&hosts));
@@ -86,9 +88,15 @@ impl ClusterSim {
                 self.send_admin_request(&Request::Readdress { hosts }, RequestKind::Other)
             }
             ClusterRunState::Stopped | ClusterRunState::ShutDown { .. } => {
-                self.send_admin_request(&Request::Start, RequestKind::Other)
+                if self.healed || self.faults.chance(400) {
+                    self.submit_task(Task::Start);
+                }
             }
-            ClusterRunState::Running => {}
+            ClusterRunState::Running => {
+                self.change_layout(|node| {
+                    catalog.read(|state| state.row_of(instance(node)).is_some())
+                });
+            }
         }
         for standby in CATALOG_NODES {
             if !self.is_up(standby) && (self.healed || self.faults.chance(250)) {
@@ -98,14 +106,12 @@ impl ClusterSim {
         let due = self.now.since(self.control.operator.last_recovery) > 1_500_000;
         if (self.healed && due) || self.faults.chance(150) {
             self.control.operator.last_recovery = self.now;
-            let shards = Vec::new();
             let mode = match self.faults.below(10) {
                 0 if !self.healed => RecoverMode::Full,
                 1 if !self.healed => RecoverMode::Differential,
                 _ => RecoverMode::Auto,
             };
-            let request = Request::RecoverReplicas { shards, mode, max_rate_bytes: 0 };
-            self.send_admin_request(&request, RequestKind::Other);
+            self.submit_task(Task::Recover(mode));
         }
         if !self.healed {
             self.send_random_requests();
@@ -115,8 +121,8 @@ impl ClusterSim {
     /// Sends random requests beyond recovery.
     fn send_random_requests(&mut self) {
         let faults = self.control.plan.faults;
-        if self.faults.chance(faults.admin_requests) {
-            self.send_admin_request(&Request::Rebalance, RequestKind::Other);
+        if self.faults.chance(faults.admin_requests * 3) && self.control.plan.forced_at.is_none() {
+            self.submit_random_task();
         }
         if self.faults.chance(faults.admin_requests) {
             let shard = ShardId(i32::from(self.faults.chance(500)));
@@ -126,10 +132,6 @@ impl ClusterSim {
                 // A second, concurrent request.
                 self.send_admin_request(&request, RequestKind::Promote);
             }
-        }
-        if self.faults.chance(faults.admin_requests / 2) {
-            let host = Some(host_name(self.random_host()));
-            self.send_admin_request(&Request::Stop { host }, RequestKind::StopHost);
         }
         if self.faults.chance(faults.admin_requests / 2) {
             let request = self.invalid_request();
@@ -191,7 +193,8 @@ impl ClusterSim {
                 let mut row = self.instance_row(2);
                 row.instance = InstanceId(u128::from(self.faults.next_u64()) + 1_000);
                 row.data_dir = "/elsewhere".to_owned();
-                Request::AddReplicas { hosts: Vec::new(), rows: vec![(Dbid(99), row)] }
+                let added = ClusterSpec { rows: vec![(Dbid(99), row)], ..ClusterSpec::default() };
+                Request::Submit(ReplicaPlan { added, ..ReplicaPlan::default() }.into())
             }
             2 => Request::Set { key: "fts_probe_intervall".to_owned(), value: 1 },
             3 => {
@@ -200,11 +203,11 @@ impl ClusterSim {
                 spec.rows.truncate(3);
                 Request::CreateCluster(spec)
             }
-            _ => Request::DropReplicas { dbids: vec![Dbid(77)] },
+            _ => Request::Submit(Task::RollingRestart(vec![InstanceId(77)])),
         }
     }
 
-    fn instance_row(&self, node: usize) -> Instance {
+    pub(super) fn instance_row(&self, node: usize) -> Instance {
         let is_first = self.shard_of(node).nodes.start == node;
         let is_catalog = CATALOG_NODES.contains(&node);
         Instance {
@@ -220,7 +223,7 @@ impl ClusterSim {
         }
     }
 
-    fn cluster_spec(&self) -> ClusterSpec {
+    pub(super) fn cluster_spec(&self) -> ClusterSpec {
         let new_names = &self.control.operator.new_names;
         let hosts = (0..self.host_count).map(|host| Host {
             name: host_name(host),
@@ -230,7 +233,12 @@ impl ClusterSim {
             storage: None,
             program: Vec::new(),
         });
-        let rows = (0..self.nodes.len()).map(|node| (dbid(node), self.instance_row(node)));
+        let nodes = if self.control.plan.expands {
+            self.shards[LAST_SHARD].nodes.start
+        } else {
+            SPARE_NODE
+        };
+        let rows = (0..nodes).map(|node| (dbid(node), self.instance_row(node)));
         let rejoin = self.control.plan.auto_rejoin_millis;
         let settings = rejoin.map(|millis| ("auto_rejoin".to_owned(), millis));
         ClusterSpec {
@@ -332,7 +340,7 @@ impl ClusterSim {
     }
 
     /// Sends a request to the serving coordinator.
-    fn send_admin_request(&mut self, request: &Request, kind: RequestKind) {
+    pub(super) fn send_admin_request(&mut self, request: &Request, kind: RequestKind) {
         let Some(node) = self.serving_coordinator() else { return };
         let body = match request.encode() {
             Ok(body) => body,
@@ -392,15 +400,15 @@ impl ClusterSim {
         self.trace(|| format!("the operator receives {answer:?}"));
         match (kind, answer) {
             (RequestKind::Invalid, Answer::Denied(_)) => self.stats.invalid_requests += 1,
-            (RequestKind::Invalid, Answer::Done { text }) => {
-                self.record_violation(format!("an invalid request was executed: {text}"));
+            (RequestKind::Invalid, answer) => {
+                self.record_violation(format!("an invalid request was executed: {answer:?}"));
             }
             (RequestKind::Promote, Answer::Denied(denial)) => match denial.reason {
                 DenialReason::DataLoss => self.stats.refused_promotions += 1,
                 DenialReason::Conflict => self.stats.rival_coordinators += 1,
                 _ => {}
             },
-            (RequestKind::StopHost, Answer::Done { .. }) => self.stats.stopped_hosts += 1,
+            (RequestKind::StopHost, Answer::Submitted(_)) => self.stats.stopped_hosts += 1,
             _ => {}
         }
     }

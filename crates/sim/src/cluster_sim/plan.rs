@@ -68,6 +68,8 @@ pub struct ClusterFaults {
     pub both_replicas: u32,
     /// Kills the coordinator or the promoted replica, drawn at each failover.
     pub kill_promotion: u32,
+    /// Kills the coordinator, drawn at each step of an operation.
+    pub kill_operation: u32,
     /// Kills the process that rebuilds a replica, drawn at each rebuild.
     pub kill_rebuild: u32,
     /// Kills an agent.
@@ -98,7 +100,7 @@ pub struct ClusterFaults {
     pub snapshot: u32,
 
     // The operator draws the rest at each of its checks.
-    /// Sends a request beyond recovery: rebalance, promote, stop a host, or an invalid one.
+    /// Sends a request beyond recovery: another operation, a promotion, or an invalid one.
     pub admin_requests: u32,
     /// Activates the standby although the coordinator is healthy.
     pub activate_standby: u32,
@@ -129,6 +131,10 @@ pub struct ClusterPlan {
     /// How long a coordinator may be silent before the standby takes over, in milliseconds. With
     /// `None` only the operator activates the standby.
     pub takeover_millis: Option<u32>,
+    /// Whether the last shard is added by an expansion.
+    pub expands: bool,
+    /// Whether the mirror of the last shard moves to another host.
+    pub moves_mirror: bool,
     /// Whether the operator leaves once the cluster is created.
     pub is_unattended: bool,
     /// Whether the run plays the scenario of an old coordinator that meets a restored voter.
@@ -161,6 +167,8 @@ impl ClusterPlan {
             },
             auto_rejoin_millis: rng.chance(400).then(|| rng.range(100..3_000)),
             takeover_millis: rng.chance(400).then(|| rng.rate(1_000, 200..2_000)),
+            expands: false,
+            moves_mirror: false,
             is_unattended: false,
             has_restored_voter: false,
             has_restored_standby: seed % 16 == 2,
@@ -224,8 +232,10 @@ impl ClusterPlan {
             accept_loss: rng.rate(400, 100..700),
             move_vote: rng.rate(300, 100..500),
             rename_host: if self.world.seed % 8 == 5 { 30 } else { 0 },
+            kill_operation: rng.rate(500, 50..400),
             ..self.faults
         };
+        (self.expands, self.moves_mirror) = (rng.chance(150), rng.chance(300));
     }
 
     /// Returns the enforced safety rules.

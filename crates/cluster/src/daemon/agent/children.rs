@@ -300,7 +300,7 @@ impl ChildProcesses {
             .spawn()
             .map_err(failed)?;
         let id = child.id();
-        let out = child.stdout.take();
+        let (out, log_path) = (child.stdout.take(), self.log_path(dbid));
         let events = self.events.clone();
         let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
         let waiting = spawn_named(dbid, move || {
@@ -325,7 +325,16 @@ impl ChildProcesses {
             {
                 report.error = format!("{cause}: {}", report.error);
             }
-            let mut event = exit_event(dbid, child.wait(), report);
+            let status = child.wait();
+            let has_aborted =
+                status.as_ref().is_ok_and(|it| it.signal() == Some(Signal::ABORT.as_raw()));
+            let mut event = exit_event(dbid, status, report);
+            if let Input::Exited { text, .. } = &mut event
+                && has_aborted
+                && let Some(reason) = obstacles::refused_memory(&log_path)
+            {
+                *text = reason;
+            }
             if let Input::Exited { cause: cause @ ExitCause::Failed, text, .. } = &mut event
                 && let Some(obstacle) = obstacles::find(&data_dir)
             {

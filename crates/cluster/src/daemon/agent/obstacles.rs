@@ -2,7 +2,8 @@
 //!
 //! A failure with such a cause is no reason to replace the data.
 
-use std::io::{self, ErrorKind};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use outrigger_node::Error;
@@ -10,6 +11,8 @@ use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
 
 /// A disk with less room counts as full.
 const MIN_FREE_BYTES: u64 = 1 << 20;
+/// Enough of a log for the last message of a process, and a backtrace after it.
+const TAIL_BYTES: u64 = 8 << 10;
 
 /// Returns what an administrator has to correct, if anything.
 pub(super) fn find(dir: &Path) -> Option<Error> {
@@ -34,6 +37,19 @@ pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
     (disk.f_files > 0 && disk.f_favail == 0).then_some("its disk has no inodes left (`df -i`)")
 }
 
+/// Says so if the log of an aborted process ends with a failed allocation. The standard library
+/// aborts at once then, so the process cannot write an exit report.
+pub(super) fn refused_memory(log: &Path) -> Option<String> {
+    let (mut file, mut tail) = (File::open(log).ok()?, Vec::new());
+    file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(TAIL_BYTES))).ok()?;
+    file.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
+    String::from_utf8_lossy(&tail).contains("memory allocation of ").then(|| {
+        "it was refused memory; raise its limit (`ulimit -v`), or lower `cache_bytes` and \
+         `memtable_bytes`"
+            .to_owned()
+    })
+}
+
 fn search(path: &Path) -> Option<Error> {
     inaccessible(path).or_else(|| path.read_dir().ok()?.flatten().find_map(|it| search(&it.path())))
 }
@@ -56,6 +72,16 @@ mod tests {
     use rustix::process::{Uid, geteuid};
 
     use super::*;
+
+    #[test]
+    fn refused_memory_is_found_at_the_end_of_a_log_only() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let (other, refusal) = ("a line\n".repeat(2_000), "memory allocation of 8 bytes failed\n");
+        fs::write(&log, format!("{other}{refusal}")).unwrap();
+        assert!(refused_memory(log.path()).is_some());
+        fs::write(&log, format!("{refusal}{other}")).unwrap();
+        assert_eq!(refused_memory(log.path()), None);
+    }
 
     #[test]
     fn an_unreadable_file_is_an_obstacle_and_a_missing_one_is_not() {

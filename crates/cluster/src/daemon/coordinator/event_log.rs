@@ -114,7 +114,7 @@ impl EventLog {
         let replaced = self.replaced.take_if(|_| is_primary)?;
         let (old, new) = (row(replaced)?, row(self.own)?);
         let cause = match administrator {
-            Some(name) => format!("{name} ran `outrigger activate-standby`"),
+            Some(name) => format!("{name} asked for it"),
             None => "the old one no longer served".to_owned(),
         };
         let text = format!(
@@ -156,10 +156,7 @@ impl EventLog {
         incidents.extend(self.disk_failure.clone().map(|it| (Subject::CoordinatorDisk, it)));
         let mut certificates = Vec::from_iter(self.certificates.clone());
         certificates.retain(|(host, _)| catalog.hosts.contains_key(host));
-        let is_expanding = catalog.partition_map.as_ref().is_some_and(|map| {
-            map.moves.is_some() || catalog.shards.keys().any(|shard| !map.shards.contains(shard))
-        }) && crate::archive::ArchiveSettings::of(catalog).follow.is_none();
-        Diagnostics { incidents, certificates, is_expanding, archive }
+        Diagnostics { incidents, certificates, archive }
     }
 
     /// Returns why this process does not serve, and what helps.

@@ -531,6 +531,15 @@ impl EventLoop {
                 tracing::warn!(?change, "changing the voters; see `outrigger votes`");
                 self.voter_client.change_voters(change);
             }
+            Action::Activate { administrator } => {
+                self.event_log.activated_by = Some(administrator);
+                let voters = Arc::clone(&self.voter_client);
+                tokio::spawn(async move {
+                    if let Err(denial) = voters.activate(false).await {
+                        tracing::warn!(%denial, "an operation cannot activate this standby yet");
+                    }
+                });
+            }
             Action::ConnectAgents { agents } => self.agents.set_agents(agents),
             Action::AskAgent { host, request } => self.agents.send(&host, request),
             Action::PartitionMapDecided { id, result } => self.map_requests.decided(id, result),

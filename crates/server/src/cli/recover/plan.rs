@@ -3,9 +3,11 @@
 //! Planning changes nothing. A replica that is already being replaced is followed, not replaced
 //! again. Only `-p` gives up a replacement, if it has failed and its host is not named.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_cluster::admin::{ClusterState, InstanceCondition, RecoverMode};
+use outrigger_cluster::admin::{
+    ClusterState, InstanceCondition, RecoverMode, Replacement, ReplicaPlan, Task,
+};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{self, Dbid, Instance, PreferredRole};
 use outrigger_cluster::placement::{
@@ -13,14 +15,13 @@ use outrigger_cluster::placement::{
 };
 use outrigger_wal::{InstanceId, ShardId};
 
-use super::follow::{DIFFERENTIAL, FULL, INCREMENTAL, RecoveryResult};
-use super::removal::warn_of_lost_commits;
-use super::{Recover, file, ids};
+use super::lost_commits::warn_of_lost_commits;
+use super::{Recover, file};
 use crate::Error;
 use crate::cli::hosts::{hosts_from_file, new_hosts};
 use crate::cli::layout::{addresses_of, existing_layout, new_row, place_of, with_dbids};
 use crate::cli::page::{Fact, Page};
-use crate::cli::state::replicas::{Pair, ReplicaEntry, data_pairs};
+use crate::cli::state::replicas::{CATALOG, Pair, ReplicaEntry, pairs};
 
 /// A replica, and what will be done with it.
 #[derive(Clone, Debug)]
@@ -46,6 +47,8 @@ pub(super) struct Plan {
     items: Vec<Item>,
     /// Replacements that failed before they were in sync.
     abandoned: Vec<Item>,
+    /// A standby that is started again.
+    standby: Option<Item>,
     /// Hosts that are not in the catalog yet.
     pub(super) hosts: Vec<tables::Host>,
     /// Rows for the replicas in new places.
@@ -59,11 +62,15 @@ impl Plan {
     /// # Errors
     /// A file is invalid, a host does not exist, or a replica cannot be placed there.
     pub(super) fn new(recover: &Recover, state: &ClusterState) -> Result<Self, Error> {
-        let pairs = data_pairs(state);
+        let (catalog, pairs): (Vec<_>, Vec<_>) =
+            pairs(state).into_iter().partition(|pair| pair.shard == CATALOG);
         let mut plan = match &recover.input {
             Some(path) => Self::from_file(path, &pairs)?,
             None => Self::from_failed(recover, &pairs),
         };
+        if recover.input.is_none() && recover.onto.is_empty() {
+            plan.standby = Self::from_failed(recover, &catalog).items.pop();
+        }
         let mut known = Vec::new();
         if let Some(path) = &recover.client.address.file {
             known = hosts_from_file(path)?.1;
@@ -192,7 +199,7 @@ impl Plan {
                 .filter(|item| item.place.host == *from && item.target.is_none())
                 .map(|item| item.dbid)
                 .collect();
-            let moved = recovery_target(&layout, &dbids, host).map_err(refusal_error)?;
+            let moved = recovery_target(&layout, &dbids, host).map_err(Error::refused)?;
             for item in self.items.iter_mut().filter(|item| dbids.contains(&item.dbid)) {
                 let placed = moved.layout.instance(item.dbid);
                 item.target = placed.map(|placed| (placed.location.clone(), None));
@@ -223,7 +230,7 @@ impl Plan {
         let fresh = planned.into_iter().filter(|host| layout.host(&host.name).is_none());
         let fresh: Vec<_> = fresh.collect();
         layout.hosts.extend(fresh);
-        move_mirrors(&layout, &moves).map_err(refusal_error)?;
+        move_mirrors(&layout, &moves).map_err(Error::refused)?;
         self.hosts = new_hosts(state, rows);
         let mut made = Vec::new();
         for item in &mut self.items {
@@ -244,7 +251,7 @@ impl Plan {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.items.is_empty() && self.abandoned.is_empty()
+        self.items.is_empty() && self.abandoned.is_empty() && self.standby.is_none()
     }
 
     /// Returns whether the plan does more than follow what has already begun.
@@ -252,52 +259,29 @@ impl Plan {
         !self.abandoned.is_empty() || self.items.iter().any(|item| !item.in_progress)
     }
 
-    pub(super) fn abandoned(&self) -> Vec<Dbid> {
-        self.abandoned.iter().map(|item| item.dbid).collect()
+    pub(super) fn into_task(self, max_rate_bytes: u64) -> Task {
+        let mut plan = ReplicaPlan { max_rate_bytes, ..ReplicaPlan::default() };
+        plan.removed = self.abandoned.iter().map(|item| item.instance).collect();
+        plan.hung = self.hung().map(|item| item.instance).collect();
+        let mut recovered = BTreeMap::new();
+        for item in self.items.iter().chain(&self.standby) {
+            let Some((_, Some(new))) = item.target else {
+                recovered.insert(item.instance, item.mode);
+                continue;
+            };
+            plan.replaced.push(Replacement { old: item.instance, new });
+            if self.rows.iter().all(|(_, row)| row.instance != new) {
+                recovered.entry(new).or_default();
+            }
+        }
+        plan.recovered = recovered.into_iter().collect();
+        (plan.added.hosts, plan.added.rows) = (self.hosts, self.rows);
+        plan.into()
     }
 
     /// Returns the replicas whose processes must exit before they can be recovered in place.
-    pub(super) fn hung(&self) -> Vec<Dbid> {
-        let hung = self.items.iter().filter(|item| item.is_hung && item.target.is_none());
-        hung.map(|item| item.dbid).collect()
-    }
-
-    /// Returns the shards whose replicas are recovered in place, by mode.
-    pub(super) fn in_place(&self) -> Vec<(RecoverMode, Vec<ShardId>)> {
-        let modes = [RecoverMode::Auto, RecoverMode::Differential, RecoverMode::Full];
-        let of = |mode: RecoverMode| {
-            let items = self.items.iter();
-            let mine = items
-                .filter(|item| item.mode == mode && item.target.is_none() && !item.in_progress);
-            let shards: BTreeSet<_> = mine.map(|item| item.shard).collect();
-            (mode, shards.into_iter().collect::<Vec<_>>())
-        };
-        modes.map(of).into_iter().filter(|(_, shards)| !shards.is_empty()).collect()
-    }
-
-    /// Returns the instances to wait for, and how each of them is recovered.
-    pub(super) fn instances_to_follow(&self) -> Vec<(InstanceId, &'static str)> {
-        let how = |item: &Item| match (&item.target, item.mode) {
-            (Some(_), _) | (None, RecoverMode::Full) => FULL,
-            (None, RecoverMode::Differential) => DIFFERENTIAL,
-            (None, RecoverMode::Auto) => INCREMENTAL,
-        };
-        let target_id = |item: &Item| item.target.as_ref().and_then(|(_, id)| *id);
-        let items = self.items.iter();
-        let mut found: Vec<_> =
-            items.map(|item| (target_id(item).unwrap_or(item.instance), how(item))).collect();
-        found.sort_unstable();
-        found.dedup();
-        found
-    }
-
-    /// Returns the old replicas whose replacements are in sync.
-    pub(super) fn replaced(&self, ends: &[RecoveryResult]) -> Vec<Dbid> {
-        let good =
-            |id: InstanceId| ends.iter().any(|end| end.instance == id && end.failed.is_none());
-        let items = self.items.iter();
-        let moved = items.filter(|item| matches!(item.target, Some((_, Some(id))) if good(id)));
-        moved.map(|item| item.dbid).collect()
+    fn hung(&self) -> impl Iterator<Item = &Item> {
+        self.items.iter().chain(&self.standby).filter(|item| item.is_hung && item.target.is_none())
     }
 
     /// Returns the plan in the form of WarehousePG's gprecoverseg.
@@ -309,7 +293,10 @@ impl Plan {
                 "content {shard}: the failed replacement dbid {dbid} on {host} is removed"
             ));
         }
-        for dbid in self.hung() {
+        if let Some(Item { place, .. }) = &self.standby {
+            page.line(format!("the standby on {} is started again", place.host));
+        }
+        for Item { dbid, .. } in self.hung() {
             page.line(format!("dbid {dbid} runs, but counts as dead; its process is restarted"));
         }
         let count = self.items.len();
@@ -342,10 +329,6 @@ impl Plan {
         }
         text
     }
-}
-
-fn refusal_error(refusal: outrigger_cluster::placement::PlacementError) -> Error {
-    Error::refused(refusal)
 }
 
 /// Returns whether a replica is out of sync or not running. Its recovery may have begun.
@@ -384,9 +367,10 @@ fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Optio
         preferred,
         place: place_of(replica),
         source: pair.primary().filter(|_| !replica.is_primary()).map(place_of),
-        target: newer.map(|other| (place_of(other), ids([other]).first().copied())),
+        target: newer.map(|other| (place_of(other), Some(other.id()))),
         in_progress: newer.is_some() || (replica.is_recovering() && mode == RecoverMode::Auto),
-        is_hung: replica.instance.is_some_and(|it| it.condition == InstanceCondition::Dead)
+        is_hung: (replica.condition() == InstanceCondition::Dead
+            || (pair.shard == CATALOG && !replica.is_alive()))
             && matches!(replica.process(), Some(ProcessState::Running { .. })),
     })
 }

@@ -113,6 +113,7 @@ pub(in crate::cli) fn healthy() -> ClusterState {
         votes: Vec::new(),
         caveats: Vec::new(),
         settings: vec![("mirroring".to_owned(), 2)],
+        operations: Vec::new(),
         expansion_progress: None,
         instances,
     }

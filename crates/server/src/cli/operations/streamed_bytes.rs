@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::catalog::tables::Instance;
+use outrigger_cluster::coordinator::CATALOG;
 use outrigger_kv::protocol::{Answer, ReplicaJoin, Request};
 use outrigger_net::message::Role;
 use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
 use tokio::time::{sleep, timeout};
-
-use crate::cli::state::replicas::{CATALOG, ReplicaEntry};
 
 /// Time limit of the answer.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,11 +19,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn streamed_bytes(
     client: &RpcClient,
     state: &ClusterState,
-    replica: &ReplicaEntry<'_>,
+    replica: &Instance,
 ) -> Option<u64> {
     let shard = state.shards.iter().find(|at| at.shard == replica.shard)?;
     let primary = shard.replicas.iter().find(|replica| replica.instance == shard.primary)?;
-    if replica.shard == CATALOG || primary.instance == replica.id() {
+    if replica.shard == CATALOG || primary.instance == replica.instance {
         return None;
     }
     let target = RpcTarget {
@@ -34,7 +34,7 @@ pub(super) async fn streamed_bytes(
         role: Role::Client,
     };
     let joined = timeout(STATUS_TIMEOUT, last_join(client, &target)).await.ok()??;
-    (joined.instance == replica.id().0).then_some(joined.wire_bytes)
+    (joined.instance == replica.instance.0).then_some(joined.wire_bytes)
 }
 
 /// Waits until the primary knows of a join. The coordinator knows first, because the primary acts

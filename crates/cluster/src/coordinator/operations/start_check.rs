@@ -1,80 +1,57 @@
 //! The check before a cluster starts: every shard needs a replica with every commit and an intact
 //! data directory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use outrigger_replica::config::{Denial, DenialReason};
 
-use super::agents::Agents;
-use super::connections::Requester;
-use super::event::Action;
-use super::lifecycle::reissue;
-use super::served_catalog::ServedCatalog;
 use crate::agent::AgentRequest;
 use crate::catalog::tables::{Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
+use crate::coordinator::agents::Agents;
+use crate::coordinator::event::Action;
+use crate::coordinator::replica_changes::reissue;
 
-/// A start that waits until the agents have checked the data directories.
-#[derive(Debug)]
-pub(super) struct StartCheck {
-    requester: Requester,
-    /// The hosts whose agents have not answered yet.
-    hosts: BTreeSet<String>,
-    unusable: BTreeMap<Dbid, Denial>,
-}
+/// The agents that were asked to check their data directories, with their answers.
+#[derive(Debug, Default)]
+pub(in crate::coordinator) struct StartCheck(BTreeMap<String, Option<Vec<(Dbid, String)>>>);
 
 impl StartCheck {
-    /// Asks the agents of all hosts with data.
-    pub(super) fn new(
-        requester: Requester,
-        catalog: &ServedCatalog,
+    pub(in crate::coordinator) fn answered(&mut self, host: &str, unusable: Vec<(Dbid, String)>) {
+        self.0.insert(host.to_owned(), Some(unusable));
+    }
+
+    /// Has the agent of a host asked again, because its connection has changed.
+    pub(in crate::coordinator) fn forget(&mut self, host: &str) {
+        self.0.remove(host);
+    }
+
+    /// Returns the changes that start the instances, or why the cluster cannot start, or not yet.
+    pub(super) fn advance(
+        &mut self,
+        state: &CatalogState,
         agents: &Agents,
         out: &mut Vec<Action>,
-    ) -> Self {
-        let (mut hosts, mut unusable) = (BTreeSet::new(), BTreeMap::new());
-        let all: BTreeSet<String> = catalog.read(|state| {
-            let data = state.instances.values().filter(|row| row.shard.0 >= 0);
-            data.map(|row| row.host.clone()).collect()
-        });
-        for host in all {
-            if agents.is_connected(&host) {
+    ) -> Result<Vec<Change>, Denial> {
+        let (mut unusable, mut silent) = (BTreeMap::new(), None);
+        for host in state.hosts.keys() {
+            if !agents.is_connected(host) {
+                unusable.extend(unreachable_instances(state, host));
+                continue;
+            }
+            let answer = self.0.entry(host.clone()).or_insert_with(|| {
                 let request = AgentRequest::CheckDataDirs;
                 out.push(Action::AskAgent { host: host.clone(), request });
-                hosts.insert(host);
-            } else {
-                unusable.extend(catalog.read(|state| unreachable_instances(state, &host)));
-            }
+                None
+            });
+            silent = silent.or(answer.is_none().then_some(host));
+            unusable.extend(answer.iter().flatten().map(|(dbid, why)| (*dbid, why.clone().into())));
         }
-        Self { requester, hosts, unusable }
-    }
-
-    /// Records the instances of a host whose data directories are unusable.
-    pub(super) fn host_checked(
-        &mut self,
-        host: &str,
-        unusable: impl IntoIterator<Item = (Dbid, impl Into<Denial>)>,
-    ) {
-        if self.hosts.remove(host) {
-            self.unusable.extend(unusable.into_iter().map(|(dbid, denial)| (dbid, denial.into())));
+        if let Some(host) = silent {
+            let text = format!("the agent of host {host} has not answered yet");
+            return Err(Denial { reason: DenialReason::NotReady, text });
         }
-    }
-
-    /// Handles the loss of an agent's connection: it will not answer.
-    pub(super) fn agent_disconnected(&mut self, host: &str, catalog: &ServedCatalog) {
-        self.host_checked(host, catalog.read(|state| unreachable_instances(state, host)));
-    }
-
-    pub(super) fn is_complete(&self) -> bool {
-        self.hosts.is_empty()
-    }
-
-    pub(super) const fn requester(&self) -> Requester {
-        self.requester
-    }
-
-    /// Returns the changes that start the instances, or why the cluster cannot start.
-    pub(super) fn result(&self, state: &CatalogState) -> Result<Vec<Change>, Denial> {
-        if let Some(denial) = unavailable_shards(state, &self.unusable) {
+        if let Some(denial) = unavailable_shards(state, &unusable) {
             return Err(denial);
         }
         // An instance that was never completed is created again.

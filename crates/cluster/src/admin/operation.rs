@@ -1,0 +1,147 @@
+//! Operations as administrators see them: what can be submitted, and how far it is.
+
+use std::fmt;
+
+use outrigger_wal::{InstanceId, ShardId};
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterSpec, RecoverMode};
+
+/// The number of an operation. The first one of a cluster is 1.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
+pub struct OperationId(pub u64);
+
+impl fmt::Display for OperationId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// What an operation is to achieve.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Task {
+    /// Recover in place every replica that is down or out of sync.
+    Recover(RecoverMode),
+    ChangeReplicas(Box<ReplicaPlan>),
+    /// Add shards on new hosts, and move rows to them.
+    Expand(ClusterSpec),
+    /// Return every instance with data to its preferred role (S9), one shard after the other.
+    Rebalance,
+    /// Make an in-sync mirror the primary of its shard (S9).
+    Switchover(ShardId),
+    /// Restart these instances one at a time, while the cluster serves. They keep their roles.
+    RollingRestart(Vec<InstanceId>),
+    /// Move the primaries and the coordinator away from a host, and stop its instances.
+    StopHost(String),
+    /// Recover the instances of a host, and return them to their preferred roles.
+    StartHost(String),
+    Start,
+    /// Stop the cluster in order. The coordinator exits once the operation has its outcome.
+    Stop,
+    /// Stop the cluster, restart standby and coordinator, and start the cluster.
+    Restart,
+}
+
+/// Changes to the replicas of a cluster, carried out in the order of these fields.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct ReplicaPlan {
+    /// Replicas that are removed with their data.
+    pub removed: Vec<InstanceId>,
+    /// New mirrors or a standby, with the hosts and settings that they need.
+    pub added: ClusterSpec,
+    /// Those of the recovered replicas whose processes are restarted first.
+    pub hung: Vec<InstanceId>,
+    /// Replicas that are recovered in place.
+    pub recovered: Vec<(InstanceId, RecoverMode)>,
+    /// The limit of each rebuild in place, in bytes per second; 0 is no limit.
+    pub max_rate_bytes: u64,
+    pub replaced: Vec<Replacement>,
+}
+
+/// A replica that is removed once an added or recovered one is in sync.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Replacement {
+    pub old: InstanceId,
+    pub new: InstanceId,
+}
+
+impl From<ReplicaPlan> for Task {
+    fn from(plan: ReplicaPlan) -> Self {
+        Self::ChangeReplicas(Box::new(plan))
+    }
+}
+
+/// How an operation has finished.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    Done,
+    /// At least one part has failed; others may have succeeded.
+    Failed,
+    Cancelled,
+    /// A later operation has taken over what remained.
+    ContinuedAs(OperationId),
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Done => f.write_str("done"),
+            Self::Failed => f.write_str("failed"),
+            Self::Cancelled => f.write_str("cancelled"),
+            Self::ContinuedAs(id) => write!(f, "continued as operation {id}"),
+        }
+    }
+}
+
+/// A replica that an operation has brought in sync.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaResult {
+    pub instance: InstanceId,
+    /// The method that was used in the end.
+    pub mode: RecoverMode,
+}
+
+/// Something that the present step of an operation waits for.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct Wait {
+    pub text: String,
+    /// How much of `total` is done; both are 0 if nothing can be counted.
+    pub done: u64,
+    pub total: u64,
+    /// A number that takes a new value whenever there is progress.
+    pub position: u64,
+    /// Whether it will probably last until an administrator removes its cause.
+    pub is_blocked: bool,
+}
+
+/// The state of an operation.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct OperationState {
+    pub id: OperationId,
+    pub title: String,
+    pub administrator: String,
+    /// In microseconds UTC.
+    pub submitted_at: u64,
+    pub completed_steps: u32,
+    pub total_steps: u32,
+    /// What the present step does; empty once there is an outcome.
+    pub step: String,
+    pub waits: Vec<Wait>,
+    pub replicas: Vec<ReplicaResult>,
+    pub failures: Vec<String>,
+    pub warnings: Vec<String>,
+    /// `None` while it runs.
+    pub outcome: Option<Outcome>,
+}
+
+impl OperationState {
+    /// Returns the progress of the present step if that can be counted, and else of the steps.
+    #[must_use]
+    pub fn percent(&self) -> u64 {
+        let sum = |part: fn(&Wait) -> u64| self.waits.iter().map(part).fold(0, u64::saturating_add);
+        let percent = |done: u64, total: u64| done.saturating_mul(100).checked_div(total);
+        percent(sum(|wait| wait.done), sum(|wait| wait.total))
+            .or_else(|| percent(self.completed_steps.into(), self.total_steps.into()))
+            .map_or(0, |percent| percent.min(100))
+    }
+}

@@ -1,0 +1,159 @@
+//! The catalog's table of operations: work of several steps that an administrator has asked for.
+//!
+//! A row holds everything that another coordinator needs to continue. Steps name replicas by their
+//! ids, because a dbid is used again after a removal.
+
+use std::collections::VecDeque;
+
+use outrigger_wal::InstanceId;
+use serde::{Deserialize, Serialize};
+
+use super::CatalogState;
+use super::tables::{Dbid, truncate_text};
+use crate::admin::{ClusterSpec, OperationId, Outcome, RecoverMode, ReplicaResult};
+
+/// How many finished operations the catalog keeps. The history reaches further back.
+const MAX_FINISHED: usize = 32;
+pub(crate) const STALE_MINUTES: u64 = 10;
+
+/// An operation, as the catalog stores it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Operation {
+    pub(crate) id: OperationId,
+    pub(crate) kind: OperationKind,
+    pub(crate) title: String,
+    pub(crate) administrator: String,
+    /// In microseconds UTC.
+    pub(crate) submitted_at: u64,
+    /// When progress was last recorded, in microseconds UTC.
+    pub(crate) progressed_at: u64,
+    pub(crate) completed_steps: u32,
+    /// The present step and those after it.
+    pub(crate) steps: VecDeque<Step>,
+    pub(crate) replicas: Vec<ReplicaResult>,
+    pub(crate) failures: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+    pub(crate) outcome: Option<Outcome>,
+}
+
+/// Decides which operations may run side by side.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum OperationKind {
+    /// Recovers, adds or removes replicas. Any number of these may run.
+    Replicas,
+    Expansion,
+    /// Changes roles or stops healthy replicas. Only one runs at a time.
+    Maintenance,
+    Start,
+    Stop,
+}
+
+/// A state that an operation brings about. Carrying a step out again has no further effect.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Step {
+    AddReplicas(ClusterSpec),
+    /// The replicas that are not in sync yet.
+    Recover(Vec<Recovery>),
+    Remove(Vec<InstanceId>),
+    AddShards(ClusterSpec),
+    AwaitRows,
+    AwaitVotes,
+    Switchover {
+        to: InstanceId,
+        /// Whether the next step follows even if the roles stay as they are.
+        is_optional: bool,
+    },
+    /// Replaces this process of an instance by a new one.
+    Restart {
+        instance: InstanceId,
+        pid: u32,
+    },
+    StopHost(String),
+    AwaitHostStopped(String),
+    StopCluster,
+    StartCluster,
+    AwaitStarted,
+}
+
+/// A replica on its way into the in-sync set.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Recovery {
+    pub(crate) instance: InstanceId,
+    pub(crate) mode: RecoverMode,
+    pub(crate) max_rate_bytes: u64,
+    pub(crate) stage: RecoveryStage,
+    /// Whether the operation waits until it is in sync, or only starts it.
+    pub(crate) is_awaited: bool,
+    /// The replica to remove once this one is in sync.
+    pub(crate) replaces: Option<InstanceId>,
+    /// The epoch of its shard's last accepted data loss, when the operation was submitted.
+    pub(crate) loss_epoch: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum RecoveryStage {
+    /// This process must exit first.
+    Hung {
+        pid: u32,
+    },
+    Planned,
+    /// It was started while it still counted as in sync, so its primary may yet remove it for its
+    /// earlier absence.
+    Started,
+    /// If it is excluded from now on, it has failed again.
+    Readmitted,
+    /// The operation itself creates it.
+    New,
+}
+
+impl Operation {
+    /// Returns the replicas that it still has to bring in sync.
+    pub(crate) fn recoveries(&self) -> impl Iterator<Item = &Recovery> {
+        self.steps.iter().flat_map(|step| match step {
+            Step::Recover(recoveries) => &recoveries[..],
+            _ => &[],
+        })
+    }
+
+    /// Returns whether it would disturb the cluster long after its administrator has left.
+    pub(crate) fn is_stale(&self, utc_micros: u64) -> bool {
+        self.kind == OperationKind::Maintenance
+            && utc_micros.saturating_sub(self.progressed_at) >= STALE_MINUTES * 60_000_000
+    }
+
+    pub(crate) fn finished(self, outcome: Outcome) -> Self {
+        Self { steps: VecDeque::new(), outcome: Some(outcome), ..self }
+    }
+}
+
+impl CatalogState {
+    pub(crate) fn running_operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.iter().filter(|operation| operation.outcome.is_none())
+    }
+
+    pub(crate) fn next_operation_id(&self) -> OperationId {
+        OperationId(self.last_operation.0.saturating_add(1))
+    }
+
+    pub(super) fn put_operation(&mut self, at: u64, operation: &Operation) {
+        let Operation { id, title, administrator, outcome, failures, .. } = operation;
+        if *id > self.last_operation {
+            self.last_operation = *id;
+            let text = format!("{administrator} asked to {title} (operation {id})");
+            self.add_history(at, Dbid(0), truncate_text(text));
+        }
+        if let Some(outcome) = outcome {
+            let text = format!("operation {id} ({title}): {outcome}");
+            let text = failures.iter().fold(text, |text, failure| format!("{text}; {failure}"));
+            self.add_history(at, Dbid(0), truncate_text(text));
+        }
+        self.operations.retain(|other| other.id != *id);
+        self.operations.push(operation.clone());
+        let is_finished = |operation: &Operation| operation.outcome.is_some();
+        if self.operations.iter().filter(|it| is_finished(it)).count() > MAX_FINISHED
+            && let Some(oldest) = self.operations.iter().position(is_finished)
+        {
+            self.operations.remove(oldest);
+        }
+    }
+}

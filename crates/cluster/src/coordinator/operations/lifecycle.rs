@@ -1,0 +1,99 @@
+//! The steps that start and stop a cluster. [`crate::coordinator::instance_specs`] has the order in
+//! which processes stop.
+
+use outrigger_replica::config::{Denial, DenialReason};
+
+use super::Turn;
+use super::start_check::StartCheck;
+use crate::admin::Wait;
+use crate::agent::ProcessState;
+use crate::catalog::Change;
+use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
+use crate::coordinator::{CATALOG, Coordinator};
+
+/// How long a start waits for the agents that it needs. Hours later, when one of them returns, a
+/// second site may be serving instead.
+const AGENTS_MICROS: u64 = 50_000_000;
+/// How long a start waits for a standby that is not in sync. The cluster works without it.
+const STANDBY_MICROS: u64 = 5_000_000;
+
+impl Coordinator {
+    pub(super) fn stop_cluster(&self, turn: &mut Turn<'_>) {
+        let state = turn.state;
+        if state.run_state != ClusterRunState::Stopped {
+            turn.changes.push(Change::SetRunState(ClusterRunState::Stopped));
+            return turn.wait("the stop is not recorded yet");
+        }
+        for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard != CATALOG) {
+            if self.agents.may_have_process(*dbid, row, self.now) {
+                turn.wait(format!("{}: it is still running", row.label(*dbid)));
+            }
+        }
+    }
+
+    /// Starts the cluster if every shard has a replica that can start, or else the instances that
+    /// should run and do not.
+    pub(super) fn start_cluster(&mut self, turn: &mut Turn<'_>) -> Result<(), String> {
+        let state = turn.state;
+        if state.run_state.is_running() {
+            for (dbid, row) in &state.instances {
+                let process = self.wanted_process(*dbid, row);
+                if matches!(process, Some(ProcessState::Exited { .. } | ProcessState::Stopped)) {
+                    turn.changes.push(self.order(*dbid, row, row.desired_state));
+                }
+            }
+            return Ok(());
+        }
+        // A process that is still stopping would report a failure, and the cluster would shut down
+        // again.
+        if self.agents.has_data_process(state) {
+            turn.wait("the cluster is still going down");
+            return Ok(());
+        }
+        let is_early = self.now.since(turn.since) < AGENTS_MICROS;
+        let check = self.operations.start_check.get_or_insert_with(StartCheck::default);
+        match check.advance(state, &self.agents, turn.out) {
+            Err(Denial { reason: DenialReason::NotReady, text }) if is_early => turn.wait(text),
+            result => {
+                self.operations.start_check = None;
+                turn.changes = result.map_err(|denial| denial.text)?;
+                turn.changes.push(Change::SetRunState(ClusterRunState::Running));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until all replicas that commits wait for are up. One that was excluded stays so.
+    pub(super) fn await_started(&self, turn: &mut Turn<'_>) -> Result<(), String> {
+        let state = turn.state;
+        match &state.run_state {
+            ClusterRunState::Running => {}
+            ClusterRunState::ShutDown { reason } => return Err(format!("it shut down: {reason}")),
+            _ => return Err("the cluster was stopped again".to_owned()),
+        }
+        turn.waits = self.replicas_to_await(turn);
+        for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard == CATALOG) {
+            if self.wanted_process(*dbid, row) == Some(&ProcessState::Stopped) {
+                turn.changes.push(self.order(*dbid, row, row.desired_state));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the replicas that a new coordinator must hear before it can call the cluster healthy.
+    pub(super) fn replicas_to_await(&self, turn: &Turn<'_>) -> Vec<Wait> {
+        let (state, is_early) = (turn.state, self.now.since(turn.since) < STANDBY_MICROS);
+        let missing = state.instances.iter().filter(|(_, row)| {
+            let is_expected = self.is_in_sync(state, row) || (row.shard == CATALOG && is_early);
+            is_expected && row.desired_state.should_run() && !self.has_joined(row, turn)
+        });
+        missing.map(|(dbid, row)| self.replica_wait(state, *dbid, row)).collect()
+    }
+
+    /// Returns the process of an instance that should run, once its agent knows the last order.
+    fn wanted_process(&self, dbid: Dbid, row: &Instance) -> Option<&ProcessState> {
+        let is_wanted = matches!(row.desired_state, DesiredState::New | DesiredState::Up);
+        let status = self.agents.status(dbid, row).filter(|seen| is_wanted && seen.run >= row.run);
+        status.map(|seen| &seen.process)
+    }
+}

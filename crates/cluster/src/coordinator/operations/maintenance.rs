@@ -1,0 +1,210 @@
+//! The steps that disturb a healthy cluster: switchovers (S9), restarts, and the stop of a host.
+//!
+//! They have a time limit, so that none happens long after its administrator has given up.
+
+use outrigger_wal::{InstanceId, ShardId};
+
+use super::Turn;
+use super::planning::{check_host, row_of};
+use crate::agent::AgentRequest;
+use crate::catalog::CatalogState;
+use crate::catalog::operation::Step;
+use crate::catalog::tables::{DesiredState, Instance};
+use crate::coordinator::event::Action;
+use crate::coordinator::{CATALOG, Coordinator};
+
+const STEP_MICROS: u64 = 20_000_000;
+/// Longer than an agent waits by default before it kills a process.
+const RESTART_MICROS: u64 = 50_000_000;
+/// The pause before a standby repeats an activation.
+const ACTIVATION_MICROS: u64 = 2_000_000;
+
+impl Coordinator {
+    pub(super) fn switch_over(
+        &mut self,
+        to: InstanceId,
+        is_optional: bool,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), String> {
+        let row = row_of(turn.state, to)?;
+        let (shard, is_late) = (row.shard, self.now.since(turn.since) >= STEP_MICROS);
+        let Some(config) = self.catalog.config(shard) else {
+            turn.wait(format!("content {shard} has no configuration yet"));
+            return Ok(());
+        };
+        if config.primary == to {
+            // The in-sync set does not change with the primary, so only reports from the new epoch
+            // show that the shard is redundant again. No other shard is touched before that.
+            let is_settled = match shard {
+                CATALOG => self.replicas_to_await(turn).is_empty() || is_late,
+                _ => self.reports.is_settled(shard, &config) && self.is_alive(row),
+            };
+            let text = format!("content {shard} has switched over, but is not in sync again");
+            match (is_settled, self.now.since(turn.since) >= 2 * STEP_MICROS) {
+                (true, _) => {}
+                (false, true) => return Err(text),
+                (false, false) => turn.wait(text),
+            }
+            return Ok(());
+        }
+        let is_switching = self.primary_changes.pending(shard, config.epoch).is_some()
+            || self.records.has_failover(shard);
+        let is_eligible = config.is_in_sync(to) && row.desired_state.should_run();
+        let reason = if !is_eligible {
+            "the replicas are not in sync; run `outrigger recover` first"
+        } else if shard == CATALOG {
+            "the standby has not been activated, which needs a majority of the agents"
+        } else if !self.is_verified(shard) {
+            "not every replica has reported since a standby was activated by force"
+        } else if !self.detection.is_up(to) || !self.detection.is_up(config.primary) {
+            "not both replicas are up"
+        } else {
+            if turn.may_ask && !is_switching && !is_late {
+                self.request_switchover(shard, to, config.primary, turn.out);
+            }
+            "the primary has not stepped down"
+        };
+        let failure = format!("content {shard} could not switch over: {reason}");
+        match (is_switching || (is_eligible && !is_late), is_optional) {
+            (true, _) => turn.wait(format!("content {shard}: {reason}")),
+            (false, true) => turn.fail(failure),
+            (false, false) => return Err(failure),
+        }
+        Ok(())
+    }
+
+    /// Activates this standby if an operation waits for that. The voters decide as for any other
+    /// activation (S8), so a request at the wrong moment loses nothing.
+    pub(super) fn take_over_if_planned(&mut self, out: &mut Vec<Action>) {
+        let own = self.catalog.identity().instance;
+        let config = self.catalog.own_config();
+        let is_standby = config.is_some_and(|it| it.primary != own && it.is_in_sync(own));
+        // A standby that replays its log passes through steps that were completed long ago.
+        let (applied, _) = self.catalog.revision();
+        let is_current =
+            self.reports.progress(CATALOG, own).is_some_and(|it| it.durable <= applied);
+        let administrator = |state: &CatalogState| {
+            let is_own = |step: &Step| matches!(step, Step::Switchover { to, .. } if *to == own);
+            let waiting =
+                state.running_operations().find(|it| it.steps.front().is_some_and(is_own));
+            waiting.filter(|it| !it.is_stale(self.utc_micros())).map(|it| it.administrator.clone())
+        };
+        if is_standby
+            && is_current
+            && self.operations.activate_at <= self.now
+            && let Some(administrator) = self.catalog.read(administrator)
+        {
+            self.operations.activate_at = self.now.plus(ACTIVATION_MICROS);
+            out.push(Action::Activate { administrator });
+        }
+    }
+
+    pub(super) fn restart(&self, instance: InstanceId, pid: u32, turn: &mut Turn<'_>) {
+        let Some((dbid, row)) = turn.state.row_of(instance) else { return };
+        let config = self.catalog.config_in(turn.state, row.shard);
+        let is_redundant =
+            config.is_some_and(|it| it.primary != instance && self.detection.is_up(it.primary));
+        let obstacle = if self.agents.status(dbid, row).is_none() {
+            "its agent does not answer"
+        } else if self.pid_of(row) != Some(pid) {
+            return;
+        } else if row.shard != CATALOG && !is_redundant {
+            "it is not the mirror of a running primary"
+        } else {
+            self.ask_to_restart(row, pid, turn);
+            "its old process has not exited yet"
+        };
+        if self.now.since(turn.since) < RESTART_MICROS {
+            turn.wait(format!("{}: {obstacle}", row.label(dbid)));
+        } else {
+            turn.fail(format!("{} was not restarted: {obstacle}", row.label(dbid)));
+        }
+    }
+
+    pub(super) fn ask_to_restart(&self, row: &Instance, pid: u32, turn: &mut Turn<'_>) {
+        let request = AgentRequest::Restart {
+            cluster: self.catalog.identity().cluster,
+            coordinator_epoch: self.catalog.epoch_number(),
+            dbid: self.catalog.dbid_of(row.instance),
+            pid,
+        };
+        turn.out.extend(turn.may_ask.then(|| Action::AskAgent { host: row.host.clone(), request }));
+    }
+
+    pub(super) fn stop_host(&self, host: &str, turn: &mut Turn<'_>) -> Result<(), String> {
+        // The cluster may have changed since the plan.
+        if let Some(shard) = self.primaries_to_move(turn.state, host)?.first() {
+            return Err(format!("the primary of content {shard} is on host {host} again"));
+        }
+        let rows = turn.state.instances.iter();
+        let running = rows.filter(|(_, row)| row.host == host && row.desired_state.should_run());
+        turn.changes.extend(running.map(|(dbid, row)| self.order(*dbid, row, DesiredState::Down)));
+        Ok(())
+    }
+
+    /// Waits until the host can be switched off: nothing runs there, and no commit waits for it.
+    pub(super) fn await_host_stopped(&self, host: &str, turn: &mut Turn<'_>) -> Result<(), String> {
+        let state = turn.state;
+        for (dbid, row) in state.instances.iter().filter(|(_, row)| row.host == host) {
+            let name = row.label(*dbid);
+            if row.desired_state.should_run() {
+                return Err(format!("{name} was started again meanwhile"));
+            } else if self.is_in_sync(state, row) && self.other_copies(state, row) == 0
+                || self.is_primary(row)
+            {
+                turn.changes.push(self.order(*dbid, row, DesiredState::Up));
+                return Err(format!("{name} keeps running, because its content needs it by now"));
+            } else if self.agents.may_have_process(*dbid, row, self.now) {
+                turn.wait(format!("{name}: it is still running"));
+            } else if self.is_in_sync(state, row) {
+                turn.wait(format!("{name}: commits still wait for it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the other replicas of its shard that are in sync, should run, and have not failed.
+    pub(super) fn other_copies(&self, state: &CatalogState, row: &Instance) -> usize {
+        let others = state.instances.values().filter(|other| {
+            other.shard == row.shard
+                && other.instance != row.instance
+                && other.desired_state.should_run()
+                && self.is_in_sync(state, other)
+                && self.detection.observation(other.instance).is_none_or(|it| !it.health.is_dead())
+        });
+        others.count()
+    }
+
+    /// Returns the shards whose primary is on this host, if every shard would keep enough in-sync
+    /// replicas elsewhere.
+    pub(super) fn primaries_to_move(
+        &self,
+        state: &CatalogState,
+        host: &str,
+    ) -> Result<Vec<ShardId>, String> {
+        check_host(state, host)?;
+        let mut primaries = Vec::new();
+        for row in state.instances.values().filter(|row| row.host == host) {
+            let shard = row.shard;
+            let Some(config) = self.catalog.config_in(state, shard) else { continue };
+            let elsewhere = self.other_copies(state, row);
+            if elsewhere == 0 && shard == CATALOG {
+                return Err(format!(
+                    "host {host} has the coordinator, and no standby is in sync; see `outrigger \
+                     state -f`, or create one with `outrigger init-standby`"
+                ));
+            } else if elsewhere == 0 {
+                return Err(format!(
+                    "content {shard} would have no in-sync replica outside of host {host}; recover \
+                     it first"
+                ));
+            } else if elsewhere < config.required_copies() {
+                return Err(format!(
+                    "writes to content {shard} would wait; lower `min_in_sync` first"
+                ));
+            }
+            primaries.extend((config.primary == row.instance).then_some(shard));
+        }
+        Ok(primaries)
+    }
+}

@@ -1,0 +1,264 @@
+//! The steps that bring replicas in sync and remove them. Each replica advances by itself, so that
+//! one lost host holds up no other.
+
+use outrigger_wal::InstanceId;
+
+use super::Turn;
+use crate::admin::{Caveat, CaveatKind, RecoverMode, ReplicaResult, Wait};
+use crate::agent::{ExitCause, ProcessState};
+use crate::catalog::CatalogState;
+use crate::catalog::operation::{Recovery, RecoveryStage, Step};
+use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
+use crate::coordinator::replica_recovery::Readmission;
+use crate::coordinator::{CATALOG, Coordinator};
+
+impl Coordinator {
+    pub(super) fn recover(&mut self, recoveries: &mut Vec<Recovery>, turn: &mut Turn<'_>) {
+        if !turn.state.run_state.is_running() {
+            return turn.wait("the cluster is not up");
+        }
+        recoveries.retain_mut(|recovery| match self.recover_one(recovery, turn) {
+            Ok(wait) => wait.map(|wait| turn.waits.push(wait)).is_some(),
+            Err(reason) => {
+                let name = self.catalog.name_of(recovery.instance);
+                turn.fail(format!("{name} is not recovered: {reason}"));
+                // A rolling restart must not carry a bad release to the next replica.
+                turn.operation.steps.retain(|it| matches!(it, Step::Remove(_) | Step::AwaitVotes));
+                false
+            }
+        });
+    }
+
+    fn recover_one(
+        &mut self,
+        recovery: &mut Recovery,
+        turn: &mut Turn<'_>,
+    ) -> Result<Option<Wait>, &'static str> {
+        let (state, instance) = (turn.state, recovery.instance);
+        let found = state.row_of(instance);
+        let found = found.filter(|(_, row)| row.desired_state != DesiredState::Removed);
+        let (dbid, row) = found.ok_or("it was removed")?;
+        let in_sync = self.is_in_sync(state, row);
+        let config = self.catalog.config_in(state, row.shard);
+        let is_excluded = config.is_some_and(|config| config.is_excluded(instance));
+        match recovery.stage {
+            RecoveryStage::Hung { pid } if self.pid_of(row) == Some(pid) => {
+                self.ask_to_restart(row, pid, turn);
+                let text = format!("{}: its old process has not exited yet", row.label(dbid));
+                return Ok(Some(Wait { text, ..Wait::default() }));
+            }
+            _ if (!in_sync || recovery.replaces.is_some())
+                && self.loss_epoch(row) != recovery.loss_epoch =>
+            {
+                return Err("data loss was accepted since, so its content is left alone");
+            }
+            RecoveryStage::Hung { .. } | RecoveryStage::Planned => {
+                self.readmit(recovery, dbid, row, turn);
+            }
+            _ if !row.desired_state.should_run() => {
+                return Err("it was stopped, or could not be rebuilt; see `outrigger state -e`");
+            }
+            RecoveryStage::Started if !in_sync => self.readmit(recovery, dbid, row, turn),
+            _ if is_excluded => return Err("it has failed again; see `outrigger state -e`"),
+            _ if self.has_joined(row, turn) && self.objection(state, dbid).is_none() => {
+                turn.operation.replicas.push(ReplicaResult { instance, mode: recovery.mode });
+                self.retire(recovery.replaces, turn);
+                return Ok(None);
+            }
+            _ => match row.desired_state {
+                DesiredState::Rebuild(Rebuild::Full) => recovery.mode = RecoverMode::Full,
+                DesiredState::Rebuild(_) => recovery.mode = RecoverMode::Differential,
+                _ => {}
+            },
+        }
+        Ok(recovery.is_awaited.then(|| self.replica_wait(state, dbid, row)))
+    }
+
+    fn readmit(
+        &mut self,
+        recovery: &mut Recovery,
+        dbid: Dbid,
+        row: &Instance,
+        turn: &mut Turn<'_>,
+    ) {
+        let in_sync = self.is_in_sync(turn.state, row);
+        let is_first = recovery.stage != RecoveryStage::Started;
+        // S8: an unverified shard cannot readmit it. It is started all the same, because its report
+        // verifies the shard.
+        let can_readmit = row.shard == CATALOG || self.is_verified(row.shard);
+        recovery.stage = if can_readmit && !in_sync {
+            RecoveryStage::Readmitted
+        } else {
+            RecoveryStage::Started
+        };
+        if row.shard == CATALOG {
+            // If its directory is empty, as on a replaced machine, it is created again.
+            let wanted = if in_sync { DesiredState::Up } else { DesiredState::New };
+            turn.changes.extend((!self.is_alive(row)).then(|| self.order(dbid, row, wanted)));
+        } else if let Some(config) = self.catalog.config(row.shard)
+            && (is_first || can_readmit)
+        {
+            // A replica that has every commit now must not be rebuilt unasked much later. Only a
+            // floor keeps one in sync that has lost its files.
+            if in_sync && (config.required_copies() < 2 || !self.detection.is_up(config.primary)) {
+                recovery.mode = RecoverMode::Auto;
+            }
+            // An administrator has intervened, so earlier attempts no longer count.
+            self.recovery.forget(dbid);
+            self.detection.forget_flapping(&config);
+            let Recovery { instance, mode, max_rate_bytes, .. } = *recovery;
+            let readmission = Readmission { instance: Some(instance), mode, max_rate_bytes };
+            self.readmission_changes(
+                turn.state,
+                row.shard,
+                &config,
+                readmission,
+                &mut turn.changes,
+            );
+        }
+    }
+
+    /// Removes a replica whose replacement is in sync at this moment.
+    fn retire(&self, old: Option<InstanceId>, turn: &mut Turn<'_>) {
+        let Some((dbid, row)) = old.and_then(|old| turn.state.row_of(old)) else { return };
+        if let Err(reason) = self.check_removable(row) {
+            return turn.fail(reason);
+        }
+        // The plan has warned of the earlier ones.
+        let objection = self.objection(turn.state, dbid);
+        if let Some(new) = objection.filter(|it| it.since_micros > turn.operation.submitted_at) {
+            return turn.fail(format!("dbid {dbid} is not removed: {}", new.text));
+        }
+        if row.desired_state != DesiredState::Removed {
+            turn.changes.push(self.order(dbid, row, DesiredState::Removed));
+        }
+        turn.operation.steps.push_front(Step::Remove(vec![row.instance]));
+    }
+
+    /// Has replicas removed, and waits until their places are free for the next operation.
+    pub(super) fn remove(
+        &self,
+        replicas: &[InstanceId],
+        turn: &mut Turn<'_>,
+    ) -> Result<(), String> {
+        let (state, mut unreachable) = (turn.state, Vec::new());
+        for (dbid, row) in replicas.iter().filter_map(|instance| state.row_of(*instance)) {
+            self.check_removable(row)?;
+            let config = self.catalog.config_in(state, row.shard);
+            if row.desired_state != DesiredState::Removed {
+                turn.changes.push(self.order(dbid, row, DesiredState::Removed));
+            } else if config.is_none_or(|config| config.replica(row.instance).is_none())
+                && !self.agents.is_connected(&row.host)
+            {
+                unreachable.push(row.label(dbid));
+                continue;
+            }
+            turn.wait(format!("{}: it is being removed", row.label(dbid)));
+        }
+        if turn.waits.is_empty() {
+            for name in unreachable {
+                turn.warn(format!("{name}: its data will be removed when its agent is connected"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_removable(&self, row: &Instance) -> Result<(), String> {
+        if self.is_primary(row) {
+            let name = self.catalog.name_of(row.instance);
+            return Err(format!("{name} is primary; switch over to another replica first"));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the present process of a replica takes part in commits. The configuration
+    /// alone may still speak of a process that has just exited.
+    pub(super) fn has_joined(&self, row: &Instance, turn: &Turn<'_>) -> bool {
+        let is_heard = self.detection.observation(row.instance).is_some_and(|seen| {
+            let has_stream = seen.last_heartbeat.is_some_and(|it| it.stream_age_micros.is_some());
+            seen.last_heard >= Some(turn.since) && (has_stream || self.is_primary(row))
+        });
+        let may_leave = self.records.has_swap(row.shard) || self.awaits_answer(row.shard);
+        self.is_in_sync(turn.state, row)
+            && self.is_alive(row)
+            && (row.shard == CATALOG || (is_heard && !may_leave))
+    }
+
+    /// Returns why a replica cannot be trusted, even if it counts as in sync.
+    fn objection(&self, state: &CatalogState, dbid: Dbid) -> Option<Caveat> {
+        let mut caveats = self.caveats.list(state).into_iter();
+        caveats.find(|it| it.dbid == dbid && it.kind != CaveatKind::NotCompared)
+    }
+
+    /// Describes how far a replica is on its way into the in-sync set.
+    pub(super) fn replica_wait(&self, state: &CatalogState, dbid: Dbid, row: &Instance) -> Wait {
+        let durable = |at| self.reports.progress(row.shard, at).unwrap_or_default().durable;
+        let replayed = self.detection.observation(row.instance).and_then(|it| it.recovered_to);
+        let position = durable(row.instance).0.wrapping_add(replayed.unwrap_or_default().0);
+        let mut wait = Wait { position, ..Wait::default() };
+        let status = self.agents.status(dbid, row);
+        let text = match (status.map(|it| &it.process), self.objection(state, dbid)) {
+            (Some(&ProcessState::Rebuilding { done_bytes: done, total_bytes: total }), _) => {
+                wait = Wait { done, total, position: done, ..wait };
+                format!("{}/{} kB copied", done / 1024, total / 1024)
+            }
+            (_, Some(objection)) => {
+                wait.is_blocked = true;
+                objection.text
+            }
+            _ if self.is_alive(row) => {
+                let config = self.catalog.config_in(state, row.shard);
+                let lag = config.map_or(0, |it| durable(it.primary).since(durable(row.instance)));
+                format!("it runs, and is {} kB behind", lag / 1024)
+            }
+            _ if !self.agents.is_connected(&row.host) => {
+                wait.is_blocked = true;
+                format!("the agent of {} does not answer; start it first", row.host)
+            }
+            (Some(ProcessState::Exited { cause, text }), _) => {
+                wait.is_blocked = *cause != ExitCause::SourceUnavailable;
+                text.clone()
+            }
+            _ => match status.and_then(|it| it.last_exit.as_ref()) {
+                Some(exit) => format!("it does not serve yet; the process before: {exit}"),
+                None => "it does not serve yet".to_owned(),
+            },
+        };
+        Wait { text: format!("{}: {text}", row.label(dbid)), ..wait }
+    }
+
+    pub(super) fn may_have_lost_commits(&self, state: &CatalogState, row: &Instance) -> bool {
+        let floor = state.shards.get(&row.shard).map(|it| it.register.durable_floor(row.instance));
+        let predates_loss = floor.map(|floor| floor.epoch) < self.loss_epoch(row);
+        let objection = self.objection(state, self.catalog.dbid_of(row.instance));
+        !self.is_in_sync(state, row) && (predates_loss || objection.is_some())
+    }
+
+    pub(super) fn loss_epoch(&self, row: &Instance) -> Option<u64> {
+        let config = self.catalog.config(row.shard).filter(|_| row.shard != CATALOG)?;
+        Some(config.accepted_loss?.epoch)
+    }
+
+    pub(super) fn is_in_sync(&self, state: &CatalogState, row: &Instance) -> bool {
+        self.catalog.config_in(state, row.shard).is_some_and(|it| it.is_in_sync(row.instance))
+    }
+
+    pub(super) fn is_primary(&self, row: &Instance) -> bool {
+        self.catalog.is_primary(row.shard, row.instance)
+    }
+
+    pub(super) fn is_alive(&self, row: &Instance) -> bool {
+        let has_process = self.pid_of(row).is_some() || !self.agents.is_connected(&row.host);
+        let answers = self.is_reachable(row.shard, row.instance)
+            && (row.shard == CATALOG || self.detection.is_up(row.instance));
+        row.instance == self.catalog.identity().instance
+            || (row.desired_state.should_run() && has_process && answers)
+    }
+
+    pub(super) fn pid_of(&self, row: &Instance) -> Option<u32> {
+        match self.agents.status(self.catalog.dbid_of(row.instance), row)?.process {
+            ProcessState::Running { pid } => Some(pid),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Submission and cancellation of operations, and what a new one means for those that run.
+
+use super::planning::Plan;
+use crate::admin::{Answer, OperationId, Outcome, Task};
+use crate::catalog::operation::{Operation, OperationKind, RecoveryStage, Step};
+use crate::catalog::tables::{DesiredState, truncate_text};
+use crate::catalog::{CatalogState, Change};
+use crate::coordinator::Coordinator;
+use crate::coordinator::change_batches::BatchOrder;
+use crate::coordinator::connections::Requester;
+use crate::coordinator::event::Action;
+
+/// Limits the operations on replicas, which may wait for a lost host for any time.
+const MAX_RUNNING: usize = 32;
+
+/// A request that changes the table of operations.
+#[derive(Debug)]
+pub(in crate::coordinator) enum Command {
+    Submit { task: Task, administrator: String },
+    Cancel(OperationId),
+}
+
+impl Coordinator {
+    pub(super) fn execute_command(
+        &mut self,
+        state: &CatalogState,
+        requester: Requester,
+        command: Command,
+        out: &mut Vec<Action>,
+    ) {
+        let mut changes = Vec::new();
+        let answer = match command {
+            Command::Submit { task, administrator } => {
+                self.submit(state, task, administrator, &mut changes)
+            }
+            Command::Cancel(id) => self.cancel(state, id, &mut changes),
+        };
+        match answer {
+            Ok(answer) => {
+                let order = BatchOrder::Concurrent;
+                let batch = self.batches.insert(order, changes, Some(requester), answer);
+                self.operations.batch = Some((batch, None));
+                self.advance_batch(batch, out);
+            }
+            Err(text) => self.deny(requester, text, out),
+        }
+    }
+
+    fn submit(
+        &mut self,
+        state: &CatalogState,
+        task: Task,
+        administrator: String,
+        changes: &mut Vec<Change>,
+    ) -> Result<Answer, String> {
+        let Plan { kind, title, steps } = self.plan(state, task)?;
+        if steps.is_empty() {
+            return Ok(Answer::Done { text: "nothing has to be done".to_owned() });
+        }
+        let id = state.next_operation_id();
+        let new = Operation {
+            id,
+            kind,
+            title: truncate_text(title),
+            administrator,
+            submitted_at: self.utc_micros(),
+            progressed_at: self.utc_micros(),
+            completed_steps: 0,
+            steps: steps.into(),
+            replicas: Vec::new(),
+            failures: Vec::new(),
+            warnings: Vec::new(),
+            outcome: None,
+        };
+        let mut rows = Vec::new();
+        for old in state.running_operations() {
+            let is_exclusive =
+                matches!(kind, OperationKind::Maintenance | OperationKind::Expansion);
+            let only_waits = matches!(old.steps.front(), Some(Step::AwaitHostStopped(_)));
+            if is_exclusive && old.kind == kind && !only_waits {
+                // A command that is typed again follows the operation of the first one.
+                if old.title == new.title && !matches!(new.steps.front(), Some(Step::AddShards(_)))
+                {
+                    return Ok(Answer::Submitted(old.id));
+                }
+                return Err(format!(
+                    "operation {} ({}) is still running; see `outrigger operations`",
+                    old.id, old.title
+                ));
+            }
+            rows.extend(displacement(old, &new).map(|outcome| old.clone().finished(outcome)));
+        }
+        let running = state.running_operations().count().saturating_sub(rows.len());
+        if kind == OperationKind::Replicas && running >= MAX_RUNNING {
+            return Err(format!("{running} operations are running; see `outrigger operations`"));
+        }
+        if kind == OperationKind::Start {
+            self.is_stopping_cluster = false;
+            self.operations.start_check = None;
+        }
+        rows.push(new);
+        changes.push(Change::PutOperations(rows));
+        Ok(Answer::Submitted(id))
+    }
+
+    /// Ends an operation before its next step, and removes the replicas that it has created but not
+    /// completed.
+    fn cancel(
+        &self,
+        state: &CatalogState,
+        id: OperationId,
+        changes: &mut Vec<Change>,
+    ) -> Result<Answer, String> {
+        let found = state.running_operations().find(|operation| operation.id == id);
+        let operation = found.ok_or_else(|| format!("operation {id} is not running"))?;
+        if operation.kind == OperationKind::Expansion {
+            return Err(
+                "an expansion cannot be cancelled, because its rows cannot move back".into()
+            );
+        }
+        let created = operation.recoveries().filter(|it| it.stage == RecoveryStage::New);
+        for (dbid, row) in created.filter_map(|it| state.row_of(it.instance)) {
+            if !self.is_in_sync(state, row) {
+                changes.push(self.order(dbid, row, DesiredState::Removed));
+            }
+        }
+        let mut text = format!("operation {id} is cancelled; the steps that it has taken remain");
+        if !changes.is_empty() {
+            text.push_str(", but its incomplete replicas are removed");
+        }
+        if !state.run_state.is_running() {
+            text.push_str("; the cluster is down until `outrigger start`");
+        }
+        changes.push(Change::PutOperations(vec![operation.clone().finished(Outcome::Cancelled)]));
+        Ok(Answer::Done { text })
+    }
+}
+
+/// Returns how a running operation ends because of a new one, if it does.
+fn displacement(old: &Operation, new: &Operation) -> Option<Outcome> {
+    use OperationKind::{Maintenance, Replicas, Start, Stop};
+    let stops_cluster = new.steps.contains(&Step::StopCluster);
+    match (old.kind, new.kind) {
+        (Start, Start) if old.steps.len() > new.steps.len() => Some(Outcome::Cancelled),
+        (Start, Start) | (Stop, Stop) => Some(Outcome::ContinuedAs(new.id)),
+        (Start, Stop) | (Stop, Start) => Some(Outcome::Cancelled),
+        (Maintenance, _) if stops_cluster => Some(Outcome::Cancelled),
+        // Otherwise a recovery that is requested every minute would pile up while a host is down.
+        (Replicas, Replicas) => {
+            let only_recovers = |step: &Step| matches!(step, Step::Recover(_) | Step::AwaitVotes);
+            let mut remaining = old.recoveries().peekable();
+            let is_covered = remaining.peek().is_some()
+                && remaining.all(|old| {
+                    old.stage != RecoveryStage::New
+                        && new
+                            .recoveries()
+                            .any(|new| (new.instance, new.replaces) == (old.instance, old.replaces))
+                });
+            (is_covered && old.steps.iter().all(only_recovers))
+                .then_some(Outcome::ContinuedAs(new.id))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,223 @@
+//! Operations outlive their command and their coordinator, and can be cancelled.
+
+use outrigger_cluster::admin::{
+    ClusterSpec, LossPolicy, OperationId, Outcome, RecoverMode, Replacement, ReplicaPlan, Request,
+    Task,
+};
+use outrigger_cluster::agent::ExitCause;
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance};
+use outrigger_wal::{InstanceId, ShardId};
+
+use crate::support::fleet::{Fleet, dbid_of, host, instance_of, row};
+
+const NEW: InstanceId = InstanceId(0x3333);
+const RECOVER: Task = Task::Recover(RecoverMode::Auto);
+
+fn mirror_move() -> Task {
+    let rows = vec![(Dbid(100), Instance { instance: NEW, ..row(0, true, "sdw3") })];
+    let added = ClusterSpec { hosts: vec![host("sdw3")], rows, ..ClusterSpec::default() };
+    let replaced = vec![Replacement { old: instance_of(0, true), new: NEW }];
+    ReplicaPlan { added, replaced, ..ReplicaPlan::default() }.into()
+}
+
+fn rolling_restart() -> Task {
+    Task::RollingRestart(vec![instance_of(0, false), instance_of(0, true)])
+}
+
+fn replicas(fleet: &Fleet) -> Vec<InstanceId> {
+    fleet.config(0).replicas.iter().map(|replica| replica.instance).collect()
+}
+
+/// Carries out a task again and again, and replaces the coordinator one record later each time.
+fn with_a_crash_after_each_record(task: &Task, check: impl Fn(&mut Fleet)) {
+    for crash_at in 0.. {
+        let mut fleet = Fleet::with_cluster(2, 2, true);
+        fleet.applies = false;
+        fleet.begin(&Request::Submit(task.clone()));
+        let is_recorded = |fleet: &Fleet| fleet.history("operation 1") > 0;
+        let is_finished = |fleet: &Fleet| fleet.history("operation 1") > 1;
+        let mut applied = 0;
+        while !is_recorded(&fleet) || (applied < crash_at && !is_finished(&fleet)) {
+            fleet.run(50);
+            if !fleet.world.waiting.is_empty() {
+                applied += u32::from(is_recorded(&fleet));
+                let later = fleet.world.waiting.split_off(1);
+                fleet.world.apply_waiting();
+                fleet.world.waiting.splice(..0, later);
+            }
+        }
+        if is_finished(&fleet) {
+            return assert!(crash_at > 1);
+        }
+        fleet.restart(4, false);
+        fleet.applies = true;
+        let operation = fleet.finish(OperationId(1));
+        assert_eq!(operation.outcome, Some(Outcome::Done), "record {crash_at}: {operation:?}");
+        check(&mut fleet);
+    }
+}
+
+#[test]
+fn a_move_is_completed_whenever_the_coordinator_is_lost() {
+    with_a_crash_after_each_record(&mirror_move(), |fleet| {
+        assert_eq!(replicas(fleet), [instance_of(0, false), NEW]);
+        assert!(fleet.state().instances.iter().all(|it| it.dbid != dbid_of(0, true)));
+    });
+}
+
+#[test]
+fn a_rolling_restart_restarts_each_process_once_whenever_the_coordinator_is_lost() {
+    with_a_crash_after_each_record(&rolling_restart(), |fleet| {
+        assert_eq!([false, true].map(|mirror| fleet.fake(0, mirror).starts), [2, 2]);
+        assert_eq!(fleet.primary(0), instance_of(0, false));
+    });
+}
+
+#[test]
+fn an_expansion_is_completed_whenever_the_coordinator_is_lost() {
+    let places = [(false, "sdw3"), (true, "sdw4")];
+    let rows = places.map(|(mirror, at)| (dbid_of(2, mirror), row(2, mirror, at))).to_vec();
+    let hosts = places.map(|(_, at)| host(at)).to_vec();
+    let task = Task::Expand(ClusterSpec { hosts, rows, ..ClusterSpec::default() });
+    with_a_crash_after_each_record(&task, |fleet| {
+        fleet.settle();
+        assert_eq!(fleet.config(2).in_sync_set().count(), 2);
+    });
+}
+
+#[test]
+fn a_stop_is_completed_whenever_the_coordinator_is_lost() {
+    with_a_crash_after_each_record(&Task::Stop, |fleet| {
+        fleet.run(500);
+        assert!(fleet.fakes.keys().all(|dbid| !fleet.running(*dbid)));
+    });
+}
+
+#[test]
+fn a_host_is_maintained_whenever_the_coordinator_is_lost() {
+    with_a_crash_after_each_record(&Task::StopHost("sdw1".to_owned()), |fleet| {
+        assert!(!fleet.running(dbid_of(0, false)) && !fleet.running(dbid_of(1, true)));
+        assert_eq!(fleet.failures_of(Task::StartHost("sdw1".to_owned())), "");
+        assert_eq!([fleet.note(0), fleet.note(1)], ["ok", "ok"]);
+        assert_eq!(fleet.primary(0), instance_of(0, false));
+    });
+}
+
+#[test]
+fn a_cancelled_move_keeps_the_old_mirror_and_removes_the_incomplete_one() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.grows = false;
+    let id = fleet.submit(mirror_move());
+    fleet.run(60_000);
+    assert_eq!(replicas(&fleet).len(), 3);
+    fleet.done(&Request::Cancel(id));
+    fleet.grows = true;
+    fleet.settle();
+    assert_eq!(fleet.operation(id).outcome, Some(Outcome::Cancelled));
+    assert_eq!(replicas(&fleet), [instance_of(0, false), instance_of(0, true)]);
+    assert!(fleet.denied(&Request::Cancel(id)).contains("not running"));
+}
+
+#[test]
+fn a_mirror_that_has_become_the_primary_during_its_move_is_kept() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.grows = false;
+    let id = fleet.submit(mirror_move());
+    fleet.kill(dbid_of(0, false));
+    fleet.settle();
+    fleet.grows = true;
+    assert!(fleet.finish(id).failures[0].contains("is primary"));
+    assert_eq!(fleet.row(dbid_of(0, true)).desired_state, DesiredState::Up);
+}
+
+#[test]
+fn a_rolling_restart_ends_at_the_first_replica_that_does_not_come_back() {
+    let mut fleet = Fleet::with_cluster(2, 2, true);
+    fleet.fake(0, true).fails = Some((ExitCause::Failed, "a bad release".to_owned()));
+    let mirrors = Task::RollingRestart(vec![instance_of(0, true), instance_of(1, true)]);
+    assert!(fleet.failures_of(mirrors).contains("is not recovered"));
+    assert_eq!(fleet.fake(1, true).starts, 1);
+}
+
+#[test]
+fn repeated_recoveries_of_a_lost_host_are_one_operation_that_says_what_it_waits_for() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.lose_host("sdw2");
+    fleet.settle();
+    let ids: Vec<_> = (0..40).map(|_| fleet.submit(RECOVER)).collect();
+    assert_eq!(fleet.operation(ids[38]).outcome, Some(Outcome::ContinuedAs(ids[39])));
+    let [running] = &fleet.state().operations[..] else { panic!("not one") };
+    assert!(running.waits[0].is_blocked && running.waits[0].text.contains("agent of sdw2"));
+    fleet.restore_host("sdw2");
+    assert_eq!(fleet.finish(ids[39]).outcome, Some(Outcome::Done));
+}
+
+#[test]
+fn a_recovery_from_before_a_loss_was_accepted_leaves_the_old_primary_alone() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.kill(dbid_of(0, true));
+    fleet.settle();
+    fleet.lose_host("sdw1");
+    fleet.settle();
+    let id = fleet.submit(RECOVER);
+    fleet.settle();
+    fleet.ask(&Request::Promote { shard: ShardId(0), loss: LossPolicy::AcceptedAndFenced });
+    assert!(fleet.finish(id).failures[0].contains("data loss was accepted"));
+    assert!(fleet.config(0).is_excluded(instance_of(0, false)));
+    let start = Request::Submit(Task::StartHost("sdw1".to_owned()));
+    assert!(fleet.denied(&start).contains("commits that its primary lacks"));
+}
+
+#[test]
+fn a_move_keeps_the_old_mirror_if_the_new_one_was_promoted_with_a_loss() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.grows = false;
+    let id = fleet.submit(mirror_move());
+    fleet.settle();
+    fleet.lose_host("sdw1");
+    fleet.lose_host("sdw2");
+    fleet.run(30_000);
+    fleet.ask(&Request::Promote { shard: ShardId(0), loss: LossPolicy::AcceptedAndFenced });
+    assert_eq!(fleet.finish(id).outcome, Some(Outcome::Failed));
+    assert_eq!(fleet.row(dbid_of(0, true)).desired_state, DesiredState::Up);
+}
+
+#[test]
+fn a_replica_that_had_every_commit_is_not_rebuilt_by_a_recovery_that_still_waits() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.lose_host("sdw1");
+    fleet.lose_host("sdw2");
+    fleet.run(30_000);
+    fleet.submit(Task::Recover(RecoverMode::Full));
+    fleet.restore_host("sdw1");
+    fleet.run(30_000);
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    assert_eq!(fleet.row(dbid_of(0, true)).desired_state, DesiredState::Up);
+}
+
+#[test]
+fn a_stopped_mirror_is_started_again_if_its_primary_fails_while_it_is_in_sync() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.shrinks = false;
+    let id = fleet.submit(Task::StopHost("sdw2".to_owned()));
+    fleet.kill(dbid_of(0, false));
+    assert_eq!(fleet.finish(id).outcome, Some(Outcome::Failed));
+    fleet.settle();
+    assert_eq!(fleet.primary(0), instance_of(0, true));
+}
+
+#[test]
+fn neither_a_start_nor_a_switchover_comes_true_when_a_host_returns_much_later() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    fleet.lose_host("sdw1");
+    fleet.settle();
+    fleet.submit(Task::StartHost("sdw1".to_owned()));
+    fleet.run(601_000);
+    fleet.restore_host("sdw1");
+    fleet.settle();
+    assert_eq!((fleet.note(0), fleet.primary(0)), ("ok".to_owned(), instance_of(0, true)));
+    fleet.failures_of(Task::Stop);
+    fleet.lose_host("sdw1");
+    fleet.lose_host("sdw2");
+    assert!(fleet.failures_of(Task::Start).contains("is not connected"));
+}

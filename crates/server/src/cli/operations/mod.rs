@@ -1,0 +1,93 @@
+//! `outrigger operations`: lists, follows and cancels the operations that other commands submit.
+
+mod follow;
+mod streamed_bytes;
+
+use clap::{Args, Subcommand};
+use outrigger_cluster::admin::{OperationId, OperationState, Outcome, Request};
+use outrigger_node::process;
+
+pub(super) use self::follow::{Follow, submit};
+use super::admin_client::{AdminClient, Confirm};
+use super::page::{Label, Page, Row};
+use super::time::utc;
+use crate::{Error, Verdict};
+
+const COLUMNS: &[Label] = &[
+    ("Id", "id"),
+    ("Operation", "title"),
+    ("By", "administrator"),
+    ("Submitted", "submitted"),
+    ("Outcome", "outcome"),
+    ("Step", "step"),
+];
+
+#[derive(Debug, Args)]
+pub(super) struct Operations {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+    #[command(flatten)]
+    client: AdminClient,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// List the running and the latest finished operations [default]
+    List,
+    /// Show the progress of an operation until it has an outcome
+    Follow {
+        /// Number of the operation
+        id: u64,
+    },
+    /// End an operation before its next step
+    Cancel {
+        /// Number of the operation
+        id: u64,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+impl Operations {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        process::runtime()?.block_on(async {
+            let (client, mut page) = (&self.client, Page::default());
+            let all = follow::list(client).await?;
+            let find = |id| {
+                let unknown = || Error::refused(format!("the catalog has no operation {id}"));
+                all.iter().find(|it| it.id == OperationId(id)).ok_or_else(unknown)
+            };
+            match self.verb.unwrap_or(Verb::List) {
+                Verb::List => add_table(&mut page, "", &all).print(client.json)?,
+                Verb::Follow { id } => {
+                    let id = Some(find(id)?.id);
+                    return Follow::default().follow(client, id).await?.print(client, "done");
+                }
+                Verb::Cancel { id, confirm } => {
+                    let OperationState { id, title, .. } = find(id)?;
+                    page.line(format!("plan: cancel operation {id} ({title})"));
+                    page.line("replicas that it has created and not brought in sync are removed");
+                    confirm.plan(&page, client, "Cancel it?").await?;
+                    client.print_done(&client.execute(&Request::Cancel(*id)).await?)?;
+                }
+            }
+            Ok(Verdict::Good)
+        })
+    }
+}
+
+pub(super) fn add_table<'a>(page: &'a mut Page, title: &str, all: &[OperationState]) -> &'a Page {
+    let row = |it: &OperationState| {
+        let step = it.outcome.map_or_else(|| follow::step_text(it), |_| it.failures.join("; "));
+        Row::new([
+            it.id.0.into(),
+            it.title.as_str().into(),
+            it.administrator.as_str().into(),
+            utc(it.submitted_at).into(),
+            it.outcome.map_or("running".to_owned(), |outcome| outcome.to_string()).into(),
+            step.into(),
+        ])
+        .bad_if(it.outcome == Some(Outcome::Failed))
+    };
+    page.rows("operations", title, COLUMNS, all.iter().map(row).collect())
+}

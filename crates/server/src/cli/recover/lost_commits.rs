@@ -1,0 +1,46 @@
+//! The warning in a plan that would delete the last copy of some commits.
+
+use outrigger_cluster::admin::{CaveatKind, ClusterState};
+use outrigger_cluster::catalog::tables::Dbid;
+
+use crate::cli::page::Page;
+
+/// Adds a line to a plan for each of these replicas that may have the last copy of some commits.
+pub(in crate::cli) fn warn_of_lost_commits(
+    plan: &mut Page,
+    state: &ClusterState,
+    replaced: impl Iterator<Item = Dbid>,
+) {
+    let kinds = [CaveatKind::HasLostCommits, CaveatKind::EpochConflict, CaveatKind::AheadOfCatalog];
+    for dbid in replaced {
+        for caveat in state.caveats.iter().filter(|it| it.dbid == dbid && kinds.contains(&it.kind))
+        {
+            plan.line(format!(
+                "WARNING: {}. If dbid {dbid} is rebuilt or removed, the commits that only it has \
+                 are deleted; copy its data directory first",
+                caveat.text
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_cluster::admin::Caveat;
+
+    use super::*;
+    use crate::cli::state::tests::sample_clusters;
+
+    #[test]
+    fn a_plan_names_a_replica_whose_commits_would_be_deleted() {
+        let mut state = sample_clusters::healthy();
+        let (kind, text) = (CaveatKind::HasLostCommits, "it has commits".to_owned());
+        state.caveats.push(Caveat { kind, dbid: Dbid(4), since_micros: 0, text });
+        let warns = |dbid| {
+            let mut plan = Page::default();
+            warn_of_lost_commits(&mut plan, &state, [Dbid(dbid)].into_iter());
+            format!("{plan:?}").contains("it has commits")
+        };
+        assert_eq!((warns(4), warns(5)), (true, false));
+    }
+}
