@@ -71,6 +71,11 @@ pub fn print_json(value: &impl Serialize) -> Result<(), Error> {
     lines.finish()
 }
 
+/// Prints an answer in the form that `--json` has chosen.
+pub(crate) fn print_answer(json: bool, value: &impl Serialize, text: &str) -> Result<(), Error> {
+    if json { print_json(value) } else { print_line(format_args!("{text}")) }
+}
+
 /// Prints the address on which the process listens, once it does. Tests and the demo wait for this
 /// line.
 pub fn announce(address: SocketAddr) {

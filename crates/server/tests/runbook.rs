@@ -20,14 +20,9 @@ fn mirrored() -> String {
 #[test]
 fn lost_replicas_are_recovered() {
     let mut cluster = Hosts::new(5, 4, &mirrored());
-    let mut made = situation("Create a cluster");
-    for host in 1..=4 {
-        made.run(&mut cluster, &format!("agent --config /data/sdw{host}"));
-    }
-    made.run(&mut cluster, "init cluster.toml --dry-run");
-    made.run(&mut cluster, "init cluster.toml -a");
+    (1..=4).for_each(|host| cluster.start_agent(host));
+    cluster.ask("init cluster.toml -a").ok();
     cluster.wait_in_sync();
-    made.run(&mut cluster, "state -e");
     // A repeated command succeeds, because the cluster already exists.
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
@@ -573,10 +568,8 @@ const ELSEWHERE: [(&str, &str); 7] = [
 #[test]
 fn every_documented_command_is_tested() {
     let page = page();
-    let rows = [include_str!("../../../docs/commands.md")]
-        .into_iter()
-        .flat_map(str::lines)
-        .filter_map(|line| line.strip_prefix("| `outrigger "));
+    let reference = include_str!("../../../docs/reference.md");
+    let rows = reference.lines().filter_map(|line| line.strip_prefix("## ")).skip(1);
     let verb = |row: &str| row.split([' ', '`']).next().unwrap_or_default().to_owned();
     let verbs: BTreeSet<_> = rows.map(verb).collect();
     assert!(verbs.len() > 15, "{verbs:?}");

@@ -8,7 +8,7 @@ use crate::support::wait_until;
 #[test]
 fn certificates_limit_access_across_a_failover_and_a_revocation() {
     let mut cluster = Hosts::new(2, 2, "fts_probe_timeout = \"3s\"\nreplica_grace = \"1s\"");
-    cluster.ask("cert tls --host sdw1 --host sdw2 --operator ann --client app").ok();
+    cluster.ask("cert tls --host sdw1 --host sdw2 --operator ann --client app --reader bi").ok();
     cluster.ask("cert other --operator ann").ok();
     for host in 1..=2 {
         let file = format!("data/sdw{host}/etc/agent.toml");
@@ -25,6 +25,20 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
     let refused = app("config --set fts_probe_retries=2").error(2);
     assert!(refused.contains("client app is not permitted to do this"), "{refused}");
     ann("config --set fts_probe_retries=2").ok();
+
+    let history = ann("catalog gp_configuration_history").ok();
+    assert!(history.contains(" ann asked to set fts_probe_retries to 2"), "{history}");
+
+    // A reader writes neither through the coordinator nor past it.
+    let reader = |line: &str| cluster.ask(&format!("{line} --tls tls/reader-bi"));
+    assert_eq!(reader("kv get a").ok(), "1\n");
+    let direct =
+        format!("kv delete a --direct --content {}", app("kv put a 1 --json").json()[0]["content"]);
+    for write in ["kv put a 2", &direct] {
+        let refused = reader(write).error(2);
+        assert!(refused.contains("read-only client bi allows no writes"), "{refused}");
+    }
+    reader("stop -a").error(2);
 
     // A client without a certificate, or with one of another authority, may do nothing.
     cluster.expect_refusal("state", "without a certificate");

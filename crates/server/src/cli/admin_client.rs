@@ -20,7 +20,7 @@ use serde_json::json;
 use super::context::{ClusterOptions, Context};
 use super::page::Page;
 use crate::Error;
-use crate::output::{confirm, print_json, print_line};
+use crate::output::{confirm, print_answer, print_json, print_line};
 
 const UNEXPECTED_ANSWER: &str = "the coordinator sent an unexpected answer; is it of another \
                                release?";
@@ -204,11 +204,7 @@ impl AdminClient {
 
     /// Prints what was done.
     pub(super) fn print_done(&self, text: &str) -> Result<(), Error> {
-        if self.json {
-            print_json(&json!({ "done": text }))
-        } else {
-            print_line(format_args!("{text}"))
-        }
+        print_answer(self.json, &json!({ "done": text }), text)
     }
 }
 

@@ -10,60 +10,24 @@ use outrigger_node::process;
 use serde_json::Value;
 
 use super::admin_client::AdminClient;
-use super::page::{Cell, Label, Page, Row};
+use super::page::{Cell, Label, Page, Row, columns};
 use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
 use super::time::utc;
 use crate::output::print_json;
 use crate::{Error, Verdict};
 
-const CONFIGURATION: &[Label] = &[
-    ("dbid", "dbid"),
-    ("content", "content"),
-    ("role", "role"),
-    ("preferred_role", "preferred_role"),
-    ("mode", "mode"),
-    ("status", "status"),
-    ("port", "port"),
-    ("hostname", "hostname"),
-    ("address", "address"),
-    ("datadir", "datadir"),
-];
-const HISTORY: &[Label] = &[("time", "time"), ("dbid", "dbid"), ("description", "description")];
-const REPLICATION: &[Label] = &[
-    ("gp_segment_id", "gp_segment_id"),
-    ("pid", "pid"),
-    ("usesysid", "usesysid"),
-    ("usename", "usename"),
-    ("application_name", "application_name"),
-    ("client_addr", "client_addr"),
-    ("client_hostname", "client_hostname"),
-    ("client_port", "client_port"),
-    ("backend_start", "backend_start"),
-    ("backend_xmin", "backend_xmin"),
-    ("state", "state"),
-    ("sent_location", "sent_location"),
-    ("write_location", "write_location"),
-    ("flush_location", "flush_location"),
-    ("replay_location", "replay_location"),
-    ("sync_priority", "sync_priority"),
-    ("sync_state", "sync_state"),
-    ("sync_error", "sync_error"),
-];
-const SLOTS: &[Label] = &[
-    ("gp_segment_id", "gp_segment_id"),
-    ("slot_name", "slot_name"),
-    ("plugin", "plugin"),
-    ("slot_type", "slot_type"),
-    ("datoid", "datoid"),
-    ("database", "database"),
-    ("temporary", "temporary"),
-    ("active", "active"),
-    ("active_pid", "active_pid"),
-    ("xmin", "xmin"),
-    ("catalog_xmin", "catalog_xmin"),
-    ("restart_lsn", "restart_lsn"),
-    ("confirmed_flush_lsn", "confirmed_flush_lsn"),
-];
+const CONFIGURATION: &[Label] =
+    columns!(dbid content role preferred_role mode status port hostname address datadir);
+const HISTORY: &[Label] = columns!(time dbid description);
+const REPLICATION: &[Label] = columns!(
+    gp_segment_id pid usesysid usename application_name client_addr client_hostname client_port
+    backend_start backend_xmin state sent_location write_location flush_location replay_location
+    sync_priority sync_state sync_error
+);
+const SLOTS: &[Label] = columns!(
+    gp_segment_id slot_name plugin slot_type datoid database temporary active active_pid xmin
+    catalog_xmin restart_lsn confirmed_flush_lsn
+);
 /// WarehousePG's name for the connection of every mirror.
 const WALRECEIVER: &str = "gp_walreceiver";
 /// WarehousePG's name for the slot of every primary.

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use clap::{Args, value_parser};
 use outrigger_cluster::config::{self, ClusterConfig};
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+use serde_json::json;
 
 use super::admin_client::DryRun;
-use crate::output::print_line;
+use crate::output::print_answer;
 use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
@@ -43,6 +44,9 @@ pub(super) struct Cert {
     revoke: Vec<String>,
     #[command(flatten)]
     dry_run: DryRun,
+    /// Print one JSON object for each party
+    #[arg(long)]
+    json: bool,
 }
 
 impl Cert {
@@ -62,7 +66,7 @@ impl Cert {
             .chain(named("reader", self.reader));
         let revoked = self.revoke.iter().map(|party| format!("revoke {party}"));
         let steps = revoked.chain(all.clone().map(|party| format!("sign {}", party.directory())));
-        self.dry_run.stop_for("", &Vec::from_iter(steps).join("; "), false)?;
+        self.dry_run.stop_for("", &Vec::from_iter(steps).join("; "), self.json)?;
         let authority = CertificateAuthority::open(&self.dir)?;
         for party in &self.revoke {
             if !authority.revoke(party)? {
@@ -72,16 +76,19 @@ impl Cert {
                     "give the name of its directory, such as host-NAME or client-NAME",
                 ));
             }
-            print_line(format_args!(
+            let text = format!(
                 "revoked: {party}. Copy revoked.pem into the certificate directory of every host; \
                  it takes effect within a second"
-            ))?;
+            );
+            print_answer(self.json, &json!({ "revoked": party }), &text)?;
         }
         for party in all {
             let directory = authority.sign(&party, self.days)?;
             let use_it =
                 if party.kind == "host" { "tls = \"...\" of its agent or node" } else { "--tls" };
-            print_line(format_args!("{}: for {use_it}", directory.display()))?;
+            let directory = directory.display().to_string();
+            let text = format!("{directory}: for {use_it}");
+            print_answer(self.json, &json!({ "signed": directory }), &text)?;
         }
         Ok(Verdict::Good)
     }

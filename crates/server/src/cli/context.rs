@@ -204,7 +204,7 @@ impl Context {
         self.save(name)?;
         write(&directory().join(CURRENT), name)?;
         Ok(match env::var("OUTRIGGER_CLUSTER").or(env::var("OUTRIGGER_COORDINATOR")) {
-            Ok(value) => format!("{done}; the environment overrides it with {value}"),
+            Ok(value) => format!("{done}; while the environment names {value}, commands use that"),
             Err(_) => done,
         })
     }

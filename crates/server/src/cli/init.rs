@@ -3,23 +3,34 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use comfy_table::{Table, presets};
 use outrigger_archive::{Location, Plan, Target};
 use outrigger_cluster::archive::restore::RestoreRequest;
 use outrigger_cluster::placement::{
     CATALOG, FailureImpact, HostLoss, Layout, PlacedInstance, Role, failure_impact,
 };
 use outrigger_wal::{Lsn, ShardId};
-use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::admin_client::{Caller, Timeouts};
 use super::context::Context;
+use super::page::{Cell, Label, Page, Row, columns};
 use crate::launcher::{ClusterRestore, EarlierRestore, create_cluster, plan_cluster};
-use crate::output::{Lines, confirm, print_error, print_json, print_line};
+use crate::output::{confirm, print_error, print_json, print_line};
 use crate::{Error, Verdict};
 
 /// With fewer voters, the loss of a single one leaves no majority.
 const MIN_VOTERS: usize = 3;
+const INSTANCES: &[Label] = columns!(content role dbid host address port datadir);
+const LOSSES: &[Label] =
+    &[("lost host", "lost"), ("acting primaries on the remaining hosts", "load")];
+const FATAL: &[Label] =
+    &[("lost together", "hosts"), ("contents that lose all replicas", "contents")];
+const ENDS: &[Label] = &[
+    ("content", "content"),
+    ("up to LSN", "lsn"),
+    ("epoch", "epoch"),
+    ("bytes of state and log", "bytes"),
+];
 
 #[derive(Debug, Args)]
 pub(super) struct Init {
@@ -72,55 +83,6 @@ impl Restore {
     }
 }
 
-#[derive(Serialize)]
-struct PlanJson<'a> {
-    cluster: &'a str,
-    mirroring: String,
-    hosts: usize,
-    #[serde(rename = "contents")]
-    shards: usize,
-    instances: Vec<InstanceJson<'a>>,
-    losses: Vec<LossJson<'a>>,
-    most_acting_primaries: usize,
-    fatal_hosts: Vec<FatalJson<'a>>,
-    fatal_pairs: Vec<FatalJson<'a>>,
-    notes: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    restored_until: Option<String>,
-}
-
-#[derive(Serialize)]
-struct InstanceJson<'a> {
-    dbid: u16,
-    #[serde(rename = "content")]
-    shard: i32,
-    role: &'static str,
-    host: &'a str,
-    address: &'a str,
-    port: u16,
-    datadir: &'a str,
-}
-
-#[derive(Serialize)]
-struct LossJson<'a> {
-    lost: &'a str,
-    acting_primaries: Vec<LoadJson<'a>>,
-}
-
-#[derive(Serialize)]
-struct LoadJson<'a> {
-    host: &'a str,
-    before: usize,
-    after: usize,
-}
-
-#[derive(Serialize)]
-struct FatalJson<'a> {
-    hosts: Vec<&'a str>,
-    #[serde(rename = "contents")]
-    shards: Vec<i32>,
-}
-
 impl Init {
     pub(super) fn run(self, request: Option<RestoreRequest>) -> Result<Verdict, Error> {
         let (config, layout) = plan_cluster(&self.file)?;
@@ -156,10 +118,13 @@ impl Init {
         }
         let impact = failure_impact(&layout);
         if self.json {
-            let restored_until = restore.as_ref().map(|it| it.plan.time.to_string());
-            print_json(&PlanJson { restored_until, ..as_json(&config.name, &layout, &impact) })?;
+            let mut plan = as_json(&config.name, &layout, &impact);
+            if let Some(restore) = &restore {
+                plan["restored_until"] = restore.plan.time.to_string().into();
+            }
+            print_json(&plan)?;
         } else {
-            print(&config.name, &layout, &impact)?;
+            page(&config.name, &layout, &impact).print(false)?;
             if let Some((request, restore)) = request.as_ref().zip(restore.as_ref()) {
                 print_restore(request, &restore.plan, &layout)?;
             }
@@ -202,13 +167,6 @@ impl Init {
     }
 }
 
-/// Returns the instances ordered by shard, each with its primary first.
-fn sorted_instances(layout: &Layout) -> Vec<&PlacedInstance> {
-    let mut rows: Vec<_> = layout.instances.iter().collect();
-    rows.sort_by_key(|placed| (placed.shard, placed.role));
-    rows
-}
-
 const fn role(placed: &PlacedInstance) -> &'static str {
     match (placed.shard, placed.role) {
         (CATALOG, Role::Primary) => "coordinator",
@@ -235,72 +193,54 @@ fn notes(layout: &Layout) -> Vec<String> {
     few.into_iter().chain(alone).collect()
 }
 
-fn print(name: &str, layout: &Layout, impact: &FailureImpact) -> Result<(), Error> {
-    let mut lines = Lines::new();
-    let shards = layout.segments(Role::Primary).len();
-    lines.text(format_args!(
-        "cluster {name}: {} hosts, {shards} contents, mirroring {}\n",
-        layout.hosts.len(),
-        layout.mirroring
-    ))?;
-    let mut instances = table(&["content", "role", "dbid", "host", "address", "port", "datadir"]);
-    for placed in sorted_instances(layout) {
-        let place = &placed.location;
-        instances.add_row([
-            placed.shard.to_string(),
-            role(placed).to_owned(),
-            placed.dbid.to_string(),
-            place.host.clone(),
-            place.address.clone(),
-            place.port.to_string(),
-            place.data_dir.clone(),
-        ]);
-    }
-    lines.text(format_args!("{}\n", trimmed(&instances)))?;
-    let mut losses = table(&["lost host", "acting primaries on the remaining hosts"]);
-    for loss in &impact.host_losses {
-        losses.add_row([loss.host.clone(), takeover_summary(loss)]);
-    }
-    lines.text(format_args!("{}", trimmed(&losses)))?;
-    lines.text(format_args!(
-        "most acting primaries on a host: {}\n",
-        impact.most_acting_primaries
-    ))?;
-    let mut fatal = table(&["lost together", "contents that lose all replicas"]);
+fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page {
+    let (mut page, mirroring) = (Page::default(), layout.mirroring);
+    let (hosts, shards) = (layout.hosts.len(), layout.segments(Role::Primary).len());
+    page.line(format!("cluster {name}: {hosts} hosts, {shards} contents, mirroring {mirroring}\n"));
+    let mut instances: Vec<_> = layout.instances.iter().collect();
+    instances.sort_by_key(|placed| (placed.shard, placed.role));
+    let instances = instances.into_iter().map(|placed| {
+        Row::new([
+            Cell::Signed(placed.shard.0.into()),
+            role(placed).into(),
+            Cell::Number(placed.dbid.0.into()),
+            placed.location.host.as_str().into(),
+            placed.location.address.as_str().into(),
+            Cell::Number(placed.location.port.into()),
+            placed.location.data_dir.as_str().into(),
+        ])
+    });
+    page.rows("instances", "", INSTANCES, instances.collect()).line("");
+    let row = |hosts: String, effect: String| Row::new([hosts.into(), effect.into()]);
+    let losses = impact.host_losses.iter().map(|it| row(it.host.clone(), takeover_summary(it)));
+    page.rows("losses", "", LOSSES, losses.collect());
+    page.line(format!("most acting primaries on a host: {}\n", impact.most_acting_primaries));
+    let mut fatal = Vec::new();
     for alone in &impact.fatal_hosts {
-        fatal.add_row([format!("{} alone", alone.hosts), shard_list(&alone.shards)]);
+        fatal.push(row(format!("{} alone", alone.hosts), shard_list(&alone.shards)));
     }
     for pair in &impact.fatal_pairs {
-        let (one, other) = &pair.hosts;
-        fatal.add_row([format!("{one}, {other}"), shard_list(&pair.shards)]);
+        fatal.push(row(format!("{}, {}", pair.hosts.0, pair.hosts.1), shard_list(&pair.shards)));
     }
     if fatal.is_empty() {
-        lines.text(format_args!("no data is lost with any two hosts"))?;
+        page.line("no data is lost with any two hosts");
     } else {
-        lines.text(format_args!("{}", trimmed(&fatal)))?;
+        page.rows("fatal", "", FATAL, fatal);
     }
     for note in notes(layout) {
-        lines.text(format_args!("\nnote: {note}"))?;
+        page.line(format!("\nnote: {note}"));
     }
-    lines.finish()
+    page
 }
 
 fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Result<(), Error> {
-    let mut ends = table(&["content", "up to LSN", "epoch", "bytes of state and log"]);
-    for it in &plan.shards {
-        ends.add_row([
-            it.shard.to_string(),
-            Lsn(it.end.lsn).to_string(),
-            it.end.epoch.to_string(),
-            it.bytes().to_string(),
-        ]);
-    }
-    let mut lines = Lines::new();
-    lines.text(format_args!(
-        "\nrestore from {}: every commit before {}",
-        request.from.url, plan.time
-    ))?;
-    lines.text(format_args!("{}", trimmed(&ends)))?;
+    let ends = plan.shards.iter().map(|it| {
+        let (shard, end) = (Cell::Signed(it.shard.into()), Cell::Lsn(Lsn(it.end.lsn)));
+        Row::new([shard, end, it.end.epoch.to_string().into(), it.bytes().into()])
+    });
+    let mut page = Page::default();
+    page.line(format!("\nrestore from {}: every commit before {}", request.from.url, plan.time));
+    page.rows("ends", "", ENDS, ends.collect());
     let note = match request.to {
         Target::Time(time) if plan.time < time => {
             "this is EARLIER than the target: rows were moving, or the archive lacks that moment"
@@ -315,27 +255,13 @@ fn print_restore(request: &RestoreRequest, plan: &Plan, layout: &Layout) -> Resu
         }
         Target::Name(_) => "a restore point names one LSN for each content, so no clock matters",
     };
-    lines.text(format_args!("note: {note}"))?;
+    page.line(format!("note: {note}"));
     if plan.layout.map.as_ref().is_some_and(|map| map.moves.is_some())
         || layout.segments(Role::Primary).len() > plan.shards.len()
     {
-        lines.text(format_args!(
-            "note: rows then move to the further contents, as after `outrigger expand`"
-        ))?;
+        page.line("note: rows then move to the further contents, as after `outrigger expand`");
     }
-    lines.finish()
-}
-
-fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
-    table.set_header(header);
-    table
-}
-
-/// Returns the table without trailing blanks.
-fn trimmed(table: &Table) -> String {
-    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+    page.print(false)
 }
 
 /// Names the hosts that take over primaries, and sums up the others.
@@ -364,47 +290,27 @@ fn shard_list(shards: &[ShardId]) -> String {
     shards.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-fn as_json<'a>(name: &'a str, layout: &'a Layout, impact: &'a FailureImpact) -> PlanJson<'a> {
-    let instance = |placed: &'a PlacedInstance| InstanceJson {
-        dbid: placed.dbid.0,
-        shard: placed.shard.0,
-        role: role(placed),
-        host: &placed.location.host,
-        address: &placed.location.address,
-        port: placed.location.port,
-        datadir: &placed.location.data_dir,
-    };
-    let loss = |loss: &'a HostLoss| LossJson {
-        lost: &loss.host,
-        acting_primaries: loss
-            .load
-            .iter()
-            .map(|load| LoadJson { host: &load.host, before: load.before, after: load.after })
-            .collect(),
-    };
-    let fatal = |hosts: Vec<&'a str>, shards: &[ShardId]| FatalJson {
-        hosts,
-        shards: shards.iter().map(|shard| shard.0).collect(),
-    };
-    PlanJson {
-        cluster: name,
-        mirroring: layout.mirroring.to_string(),
-        hosts: layout.hosts.len(),
-        shards: layout.segments(Role::Primary).len(),
-        instances: sorted_instances(layout).into_iter().map(instance).collect(),
-        losses: impact.host_losses.iter().map(loss).collect(),
-        most_acting_primaries: impact.most_acting_primaries,
-        fatal_hosts: impact
-            .fatal_hosts
-            .iter()
-            .map(|one| fatal(vec![one.hosts.as_str()], &one.shards))
-            .collect(),
-        fatal_pairs: impact
-            .fatal_pairs
-            .iter()
-            .map(|pair| fatal(vec![pair.hosts.0.as_str(), pair.hosts.1.as_str()], &pair.shards))
-            .collect(),
-        notes: notes(layout),
-        restored_until: None,
-    }
+fn as_json(name: &str, layout: &Layout, impact: &FailureImpact) -> Value {
+    let losses = impact.host_losses.iter().map(|loss| {
+        let load = loss.load.iter();
+        let load =
+            load.map(|it| json!({ "host": it.host, "before": it.before, "after": it.after }));
+        json!({ "lost": loss.host, "acting_primaries": Value::from_iter(load) })
+    });
+    let alone =
+        impact.fatal_hosts.iter().map(|it| json!({ "hosts": [it.hosts], "contents": it.shards }));
+    let pairs =
+        impact.fatal_pairs.iter().map(|it| json!({ "hosts": it.hosts, "contents": it.shards }));
+    json!({
+        "cluster": name,
+        "mirroring": layout.mirroring.to_string(),
+        "hosts": layout.hosts.len(),
+        "contents": layout.segments(Role::Primary).len(),
+        "instances": page(name, layout, impact).json().remove("instances"),
+        "losses": Value::from_iter(losses),
+        "most_acting_primaries": impact.most_acting_primaries,
+        "fatal_hosts": Value::from_iter(alone),
+        "fatal_pairs": Value::from_iter(pairs),
+        "notes": notes(layout),
+    })
 }

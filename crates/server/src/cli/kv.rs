@@ -11,10 +11,11 @@ use outrigger_kv::protocol::{Answer, Change, MAX_ROWS, ReadConsistency, Request}
 use outrigger_node::process;
 use outrigger_replica::runtime::SyncLevel;
 use outrigger_wal::ShardId;
+use serde_json::json;
 
 use super::admin_client::{AdminClient, DryRun};
 use crate::load::{self, LoadOptions};
-use crate::output::{Lines, print_bytes, print_line};
+use crate::output::{Lines, print_answer, print_bytes, print_json};
 use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
@@ -147,7 +148,7 @@ impl Kv {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let reads_any_replica =
             matches!(&self.verb, Verb::Get { read, .. } if *read != ReadConsistency::Linearizable);
-        let time_limit = self.admin.timeouts.response();
+        let (time_limit, json) = (self.admin.timeouts.response(), self.admin.json);
         let route = match self.shard {
             Some(shard) if self.direct && reads_any_replica && !self.at.is_empty() => {
                 Route::AnyReplica { shard: ShardId(shard), addresses: self.at }
@@ -189,7 +190,18 @@ impl Kv {
             let token =
                 written.read_token().map(|token| format!(", token {token}")).unwrap_or_default();
             let place = written.position;
-            print_line(format_args!("{how}: epoch {}, LSN {}{token}", place.epoch, place.lsn))?;
+            let value = json!({
+                "committed": written.is_committed,
+                "content": place.shard,
+                "epoch": place.epoch,
+                "lsn": place.lsn,
+                "token": written.read_token().map(|token| token.to_string()),
+            });
+            print_answer(
+                json,
+                &value,
+                &format!("{how}: epoch {}, LSN {}{token}", place.epoch, place.lsn),
+            )?;
             Ok(Verdict::Good)
         };
         match self.verb {
@@ -204,10 +216,14 @@ impl Kv {
                     }
                     None => format!("no row {key:?}"),
                 });
-                let key = key.into();
+                let key = Bytes::from(key);
                 // The server has to answer before this client gives up.
-                let at_most = u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
-                match read(Request::Read { key, consistency, timeout_millis: at_most })? {
+                let timeout_millis =
+                    u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
+                match read(Request::Read { key: key.clone(), consistency, timeout_millis })? {
+                    Answer::Value(Some(value)) if json => {
+                        print_json(&row_json(&key, &value)).map(|()| Verdict::Good)
+                    }
                     Answer::Value(Some(value)) => {
                         print_bytes(&[&value, &b"\n"[..]].concat())?;
                         Ok(Verdict::Good)
@@ -217,15 +233,15 @@ impl Kv {
             }
             Verb::Count => {
                 if let Answer::Count(count) = read(Request::Count { buckets: None })? {
-                    print_line(format_args!("{count}"))?;
+                    print_answer(json, &json!({ "count": count }), &count.to_string())?;
                 }
                 Ok(Verdict::Good)
             }
-            Verb::Scan { from, limit } => scan(read, from.into(), limit.unwrap_or(u64::MAX)),
+            Verb::Scan { from, limit } => scan(read, from.into(), limit.unwrap_or(u64::MAX), json),
             Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
                 let (input, rows) = load::rows::Input::open_with_rows(&file, &key, skip_malformed)?;
                 let in_flight = usize::try_from(in_flight).unwrap_or(1);
-                let options = LoadOptions { in_flight, rate, ack_log };
+                let options = LoadOptions { in_flight, rate, ack_log, json };
                 runtime.block_on(load::load_file(&client, input, rows, &options))
             }
         }
@@ -236,6 +252,7 @@ fn scan(
     read: impl Fn(Request) -> Result<Answer, Error>,
     mut from: Bytes,
     mut left: u64,
+    json: bool,
 ) -> Result<Verdict, Error> {
     let mut lines = Lines::new();
     while left > 0 {
@@ -248,6 +265,10 @@ fn scan(
         from = [last, &b"\0"[..]].concat().into();
         left = left.saturating_sub(rows.len() as u64);
         for (key, value) in &rows {
+            if json {
+                lines.json(&row_json(key, value))?;
+                continue;
+            }
             let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
             lines.text(format_args!("{key}\t{value}"))?;
         }

@@ -235,45 +235,4 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::*;
-
-    #[test]
-    fn the_command_line_definition_is_consistent() {
-        Arguments::command().debug_assert();
-    }
-
-    #[test]
-    fn conflicting_options_are_refused() {
-        let parse =
-            |line: &str| Arguments::command().try_get_matches_from(line.split(' ')).map(|_| ());
-        for line in [
-            "outrigger state -e -m",
-            "outrigger recover -F --differential",
-            "outrigger recover -r -F",
-            "outrigger recover -p sdw3 -i file",
-            "outrigger recover -p sdw3 -F",
-            "outrigger recover -s --no-progress",
-            "outrigger recover --max-rate 1k",
-            "outrigger promote --content 0 --old-primary-is-fenced",
-            "outrigger promote --accept-data-loss -a",
-            "outrigger backup configure --keep 1m -a",
-            "outrigger catalog pg_class",
-            "outrigger config --set fts_probe_interval",
-        ] {
-            assert!(parse(line).is_err(), "{line}");
-        }
-        for line in [
-            "outrigger state -e --json",
-            "outrigger recover -a -p sdw3,sdw4 --cluster c.toml --max-rate 64k -s",
-            "outrigger recover -o file --content 3",
-            "outrigger stop --host sdw2 -a --coordinator a:1,b:1",
-            "outrigger promote --content 1 --accept-data-loss --old-primary-is-fenced -a",
-            "outrigger activate-standby --standby b:1 --force -a",
-        ] {
-            assert_eq!(parse(line).map_err(|error| error.to_string()), Ok(()), "{line}");
-        }
-    }
-}
+mod tests;

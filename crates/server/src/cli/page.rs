@@ -83,6 +83,12 @@ impl Cell {
 /// The name of a value: as a label, and as a JSON key.
 pub(super) type Label = (&'static str, &'static str);
 
+/// Lists columns whose labels are also their JSON keys.
+macro_rules! columns {
+    ($($name:ident)*) => { &[$((stringify!($name), stringify!($name))),*] };
+}
+pub(super) use columns;
+
 /// A value with its name.
 pub(super) type Fact = (Label, Cell);
 

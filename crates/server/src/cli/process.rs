@@ -4,12 +4,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use outrigger_cluster::config::{self, AgentConfig, InstanceConfig};
-use outrigger_cluster::daemon::StartMode;
 use outrigger_cluster::daemon::signals::Stop;
+use outrigger_cluster::daemon::{self, StartMode};
 
 use super::monitoring::pages::{self, PageOptions};
 use crate::output::{self, announce};
 use crate::{Error, Verdict};
+
+const SHUT_DOWN: &str = "the process was shut down cleanly";
 
 #[derive(Debug, Args)]
 pub(super) struct Process {
@@ -17,7 +19,7 @@ pub(super) struct Process {
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// Create the data directory first; it must be empty or missing
-    #[arg(long, env = outrigger_cluster::daemon::INIT_VARIABLE, hide_env = true)]
+    #[arg(long, env = daemon::INIT_VARIABLE, hide_env = true)]
     init: bool,
     /// Kill this process when its parent, which has this process id, ends
     #[arg(long, value_name = "PID", hide = true)]
@@ -41,59 +43,39 @@ impl Agent {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config: AgentConfig = config::read(&self.config)?;
         super::data_owner::become_owner(&config.data_dir)?;
-        self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+        self.die_with.map_or(Ok(()), daemon::signals::die_with)?;
         output::log_to_stderr(&config.log)?;
         pages::serve(&page_options(&config));
-        verdict(
-            outrigger_cluster::daemon::agent::run(&config, self.die_with.is_some(), announce)?,
-            "the process was shut down cleanly",
-        )
+        verdict(daemon::agent::run(&config, self.die_with.is_some(), announce)?, SHUT_DOWN)
     }
 }
 
 impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
-        let config = InstanceConfig::read(&self.config)?;
-        super::data_owner::become_owner(&config.data_dir)?;
-        self.prepare(&config.agent.log)?;
-        pages::serve(&PageOptions {
-            listen: &config.listen,
-            advertise: &config.advertise,
-            has_status_page: true,
-            ..page_options(&config.agent)
-        });
-        verdict(
-            outrigger_cluster::daemon::coordinator::run(
-                &config,
-                self.start_mode(),
-                outrigger_kv::start_router,
-                announce,
-            )?,
-            "the process was shut down cleanly",
-        )
+        let (config, router) = (self.begin(true)?, outrigger_kv::start_router);
+        verdict(daemon::coordinator::run(&config, self.start_mode(), router, announce)?, SHUT_DOWN)
     }
 
     pub(super) fn instance(self) -> Result<Verdict, Error> {
+        let (config, mode) = (self.begin(false)?, self.start_mode());
+        let open = &outrigger_kv::open_application;
+        let stop =
+            daemon::instance::run(&config, &self.config, mode, self.incarnation, open, announce)?;
+        verdict(stop, SHUT_DOWN)
+    }
+
+    /// Reads the file of the process, and starts its log and its pages.
+    fn begin(&self, has_status_page: bool) -> Result<InstanceConfig, Error> {
         let config = InstanceConfig::read(&self.config)?;
         super::data_owner::become_owner(&config.data_dir)?;
         self.prepare(&config.agent.log)?;
         pages::serve(&PageOptions {
             listen: &config.listen,
             advertise: &config.advertise,
-            has_status_page: false,
+            has_status_page,
             ..page_options(&config.agent)
         });
-        verdict(
-            outrigger_cluster::daemon::instance::run(
-                &config,
-                &self.config,
-                self.start_mode(),
-                self.incarnation,
-                &outrigger_kv::open_application,
-                announce,
-            )?,
-            "the process was shut down cleanly",
-        )
+        Ok(config)
     }
 
     pub(super) fn restore(self) -> Result<Verdict, Error> {
@@ -111,7 +93,7 @@ impl Process {
     }
 
     fn prepare(&self, log: &str) -> Result<(), Error> {
-        self.die_with.map_or(Ok(()), outrigger_cluster::daemon::signals::die_with)?;
+        self.die_with.map_or(Ok(()), daemon::signals::die_with)?;
         output::log_to_stderr(log)
     }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use ack_log::AckLog;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressStyle};
 use outrigger_cluster::daemon::signals::Signals;
 use outrigger_kv::client::Client;
 use rate_limiter::RateLimiter;
@@ -28,6 +28,7 @@ pub(crate) struct LoadOptions {
     pub(crate) rate: Option<f64>,
     /// File for the ack log.
     pub(crate) ack_log: Option<PathBuf>,
+    pub(crate) json: bool,
 }
 
 /// Acknowledgements are buffered for at most this long.
@@ -42,10 +43,10 @@ pub(crate) async fn load_file(
 ) -> Result<Verdict, Error> {
     let mut signals = Signals::new()?;
     let acks = options.ack_log.as_deref().map(AckLog::create).transpose()?.map(RefCell::new);
-    let progress = Progress::new(input.rows);
+    let progress = progress_bar(input.rows);
     let stopped = AtomicBool::new(false);
     let on_ack = |ack: ack_log::Ack| {
-        progress.add(1);
+        progress.inc(1);
         acks.as_ref().map_or(Ok(()), |acks| acks.borrow_mut().append(&ack))
     };
     let flush = || acks.as_ref().map_or(Ok(()), |acks| acks.borrow_mut().flush());
@@ -70,20 +71,28 @@ pub(crate) async fn load_file(
     };
     // Acknowledged rows belong in the ack log even if the load failed.
     let flushed = flush();
-    progress.finish();
+    progress.finish_and_clear();
     let result = result?;
     flushed?;
     let seconds = began.elapsed().as_secs_f64();
-    output::print_line(format_args!(
+    let summary = serde_json::json!({
+        "rows": input.rows,
+        "committed": result.acked,
+        "duplicates": input.duplicates,
+        "in_doubt": result.in_doubt,
+        "left_out": input.first_malformed,
+    });
+    let text = format!(
         "{} of {} rows committed in {seconds:.1} s, {} with a key that an earlier row has, {} in \
          doubt",
         result.acked, input.rows, input.duplicates, result.in_doubt
-    ))?;
+    );
+    output::print_answer(options.json, &summary, &text)?;
     if stopped.load(Ordering::Relaxed) {
         let note = "all rows that had been sent are decided".to_owned();
         return Err(Error::Interrupted { left: note });
     }
-    for line in &input.first_malformed {
+    for line in input.first_malformed.iter().filter(|_| !options.json) {
         output::print_line(format_args!("left out: {line}"))?;
     }
     match result.first_error {
@@ -95,35 +104,9 @@ pub(crate) async fn load_file(
     }
 }
 
-/// Progress bar on standard error, if that is a terminal. It is removed when this is dropped.
-#[derive(Debug)]
-struct Progress(ProgressBar);
-
-impl Progress {
-    fn new(rows: u64) -> Self {
-        let is_terminal = output::is_interactive();
-        let target =
-            if is_terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
-        let bar = ProgressBar::with_draw_target(Some(rows), target);
-        // The number after `per_sec` sets its decimal places.
-        let style = "{bar:30} {pos}/{len} rows  {per_sec:0}  {eta} left";
-        if let Ok(style) = ProgressStyle::with_template(style) {
-            bar.set_style(style);
-        }
-        Self(bar)
-    }
-
-    fn add(&self, rows: u64) {
-        self.0.inc(rows);
-    }
-
-    fn finish(&self) {
-        self.0.finish_and_clear();
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        self.finish();
-    }
+/// Returns a bar on standard error, if that is a terminal. It is removed when it is dropped.
+fn progress_bar(rows: u64) -> ProgressBar {
+    // The number after `per_sec` sets its decimal places.
+    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} rows  {per_sec:0}  {eta} left");
+    ProgressBar::new(rows).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }

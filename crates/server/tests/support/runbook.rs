@@ -26,7 +26,7 @@ pub(crate) struct Situation {
 /// Returns the pages that have situations as one text, whose headings are one level lower.
 pub(crate) fn page() -> String {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-    let pages = ["first-hour.md", "daily-work.md", "runbook.md"]
+    let pages = ["daily-work.md", "runbook.md"]
         .map(|name| std::fs::read_to_string(docs.join(name)).expect("the page"));
     pages.concat().replace("\n## ", "\n### ")
 }

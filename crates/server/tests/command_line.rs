@@ -1,0 +1,82 @@
+//! What all commands share: naming a cluster, dry runs, JSON, and their trace in the history.
+
+use serde_json::json;
+
+use crate::support::CommandResult;
+use crate::support::hosts::{Hosts, PATIENT};
+
+/// Runs a command without addresses in its environment.
+fn bare(cluster: &Hosts, line: &str) -> CommandResult {
+    cluster.shell(&format!("env -u OUTRIGGER_COORDINATOR outrigger {line}"))
+}
+
+/// Returns the entries of the history that name an administrator.
+fn requests(cluster: &Hosts) -> Vec<String> {
+    let history = cluster.ask("catalog gp_configuration_history").ok();
+    history.lines().filter(|line| line.contains(" asked to ")).map(str::to_owned).collect()
+}
+
+#[test]
+fn a_cluster_is_named_once_and_only_real_changes_reach_it() {
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
+    assert_eq!(bare(&cluster, "kv put a 1 --json").json()[0]["committed"], true);
+    dry_runs_name_the_cluster_and_change_nothing(&cluster);
+    for read in ["kv get a --json", "kv scan --json"] {
+        assert_eq!(bare(&cluster, read).json(), [json!({ "key": "a", "value": "1" })]);
+    }
+
+    let settings = cluster.ask("config --set recovery_stall=9s").ok();
+    let settings = settings.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(settings.contains("mirroring group") && settings.contains("max_connections 32"));
+    cluster.ask("remove-host nosuch -a").error(2);
+    let user = cluster.shell("printf %s $(id -un)@$(uname -n)").ok();
+    let last = requests(&cluster).pop().unwrap();
+    assert!(last.ends_with(&format!(" {user:.64} asked to set recovery_stall to 9s")), "{last}");
+
+    contexts_follow_the_cluster(&cluster);
+}
+
+fn dry_runs_name_the_cluster_and_change_nothing(cluster: &Hosts) {
+    let before = requests(cluster);
+    for line in [
+        "stop -a",
+        "start",
+        "restart -a",
+        "switchover --content 0",
+        "promote --content 0",
+        "standby init --host sdw2",
+        "config --set recovery_stall=9s",
+        "votes --take sdw2",
+        "backup configure --archive file:///data/archive",
+        "backup create point",
+        "kv put a 2",
+        "kv delete a",
+        "context delete runbook",
+    ] {
+        let plan = cluster.ask(&format!("{line} --dry-run")).ok();
+        assert!(
+            plan.starts_with("cluster runbook\n") && plan.contains("dry run"),
+            "{line}: {plan}"
+        );
+    }
+    assert_eq!(cluster.ask("stop --dry-run --json").json()[0]["cluster"], "runbook");
+    cluster.ask("cert tls --client app --dry-run").ok();
+    assert!(!cluster.path("tls").exists() && !cluster.path("data/archive").exists());
+    assert_eq!(requests(cluster), before);
+}
+
+fn contexts_follow_the_cluster(cluster: &Hosts) {
+    bare(cluster, "context delete runbook").ok();
+    cluster.expect_refusal("state --cluster runbook", "nor a saved context");
+    assert_eq!(bare(cluster, "kv count --json --cluster cluster.toml").json()[0]["count"], 1);
+    bare(cluster, "context save mine --coordinator sdw1:7000").ok();
+    cluster
+        .shell("OUTRIGGER_COORDINATOR=127.0.0.1:1 OUTRIGGER_CLUSTER=mine outrigger kv get a")
+        .ok();
+    bare(cluster, "standby init --host sdw2 -a").ok();
+    let addresses = cluster.localize("sdw1:7000,sdw2:7000");
+    let expected = json!([{ "name": "mine", "current": true, "addresses": addresses }]);
+    assert_eq!(bare(cluster, "context list --json").json()[0]["contexts"], expected);
+    let plan = bare(cluster, "standby activate --dry-run").ok();
+    assert!(plan.contains(&cluster.localize("at sdw2:7000")), "{plan}");
+}

@@ -1,0 +1,151 @@
+"""Types the commands of docs/first-hour.md and the start of docs/backup.md as they are printed.
+
+The desk and each host have their own root directory and network. An unprivileged user with an
+empty environment types every line. `sudo`, `apt`, `systemctl` and `scp` are stand-ins that use the
+files of deploy/; tests/package/ covers the real package.
+
+crates/server/tests/first_hour.rs runs this in an empty directory, as root of new namespaces.
+"""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from pathlib import Path
+
+REPOSITORY, PROGRAM = Path(__file__).resolve().parents[1], sys.argv[1]
+NAMES = ["desk", "sdw1", "sdw2", "sdw3"]
+USERS = {"root": 0, "ann": 1000, "outrigger": 7070}
+# The only addition to the printed file: a busy machine causes no failover, and logs are small.
+PATIENT = """fts_probe_timeout = "30s"\nreplica_grace = "30s"\ncoordinator_takeover = "30s"
+first_heartbeat = "30s"\ndisk_probe_timeout = "30s"\nsegment_bytes = 1048576\n"""
+SCP = """#!/bin/bash
+host=${!#}; cp "${@:1:$#-1}" "/homes/${host%:}/"
+"""
+
+
+def shell(line):
+    subprocess.run(["bash", "-ec", line], check=True)
+
+
+def eventually(attempt):
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            return attempt()
+        except (AssertionError, OSError):
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.2)
+
+
+class Machine:
+    def __init__(self, name):
+        self.name, self.agent = name, None
+        shell(f"""n={name}
+            ip netns add $n; ip link add $n type veth peer name eth0 netns $n
+            ip link set $n master switch up; ip -n $n link set lo up; ip -n $n link set eth0 up
+            ip -n $n addr add 10.77.0.{NAMES.index(name) + 1}/24 dev eth0
+            install -d -o 1000 -g 1000 homes/$n
+            mkdir -p $n/{{etc,home/ann,homes,var/lib}}; mkdir -m 1777 $n/tmp
+            for dir in usr bin sbin lib lib64 dev proc sys; do
+              if [ -d /$dir ]; then mkdir $n/$dir; mount --rbind /$dir $n/$dir; fi
+            done
+            mount --rbind bin $n/usr/local/bin
+            mount --bind homes $n/homes; mount --bind homes/$n $n/home/ann
+            if [ $n != desk ]; then mkdir $n/backups; mount --bind backups $n/backups; fi""")
+        for file, lines in {
+            "passwd": (f"{it}:x:{uid}:{uid}::/home/{it}:/bin/sh" for it, uid in USERS.items()),
+            "group": (f"{it}:x:{uid}:" for it, uid in USERS.items()),
+            "hosts": (f"10.77.0.{at + 1} {it}" for at, it in enumerate(NAMES)),
+            "nsswitch.conf": ["hosts: files"],
+        }.items():
+            Path(name, "etc", file).write_text("\n".join(lines) + "\n")
+
+    def start(self, user, line):
+        enter = (f"nsenter --net=/run/netns/{self.name} chroot --userspec={user}:{user} "
+                 f"--groups= {self.name} /usr/bin/env -i -C /home/ann /bin/sh -ec")
+        return subprocess.Popen([*enter.split(), line], text=True, stdin=subprocess.DEVNULL,
+                                stdout=subprocess.PIPE)
+
+    def run(self, user, line):
+        process = self.start(user, line)
+        output = process.communicate(timeout=300)[0]
+        assert process.returncode == 0, f"{self.name}: {line}: {output}"
+        return output
+
+    def start_agent(self):
+        unit = (REPOSITORY / "deploy/outrigger-agent.service").read_text()
+        self.agent = self.start(re.search("User=(.*)", unit)[1],
+                                "exec " + re.search("ExecStart=/usr/bin/(.*)", unit)[1])
+        assert self.agent.stdout.readline(), f"the agent of {self.name} did not start"
+
+    def type(self, line):
+        print(f"{self.name}$ {line}", flush=True)
+        if line == "sudo apt install ./outrigger_*.deb":
+            shell(f"install -Dm 644 -t {self.name}/etc/outrigger '{REPOSITORY}/deploy/agent.toml'")
+            script = (REPOSITORY / "deploy/debian/postinst").read_text()
+            return self.run("root", f"ls outrigger_*.deb; set configure\n{script}")
+        if line == "sudo systemctl enable --now outrigger-agent":
+            return self.start_agent()
+        if line == "sudo systemctl reload outrigger-agent":
+            self.agent.send_signal(signal.SIGHUP)
+            self.agent.wait(60)
+            return self.start_agent()
+        if line.startswith("sudo "):
+            assert not re.search("[<>|;&]", re.sub("'.*'", "", line)), "sudo covers one command"
+            return self.run("root", line.removeprefix("sudo "))
+        if line == "outrigger state":
+            # Nobody types so fast that the first heartbeats are still under way.
+            return eventually(lambda: self.run("ann", line))
+        return self.run("ann", line)
+
+
+def blocks(text, language):
+    return re.findall(f"```{language}\n(.*?)```", text, re.S)
+
+
+def follow(text, desk, hosts):
+    """Types the commands of a text, and returns the last output of each."""
+    outputs = {}
+    for block in blocks(text, "sh"):
+        machines = [desk]
+        for line in block.splitlines():
+            if line.startswith("#"):
+                machines = {"# at your desk": [desk], "# on each host": hosts}[line]
+            else:
+                outputs[line] = [machine.type(line) for machine in machines][-1]
+    return outputs
+
+
+def main():
+    os.umask(0o022)
+    shell(f"""mount -t tmpfs none /run; ip link set lo up
+        ip link add switch address 02:00:00:00:00:01 up type bridge
+        ip addr add 10.77.0.254/24 dev switch
+        install -d -o 7070 -g 7070 backups; install -D '{PROGRAM}' bin/outrigger""")
+    Path("bin/scp").write_text(SCP)
+    Path("bin/scp").chmod(0o755)
+    desk, *hosts = map(Machine, NAMES)
+    tutorial = (REPOSITORY / "docs/first-hour.md").read_text()
+    Path("homes/desk/cluster.toml").write_text(PATIENT + "".join(blocks(tutorial, "toml")))
+    Path("homes/desk/outrigger_0_all.deb").touch()
+
+    outputs = follow(tutorial, desk, hosts)
+    assert outputs["outrigger kv get hello"] == "world\n"
+    settings = desk.type("outrigger config")
+    assert re.search("auto_rejoin +immediate.*coordinator_failover +automatic", settings, re.S)
+    host, port = re.search(r"<http://(\w+):(\d+)/>", tutorial).groups()
+    browser = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    eventually(lambda: browser.open(f"http://10.77.0.{NAMES.index(host) + 1}:{port}/", timeout=30))
+
+    guide = (REPOSITORY / "docs/backup.md").read_text()
+    for title in ["Start the archive", "Encrypt it"]:
+        assert follow(guide.split(f"### {title}\n")[1].split("\n##")[0], desk, hosts)
+    assert hosts[0].run("outrigger", "ls /backups") == "prod\nsecret\n"
+
+
+main()
