@@ -66,7 +66,7 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
     settings.run(&mut old, "--interval");
     old.write(50);
     let mut points = situation("Name a restore point");
-    points.run(&mut old, "create");
+    points.run(&mut old, "mark");
     old.expect_refusal("backup create before-upgrade", "exists already");
     old.assert_rows_of("backup export --to before-upgrade");
     fail_over(&mut old, 2);

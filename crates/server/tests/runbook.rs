@@ -555,7 +555,12 @@ fn every_runbook_situation_is_tested() {
 }
 
 /// Commands that no situation uses, and the files that test them.
-const ELSEWHERE: [(&str, &str); 7] = [
+const ELSEWHERE: &[(&str, &str)] = &[
+    ("backup", include_str!("backup_book.rs")),
+    ("wipe", include_str!("backup_book.rs")),
+    ("init", include_str!("init_plan.rs")),
+    ("context", include_str!("command_line.rs")),
+    ("rebuild", include_str!("replica_rebuild.rs")),
     ("group", include_str!("group_commands.rs")),
     ("compare", include_str!("replica_comparison.rs")),
     ("wal", include_str!("wal_dump_and_verify.rs")),
@@ -583,7 +588,12 @@ fn every_documented_command_is_tested() {
     let elsewhere = |verb: &str| {
         ELSEWHERE.iter().any(|(at, text)| *at == verb && text.contains(&format!("\"{verb}")))
     };
-    let left: Vec<_> =
-        verbs.iter().filter(|verb| !typed.contains(*verb) && !elsewhere(verb)).collect();
+    let package = include_str!("../../../deploy/debian/build.sh");
+    // `mirrors add` is also spelled `add-mirrors`.
+    let is_typed = |verb: &str| {
+        typed.iter().any(|it| it == verb || it.ends_with(&format!("-{verb}")))
+            || package.contains(&format!(" {verb} "))
+    };
+    let left: Vec<_> = verbs.iter().filter(|verb| !is_typed(verb) && !elsewhere(verb)).collect();
     assert!(left.is_empty(), "no test runs {left:?}");
 }

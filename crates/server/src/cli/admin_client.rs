@@ -139,7 +139,7 @@ impl AdminClient {
 
     /// Returns the name for a plan. The coordinator is asked, because an address may lead to
     /// another cluster than the user thinks.
-    async fn name(&self) -> String {
+    pub(super) async fn name(&self) -> String {
         self.state().await.map_or_else(|_| self.address.label(), |state| state.name)
     }
 

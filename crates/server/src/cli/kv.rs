@@ -7,6 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use outrigger_cluster::daemon::signals::Signals;
 use outrigger_kv::client::{Client, ClientError, ClientOptions};
 use outrigger_kv::connector::Route;
+use outrigger_kv::export;
 use outrigger_kv::protocol::{Answer, Change, MAX_ROWS, ReadConsistency, Request};
 use outrigger_node::process;
 use outrigger_replica::runtime::SyncLevel;
@@ -222,7 +223,7 @@ impl Kv {
                     u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
                 match read(Request::Read { key: key.clone(), consistency, timeout_millis })? {
                     Answer::Value(Some(value)) if json => {
-                        print_json(&row_json(&key, &value)).map(|()| Verdict::Good)
+                        print_json(&export::to_json(&key, &value)).map(|()| Verdict::Good)
                     }
                     Answer::Value(Some(value)) => {
                         print_bytes(&[&value, &b"\n"[..]].concat())?;
@@ -266,7 +267,7 @@ fn scan(
         left = left.saturating_sub(rows.len() as u64);
         for (key, value) in &rows {
             if json {
-                lines.json(&row_json(key, value))?;
+                lines.json(&export::to_json(key, value))?;
                 continue;
             }
             let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));

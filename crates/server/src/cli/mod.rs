@@ -81,7 +81,7 @@ enum Verb {
     Operations(operations::Operations),
     /// Swap the roles of a content's primary and mirror, without a failed write
     Switchover(switchover::Switchover),
-    /// Configure, verify and read the archive, and manage a second site
+    /// Configure, verify, read and restore the archive, and manage a second site
     #[command(subcommand)]
     Backup(backup::Backup),
     /// Read and write rows
@@ -115,7 +115,8 @@ enum Verb {
     Votes(votes::Votes),
     /// Replace a failed primary by hand; for one that works, use `switchover`
     Promote(promote::Promote),
-    /// Create a new cluster from an archive; repeat the command after an interruption
+    /// Short for `backup restore`
+    #[command(hide = true)]
     Restore(init::Restore),
     /// Delete the data of a stopped cluster, so that its hosts can take a new one
     Wipe(wipe::Wipe),

@@ -16,7 +16,7 @@ use outrigger_cluster::admin_rpc;
 use outrigger_cluster::archive::Relay;
 use outrigger_node::process;
 
-use super::admin_client::{AdminClient, Confirm, answer_error};
+use super::admin_client::{AdminClient, Confirm, DryRun, answer_error};
 use crate::{Error, Verdict};
 
 #[derive(Debug, Subcommand)]
@@ -25,10 +25,13 @@ pub(super) enum Backup {
     Configure(settings::Configure),
     /// Show the restorable moments and the restore points
     List(Source),
-    /// Name the present state of all contents; it stays restorable until it is deleted
+    /// Mark the present state as a restore point, which stays until it is deleted
+    #[command(name = "mark", visible_alias = "create")]
     Create {
         /// Name of the restore point
         name: String,
+        #[command(flatten)]
+        dry_run: DryRun,
         #[command(flatten)]
         client: AdminClient,
     },
@@ -51,7 +54,14 @@ pub(super) enum Backup {
     },
     /// Upload the whole state again, so that later moments need no older object, and accept the
     /// losses that `state` reports
-    Snapshot(Source),
+    Snapshot {
+        #[command(flatten)]
+        dry_run: DryRun,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Create a new cluster from an archive; repeat the command after an interruption
+    Restore(super::init::Restore),
     /// Print the value that a row had; exit code 1 if there was none
     Get {
         /// Key of the row
@@ -68,6 +78,7 @@ pub(super) enum Backup {
         state: rows::PastState,
     },
     /// Make a second site independent, so that it accepts writes
+    #[command(name = "promote-site", visible_alias = "promote")]
     Promote(second_site::Promote),
     /// Have a second site read the archive of its source at another URL, or with another key
     Follow(second_site::Follow),
@@ -110,6 +121,14 @@ impl Source {
         Ok(Archive::open_with_timeout(&location, client.timeouts.response())?)
     }
 
+    /// Returns the cluster for a plan. A URL need not be the archive of the current one.
+    fn cluster(&self) -> Result<String, Error> {
+        Ok(match &self.from {
+            Some(url) => format!("of the archive {url}"),
+            None => process::runtime()?.block_on(self.client.name()),
+        })
+    }
+
     fn url_of_cluster(&self) -> Result<String, Error> {
         let report = process::runtime()?.block_on(settings::report(&self.client));
         let cause = match report.map(|it| it.settings.location) {
@@ -148,9 +167,10 @@ impl Backup {
             Self::Configure(configure) => process::runtime()?.block_on(configure.run())?,
             Self::Promote(promote) => process::runtime()?.block_on(promote.run())?,
             Self::Follow(follow) => process::runtime()?.block_on(follow.run())?,
-            Self::Create { name, client } => {
+            Self::Create { name, dry_run, client } => {
                 Target::check_name(&name)?;
                 let request = Request::CreateRestorePoint(name);
+                process::runtime()?.block_on(dry_run.stop(&client, request.change()))?;
                 match process::runtime()?.block_on(admin_rpc::ask(
                     &client.cluster,
                     &client.address.coordinator,
@@ -165,17 +185,21 @@ impl Backup {
                 let archive = source.open()?;
                 let plan = history_loss::of_deletion(&Inventory::read(&archive)?, &name)
                     .ok_or_else(|| Error::Partial(format!("there is no restore point {name}")))?;
-                process::runtime()?.block_on(confirm.plan(
-                    &plan,
-                    &source.client,
-                    "Delete the restore point?",
-                ))?;
+                confirm.plan_for(&source.cluster()?, &plan, source.client.json, "Delete it?")?;
                 source.change(ArchiveChange::DeletePoint(name.clone()))?;
                 source.client.print_done(&format!("the restore point {name} is deleted"))?;
             }
             Self::List(source) => contents::list(&source)?,
             Self::Verify { deep, source } => return contents::verify(&source, deep),
-            Self::Snapshot(source) => contents::snapshot(&source)?,
+            Self::Snapshot { dry_run, source } => {
+                dry_run.stop_for(
+                    &source.cluster()?,
+                    "upload the whole state",
+                    source.client.json,
+                )?;
+                contents::snapshot(&source)?;
+            }
+            Self::Restore(restore) => return restore.run(),
             Self::Get { key, state } => state.print_row(&key)?,
             Self::Export { shard, state } => state.export(shard)?,
         }

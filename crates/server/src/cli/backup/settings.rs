@@ -88,6 +88,9 @@ impl Configure {
         if let Some(plan) = history_loss::of_change(client, before.as_ref(), &wanted).await {
             self.confirm.plan(&plan, client, "Change the archive?").await?;
         }
+        let plan =
+            |to: &Location| format!("archive to {}; keep {}", to.url, wanted.options.retention());
+        self.confirm.dry_run.stop(client, wanted.location.as_ref().map(plan)).await?;
         set(client, &wanted).await?;
         let (address, max_wait) = (&client.address.coordinator, client.timeouts.stall());
         let mut done =
