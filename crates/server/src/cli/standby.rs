@@ -265,6 +265,8 @@ mod tests {
     struct Shell {
         #[command(flatten)]
         init: InitStandby,
+        #[command(flatten)]
+        cluster: crate::cli::context::ClusterOptions,
     }
 
     fn row(state: &ClusterState, arguments: &[&str]) -> Result<Instance, String> {
