@@ -105,6 +105,7 @@ def start_cluster(outrigger):
     renew_page_certificate()
     os.environ["OUTRIGGER_TLS"] = f"{here}/tls/operator-ann"
     os.environ["OUTRIGGER_COORDINATOR"] = f"{HOSTS['sdw1']}:7000,{HOSTS['sdw2']}:7000"
+    os.environ["XDG_CONFIG_HOME"] = os.getcwd()
     agents = {}
     for host, address in HOSTS.items():
         Path(f"{host}.toml").write_text(f"""

@@ -64,7 +64,7 @@ EOF
     # An agent prints a line when it listens.
     read -r < <(exec ip netns exec sdw$n "$outrigger" agent --config $n.toml 2>$n.log)
   done
-  export OUTRIGGER_COORDINATOR=${3//N/1}:7000
+  export OUTRIGGER_COORDINATOR=${3//N/1}:7000 XDG_CONFIG_HOME=/dev/null
   "$outrigger" init cluster.toml -a >init.txt 2>&1
 }
 

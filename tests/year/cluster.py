@@ -32,6 +32,7 @@ class Cluster:
         self.publish()
         shell("bin/outrigger cert tls --cluster cluster.toml --operator ann")
         os.environ["OUTRIGGER_TLS"] = "tls/operator-ann"
+        os.environ["XDG_CONFIG_HOME"] = os.getcwd()
         for machine in self.machines:
             machine.boot()
         self.type("init cluster.toml -a")
