@@ -84,3 +84,35 @@ impl FollowSettings {
         }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use outrigger_archive::{Archive, Cut, FollowSource, Location, RowMap};
+    use outrigger_wal::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn a_site_in_transit_gets_neither_map_nor_promotion_before_all_shards_have_arrived() {
+        let [old, new] = [1_u8, 2].map(|count| Layout {
+            shards: (0..count.into()).collect(),
+            map: Some(RowMap { version: count.into(), moves: None, value: vec![count] }),
+            is_key_value: true,
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let location = Location::new(format!("file://{}", dir.path().display()));
+        let archive = Archive::open(&location).unwrap();
+        archive.record_layout(ClusterId(1), 1, &new, true, Some(&Cut::default())).unwrap();
+        let (mut source, inventory) = (FollowSource::default(), Inventory::read(&archive).unwrap());
+        source.layout = new.fingerprint();
+        let follow = FollowSettings { location, source, mode: FollowMode::PreparePromotion };
+        let next = |shards: &[ShardReport]| {
+            follow.next_change(&ArchiveSettings::default(), &old, shards, true, &inventory).unwrap()
+        };
+        let mut shards = [0, 1].map(|shard| ShardReport { shard, ..ShardReport::default() });
+        shards[0].follow.has_layout = true;
+        assert!(next(&shards).is_none());
+        shards[1].follow.has_layout = true;
+        assert!(matches!(next(&shards), Some(Change::SetPartitionMap { expected: 1, .. })));
+    }
+}
