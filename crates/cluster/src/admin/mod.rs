@@ -22,16 +22,16 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::PartitionMap;
-use crate::catalog::tables::{Dbid, HistoryEntry, Host, Instance};
+use crate::catalog::tables::{HistoryEntry, Host};
 
 pub use crate::agent::certificate::CertificateEnd;
+pub use crate::catalog::operation::{OperationId, Outcome, RecoverMode, ReplicaResult};
+pub use crate::catalog::tables::ClusterSpec;
 pub use archive::{ArchiveChange, ArchiveRequest};
 pub use caveat::{Caveat, CaveatKind};
 pub use diagnostics::{Diagnostics, Incident, Subject};
 pub use journal::{Journal, Notice};
-pub use operation::{
-    OperationId, OperationState, Outcome, Replacement, ReplicaPlan, ReplicaResult, Task, Wait,
-};
+pub use operation::{OperationState, Replacement, ReplicaPlan, Task, Wait};
 pub use state::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
     ShardCondition, ShardState,
@@ -132,32 +132,6 @@ pub enum LossPolicy {
     Accepted,
     /// It may. An administrator guarantees that the old primary accepts no more writes.
     AcceptedAndFenced,
-}
-
-/// How to recover a replica.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub enum RecoverMode {
-    /// Replay the missing log if possible, else copy what differs, else copy everything.
-    #[default]
-    Auto,
-    /// Copy what differs, found by hashes of key ranges.
-    Differential,
-    /// Copy everything.
-    Full,
-}
-
-/// The hosts, instances and settings of a new cluster, or of an expansion.
-#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct ClusterSpec {
-    /// The name of a new cluster. An expansion ignores it.
-    pub name: String,
-    pub hosts: Vec<Host>,
-    /// The instances, with the coordinator's own.
-    pub rows: Vec<(Dbid, Instance)>,
-    /// The size of log segments in bytes; 0 is the default.
-    pub segment_bytes: u64,
-    /// The settings, by name.
-    pub settings: Vec<(String, u64)>,
 }
 
 /// An answer of the coordinator.

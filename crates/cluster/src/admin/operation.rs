@@ -1,21 +1,9 @@
 //! Operations as administrators see them: what can be submitted, and how far it is.
 
-use std::fmt;
-
 use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterSpec, RecoverMode};
-
-/// The number of an operation. The first one of a cluster is 1.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
-pub struct OperationId(pub u64);
-
-impl fmt::Display for OperationId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
+use super::{ClusterSpec, OperationId, Outcome, RecoverMode, ReplicaResult};
 
 /// What an operation is to achieve.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -69,36 +57,6 @@ impl From<ReplicaPlan> for Task {
     fn from(plan: ReplicaPlan) -> Self {
         Self::ChangeReplicas(Box::new(plan))
     }
-}
-
-/// How an operation has finished.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Outcome {
-    Done,
-    /// At least one part has failed; others may have succeeded.
-    Failed,
-    Cancelled,
-    /// A later operation has taken over what remained.
-    ContinuedAs(OperationId),
-}
-
-impl fmt::Display for Outcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Done => f.write_str("done"),
-            Self::Failed => f.write_str("failed"),
-            Self::Cancelled => f.write_str("cancelled"),
-            Self::ContinuedAs(id) => write!(f, "continued as operation {id}"),
-        }
-    }
-}
-
-/// A replica that an operation has brought in sync.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ReplicaResult {
-    pub instance: InstanceId,
-    /// The method that was used in the end.
-    pub mode: RecoverMode,
 }
 
 /// Something that the present step of an operation waits for.

@@ -4,17 +4,27 @@
 //! ids, because a dbid is used again after a removal.
 
 use std::collections::VecDeque;
+use std::fmt;
 
 use outrigger_wal::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::CatalogState;
-use super::tables::{Dbid, truncate_text};
-use crate::admin::{ClusterSpec, OperationId, Outcome, RecoverMode, ReplicaResult};
+use super::tables::{ClusterSpec, Dbid, truncate_text};
 
 /// How many finished operations the catalog keeps. The history reaches further back.
 const MAX_FINISHED: usize = 32;
 pub(crate) const STALE_MINUTES: u64 = 10;
+
+/// The number of an operation. The first one of a cluster is 1.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
+pub struct OperationId(pub u64);
+
+impl fmt::Display for OperationId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
 
 /// An operation, as the catalog stores it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -73,6 +83,48 @@ pub(crate) enum Step {
     StopCluster,
     StartCluster,
     AwaitStarted,
+}
+
+/// How an operation has finished.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    Done,
+    /// At least one part has failed; others may have succeeded.
+    Failed,
+    Cancelled,
+    /// A later operation has taken over what remained.
+    ContinuedAs(OperationId),
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Done => f.write_str("done"),
+            Self::Failed => f.write_str("failed"),
+            Self::Cancelled => f.write_str("cancelled"),
+            Self::ContinuedAs(id) => write!(f, "continued as operation {id}"),
+        }
+    }
+}
+
+/// A replica that an operation has brought in sync.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaResult {
+    pub instance: InstanceId,
+    /// The method that was used in the end.
+    pub mode: RecoverMode,
+}
+
+/// How to recover a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub enum RecoverMode {
+    /// Replay the missing log if possible, else copy what differs, else copy everything.
+    #[default]
+    Auto,
+    /// Copy what differs, found by hashes of key ranges.
+    Differential,
+    /// Copy everything.
+    Full,
 }
 
 /// A replica on its way into the in-sync set.

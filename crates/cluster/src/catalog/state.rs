@@ -15,14 +15,13 @@ use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::operation::Operation;
+use super::operation::{Operation, OperationId};
 use super::partition_map::{MoveProgress, PartitionMap};
 use super::record::Change;
 use super::tables::{
     ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, MAX_HISTORY, MAX_HOSTS,
     MAX_INSTANCES,
 };
-use crate::admin::OperationId;
 
 /// The setting with the last epoch that began with a forced activation or a rebuilt catalog. The
 /// catalog is unverified since then.

@@ -122,6 +122,20 @@ impl Instance {
     }
 }
 
+/// The hosts, instances and settings of a new cluster, or of an expansion.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct ClusterSpec {
+    /// The name of a new cluster. An expansion ignores it.
+    pub name: String,
+    pub hosts: Vec<Host>,
+    /// The instances, with the coordinator's own.
+    pub rows: Vec<(Dbid, Instance)>,
+    /// The size of log segments in bytes; 0 is the default.
+    pub segment_bytes: u64,
+    /// The settings, by name.
+    pub settings: Vec<(String, u64)>,
+}
+
 /// History row: an event of an instance, or of the cluster (dbid 0).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HistoryEntry {

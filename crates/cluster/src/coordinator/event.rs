@@ -162,7 +162,8 @@ pub enum Action {
     },
     /// Ask the voters to change their list. [`Input::Voters`] brings the result.
     ChangeVoters(VoterChange),
-    /// Ask the voters to activate this standby, without force, for the operation of an administrator.
+    /// Ask the voters to activate this standby, without force, for the operation of an
+    /// administrator.
     Activate { administrator: String },
     /// Report an event to administrators.
     Event(Event),

@@ -1,7 +1,7 @@
 //! `outrigger start`, `outrigger stop` and `outrigger restart`.
 //!
-//! Each is an operation of the coordinator. Only the agents can start a coordinator that is stopped,
-//! or tell that it has exited, so the commands ask them for that.
+//! Each is an operation of the coordinator. Only the agents can start a coordinator that is
+//! stopped, or tell that it has exited, so the commands ask them for that.
 
 use std::time::Duration;
 

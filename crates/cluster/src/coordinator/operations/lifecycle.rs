@@ -80,7 +80,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Returns the replicas that a new coordinator must hear before it can call the cluster healthy.
+    /// Returns the replicas that a new coordinator must hear before it can call the cluster
+    /// healthy.
     pub(super) fn replicas_to_await(&self, turn: &Turn<'_>) -> Vec<Wait> {
         let (state, is_early) = (turn.state, self.now.since(turn.since) < STANDBY_MICROS);
         let missing = state.instances.iter().filter(|(_, row)| {

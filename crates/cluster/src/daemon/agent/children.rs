@@ -331,9 +331,9 @@ impl ChildProcesses {
             let mut event = exit_event(dbid, status, report);
             if let Input::Exited { text, .. } = &mut event
                 && has_aborted
-                && let Some(reason) = obstacles::refused_memory(&log_path)
+                && let Some(reason) = obstacles::last_words(&log_path)
             {
-                *text = reason;
+                *text = format!("it aborted: {reason}");
             }
             if let Input::Exited { cause: cause @ ExitCause::Failed, text, .. } = &mut event
                 && let Some(obstacle) = obstacles::find(&data_dir)

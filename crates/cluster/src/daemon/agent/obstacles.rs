@@ -37,17 +37,17 @@ pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
     (disk.f_files > 0 && disk.f_favail == 0).then_some("its disk has no inodes left (`df -i`)")
 }
 
-/// Says so if the log of an aborted process ends with a failed allocation. The standard library
-/// aborts at once then, so the process cannot write an exit report.
-pub(super) fn refused_memory(log: &Path) -> Option<String> {
+/// Returns the last message in a log that did not come from the logger. The standard library aborts
+/// at once after a failed allocation or a stack overflow, so this stands in for an exit report.
+pub(super) fn last_words(log: &Path) -> Option<String> {
     let (mut file, mut tail) = (File::open(log).ok()?, Vec::new());
     file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(TAIL_BYTES))).ok()?;
     file.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
-    String::from_utf8_lossy(&tail).contains("memory allocation of ").then(|| {
-        "it was refused memory; raise its limit (`ulimit -v`), or lower `cache_bytes` and \
-         `memtable_bytes`"
-            .to_owned()
-    })
+    let tail = String::from_utf8_lossy(&tail);
+    let is_logged = |line: &&str| line.starts_with(|it: char| it.is_ascii_digit() || it == '{');
+    // The first line may be incomplete.
+    let lines = tail.split_once('\n')?.1.lines().rev().filter(|line| !line.is_empty());
+    lines.skip_while(is_logged).take_while(|line| !is_logged(line)).last().map(str::to_owned)
 }
 
 fn search(path: &Path) -> Option<Error> {
@@ -74,13 +74,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_memory_is_found_at_the_end_of_a_log_only() {
+    fn the_reason_of_an_abort_is_found_at_the_end_of_a_log_only() {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let (other, refusal) = ("a line\n".repeat(2_000), "memory allocation of 8 bytes failed\n");
-        fs::write(&log, format!("{other}{refusal}")).unwrap();
-        assert!(refused_memory(log.path()).is_some());
-        fs::write(&log, format!("{refusal}{other}")).unwrap();
-        assert_eq!(refused_memory(log.path()), None);
+        let (logged, reason) = ("2026 INFO a\n".repeat(999), "memory allocation of 8 bytes failed");
+        fs::write(&log, format!("{logged}{reason}\nnote: a backtrace\n2026 INFO b\n")).unwrap();
+        assert_eq!(last_words(log.path()).as_deref(), Some(reason));
+        fs::write(&log, format!("{logged}{reason}\n{logged}")).unwrap();
+        assert_eq!(last_words(log.path()), None);
     }
 
     #[test]
