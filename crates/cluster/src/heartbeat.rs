@@ -13,8 +13,10 @@ use outrigger_net::codec::{CodecError, FieldReader};
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 
+use crate::service::usage::Usage;
+
 /// Length of every heartbeat datagram in bytes.
-pub const DATAGRAM_BYTES: usize = 192;
+pub const DATAGRAM_BYTES: usize = 216;
 /// First bytes of a heartbeat; the first one is not ASCII.
 pub const MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'B'];
 /// Version of the layout of both datagrams. Raise [`outrigger_net::rpc::VERSION`] with it, because
@@ -117,6 +119,7 @@ pub struct Heartbeat {
     pub liveness_counter: u64,
     /// Free space on the log's disk in MiB, at most 2^32 - 2; `None` if unknown.
     pub free_mib: Option<u32>,
+    pub usage: Usage,
 }
 
 /// Reason why a datagram is not a valid heartbeat.
@@ -236,6 +239,9 @@ impl Heartbeat {
             out.put_u64_le(self.liveness_counter);
             // 0 means unknown.
             out.put_u32_le(self.free_mib.map_or(0, |free| free.saturating_add(1)));
+            out.put_u64_le(self.usage.commits);
+            out.put_u64_le(self.usage.commit_micros);
+            out.put_u64_le(self.usage.disk_bytes);
         })
     }
 
@@ -280,6 +286,11 @@ impl Heartbeat {
             flapping: take_flapping(&mut reader)?,
             liveness_counter: reader.u64()?,
             free_mib: reader.u32()?.checked_sub(1),
+            usage: Usage {
+                commits: reader.u64()?,
+                commit_micros: reader.u64()?,
+                disk_bytes: reader.u64()?,
+            },
         };
         expect_zero_padding(reader)?;
         Ok(heartbeat)

@@ -246,6 +246,8 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
                 applied,
                 lag_bytes,
                 slot_left_ms,
+                free_bytes: slot_left_ms,
+                usage: None,
             }
         },
     );

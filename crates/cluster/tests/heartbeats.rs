@@ -7,6 +7,7 @@ use outrigger_cluster::heartbeat::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
     HeartbeatRequest, InstancePhase, ReplicaProgress,
 };
+use outrigger_cluster::service::usage::Usage;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use proptest::prelude::*;
@@ -41,6 +42,7 @@ const HEARTBEAT: Heartbeat = Heartbeat {
     flapping: None,
     liveness_counter: 0,
     free_mib: None,
+    usage: Usage::NONE,
 };
 
 /// Heartbeats with the fields that were added later. Older ones are decoded with these values
@@ -187,6 +189,7 @@ prop_compose! {
             flapping: flapping.map(|(replica, attempts)| FlappingReplica { replica: InstanceId(replica), attempts }),
             liveness_counter,
             free_mib,
+            usage: Usage { commits: 1, commit_micros: 2, disk_bytes: 3 },
         }
     }
 }

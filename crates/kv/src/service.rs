@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::service::application::ApplicationRequests;
+use outrigger_cluster::service::usage::record_commit;
 use outrigger_net::rpc::{ClientHandle, RequestHandler, Service as ServiceNumber, Services};
 use outrigger_replica::core::Role;
 use outrigger_replica::runtime::{
@@ -53,6 +54,7 @@ const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 pub(crate) struct Service {
     requests_total: metrics::Counter,
+    commit_seconds: metrics::Histogram,
     self_ref: Weak<Self>,
     replica: OnceLock<Replica>,
     rows: Arc<dyn Rows>,
@@ -77,6 +79,7 @@ impl Service {
     pub(crate) fn new(rows: Arc<dyn Rows>) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
             requests_total: metrics::counter!("outrigger_replica_requests_total"),
+            commit_seconds: metrics::histogram!("outrigger_commit_seconds"),
             self_ref: me.clone(),
             replica: OnceLock::new(),
             rows,
@@ -256,7 +259,7 @@ impl Service {
                 }
             }
             PendingAnswer::Write { appended, ownership, level } => {
-                let AppendedWrite { pending, client, sequence, last_record_bytes } = appended;
+                let AppendedWrite { pending, client, sequence, last_record_bytes, at } = appended;
                 let (epoch, end) = match pending.reached(level.unwrap_or_default()).await {
                     CommitOutcome::Committed { epoch, end }
                     | CommitOutcome::Accepted { epoch, end } => (epoch, end),
@@ -269,6 +272,9 @@ impl Service {
                         ));
                     }
                 };
+                let latency = at.elapsed();
+                self.commit_seconds.record(latency);
+                record_commit(latency);
                 let place = commit_position(replica, epoch.number, end, last_record_bytes);
                 let ack = |committed| match level {
                     Some(_) => Answer::LevelReached {
@@ -432,6 +438,7 @@ enum PendingAnswer {
 
 /// Write that is in the log and not decided.
 struct AppendedWrite {
+    at: Instant,
     pending: PendingCommit,
     client: ClientId,
     sequence: u64,
@@ -529,7 +536,9 @@ fn append(
         return Err(refused("the write contains no changes".to_owned()));
     }
     match replica.append_batch(&records) {
-        Ok(pending) => Ok(AppendedWrite { pending, client, sequence, last_record_bytes }),
+        Ok(pending) => {
+            Ok(AppendedWrite { at: Instant::now(), pending, client, sequence, last_record_bytes })
+        }
         Err(ReplicaError::NotPrimary) => Err(Answer::NotPrimary { hint: String::new() }),
         Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => Err(Answer::Busy),
         Err(error @ ReplicaError::ReadOnly(_)) => Err(refused(error.to_string())),

@@ -79,7 +79,11 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
     cluster.kill_host(3);
     assert_says(&finding(&cluster, "where", "host sdw3")["next"], "start outrigger-agent");
     assert_eq!(cluster.state().unwrap()["primaries"]["processes_found"], 2);
-    finding(&cluster, "where", "dbid 4");
+    assert_says(&finding(&cluster, "what", "host sdw3 does not answer")["where"], "dbid 4");
+    assert_says(
+        &finding(&cluster, "effects", "single copy is left of contents 1, 2"),
+        "agents vote",
+    );
     assert_says(&cluster.ask("recover -a --timeout 1").out, "the agent of sdw3");
 }
 

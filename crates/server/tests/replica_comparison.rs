@@ -125,7 +125,7 @@ fn corruption_on_both_replicas_makes_the_shard_read_only() {
     assert!(output.contains("LSN 0/2"), "{output}");
     let state = cluster.ask("state -e");
     assert_eq!(state.code, Some(1));
-    assert!(state.out.contains("Corrupt log") && state.out.contains("refused"), "{}", state.out);
+    assert!(state.out.contains("corrupt log") && state.out.contains("refused"), "{}", state.out);
     // Reads still work.
     cluster.ask(&format!("kv get {key}")).ok();
 }

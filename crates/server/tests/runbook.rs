@@ -57,7 +57,7 @@ fn lost_replicas_are_recovered() {
 
     let mut gone = situation("A lost host is back");
     cluster.kill_host(3);
-    cluster.wait_for_state("-e", "Hosts whose agent is not connected");
+    cluster.wait_for_state("-e", "systemctl start outrigger-agent");
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(50);
     gone.run(&mut cluster, "state -e");
@@ -461,7 +461,7 @@ fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
     cluster.wait_dropped(7);
     cluster.expect_refusal("promote --content 1 --accept-data-loss -a", "need be lost");
     cluster.kill(3);
-    cluster.wait_for_state("-e", "Double Faults");
+    cluster.wait_for_state("-e", "serves no requests");
     let mut double = situation("Both replicas of a content are down");
     double.run(&mut cluster, "state -e");
     let dir = cluster.path("data/sdw2/primary/gpseg1");
@@ -485,7 +485,7 @@ fn a_cluster_without_mirrors_shuts_down_and_can_add_mirrors() {
     let (dir, away) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("away"));
     cluster.kill(3);
     std::fs::rename(&dir, &away).unwrap();
-    cluster.wait_for_state("-e", "The cluster shut down automatically");
+    cluster.wait_for_state("-e", "shut down automatically");
     let shown = none.run(&mut cluster, "state -e");
     assert!(shown.contains("DATABASE IS PROBABLY UNAVAILABLE"), "{shown}");
     let refused = none.run(&mut cluster, "outrigger start");

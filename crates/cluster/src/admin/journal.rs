@@ -155,7 +155,7 @@ impl Journal {
             }
             let host = self.incidents.get(&Subject::Host(instance.row.host.clone()));
             if let Some(cause) = cause(instance, host)
-                && self.causes.get(&dbid).is_none_or(|known| known.0 <= cause.0)
+                && self.causes.get(&dbid).is_none_or(|known| supersedes(&cause, known))
             {
                 self.causes.insert(dbid, cause);
             }
@@ -240,6 +240,15 @@ impl Journal {
         let about =
             if shard == CATALOG { "standby".to_owned() } else { format!("content {shard}") };
         Some(Notice { text: format!("{about}: {text}"), ..notice })
+    }
+}
+
+/// The first symptom stays unless a later one adds to it: a machine that was paused is silent, and
+/// then reports for a moment that a write to its disk is overdue.
+fn supersedes(new: &Cause, known: &Cause) -> bool {
+    match (new.0, known.0) {
+        (Source::Symptom, Source::Symptom) => new.1.starts_with(&known.1),
+        (new, known) => new >= known,
     }
 }
 

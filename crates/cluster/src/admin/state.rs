@@ -10,6 +10,7 @@ use super::votes::VoteState;
 use crate::agent::ProcessState;
 use crate::catalog::state::SegmentStatus;
 use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
+use crate::service::usage::Usage;
 
 /// The state of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -153,4 +154,8 @@ pub struct ReplicaState {
     /// log grows as it did lately. `None`: no limit is in sight, or no log is retained for it
     /// alone.
     pub slot_left_ms: Option<u64>,
+    /// The free space on the disk of its log, as last reported.
+    pub free_bytes: Option<u64>,
+    /// `None` before its first heartbeat, and for the replicas of the catalog.
+    pub usage: Option<Usage>,
 }

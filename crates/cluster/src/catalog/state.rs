@@ -20,7 +20,7 @@ use super::partition_map::{MoveProgress, PartitionMap};
 use super::record::Change;
 use super::tables::{
     ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, MAX_HISTORY, MAX_HOSTS,
-    MAX_INSTANCES,
+    MAX_INSTANCES, STATUS_ROW_PREFIX,
 };
 
 /// The setting with the last epoch that began with a forced activation or a rebuilt catalog. The
@@ -494,7 +494,7 @@ impl CatalogState {
             if known != Some(now) {
                 let SegmentStatus { role, mode, status } = now;
                 let text = format!(
-                    "FTS: update role, status, and mode for dbid {dbid} with contentid {shard} to \
+                    "{STATUS_ROW_PREFIX} for dbid {dbid} with contentid {shard} to \
                      {role}, {status}, and {mode}"
                 );
                 changed.push((*dbid, text));

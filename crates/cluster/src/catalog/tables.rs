@@ -145,6 +145,9 @@ pub struct HistoryEntry {
     pub description: String,
 }
 
+/// Begins the rows of the history that have the words and letters of WarehousePG.
+pub const STATUS_ROW_PREFIX: &str = "FTS: update role, status, and mode";
+
 /// Whether the cluster should be up.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub enum ClusterRunState {

@@ -196,9 +196,8 @@ impl Coordinator {
         let newest = durable_of(config.primary);
         let budget = settings::of::<outrigger_node::settings::ReplicaSettings>(state).slot_budget();
         let rate = self.reports.log_growth(shard);
-        let beat =
-            self.detection.observation(config.primary).and_then(|known| known.last_heartbeat);
-        let free = beat.and_then(|beat| beat.free_mib).map(|free| u64::from(free) << 20);
+        let beat = |instance| self.detection.observation(instance)?.last_heartbeat;
+        let free = |instance| Some(u64::from(beat(instance)?.free_mib?) << 20);
         let replicas = config.replicas.iter().map(|replica| {
             let instance = replica.instance;
             let figures = figures_of(instance).unwrap_or_default();
@@ -224,7 +223,9 @@ impl Coordinator {
                 commit: figures.commit,
                 applied: figures.applied,
                 lag_bytes,
-                slot_left_ms: slot_millis_left(&need, &budget, free, rate),
+                slot_left_ms: slot_millis_left(&need, &budget, free(config.primary), rate),
+                free_bytes: free(instance),
+                usage: beat(instance).map(|beat| beat.usage),
             }
         });
         let (condition, note) = self.shard_status(state, shard, config);

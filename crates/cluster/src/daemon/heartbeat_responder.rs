@@ -29,6 +29,7 @@ use crate::daemon::port_holder::{self, Protocol};
 use crate::heartbeat::{
     FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
 };
+use crate::service::usage::Usage;
 
 /// How often a thread checks whether it has to stop, in case the datagram that wakes it is lost.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -259,6 +260,7 @@ impl ResponderState {
             free_mib: status
                 .and_then(|status| status.free_bytes)
                 .map(|free| u32::try_from(free >> 20).unwrap_or(u32::MAX).min(u32::MAX - 1)),
+            usage: Usage::of_process(),
         }
     }
 }

@@ -194,6 +194,7 @@ fn open(
     coordinator.answer_heartbeats(heartbeat.over_connections());
     let mut options = locked.options(listen, tls, config.agent.tcp);
     options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
+    options.metrics.fsync_seconds = metrics::histogram!("outrigger_fsync_seconds");
     options.recovery_progress = Some(progress);
     let archive_settings = InstanceArchive::saved(dir).settings;
     options.is_archived = archive_settings.location.is_some();
@@ -216,6 +217,7 @@ fn open(
     let replica = host.replica();
     requests.set_replica(replica);
     heartbeat.set_replica(replica);
+    crate::service::usage::measure_disk(dir);
 
     let rebuild_needed = Arc::new(Notify::new());
     let signal = Arc::clone(&rebuild_needed);

@@ -6,3 +6,4 @@ pub mod client_port;
 
 pub mod partition_map_writer;
 pub mod routing_table;
+pub mod usage;

@@ -56,6 +56,7 @@ pub(crate) fn beat(instance: InstanceId, incarnation: u64) -> Heartbeat {
         flapping: None,
         liveness_counter: 0,
         free_mib: None,
+        usage: outrigger_cluster::service::usage::Usage::NONE,
     }
 }
 

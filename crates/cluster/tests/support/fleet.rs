@@ -537,6 +537,7 @@ impl Fleet {
             flapping: fake.flapping,
             liveness_counter: 0,
             free_mib: fake.free_mib,
+            usage: outrigger_cluster::service::usage::Usage::NONE,
         })
     }
 

@@ -109,7 +109,7 @@ impl Start {
         }
         // A replica that was excluded before is still excluded, which does not fail the start.
         let diagnostics = client.diagnostics().await.unwrap_or_default();
-        if findings::add(&mut report.page, &client.state().await?, &diagnostics, None) {
+        if findings::add(&mut report.page, &client.state().await?, &diagnostics) {
             report.page.remark("warnings", "warning: these problems remain");
         }
         report.print(client, "the cluster is up")

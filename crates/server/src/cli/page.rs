@@ -20,6 +20,8 @@ const RULE: &str = "-----------------------------------------------------";
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Cell {
     Text(String),
+    /// Printed one below the other; a list in JSON.
+    Lines(Vec<String>),
     Number(u64),
     Signed(i64),
     Flag(bool),
@@ -56,8 +58,9 @@ impl From<bool> for Cell {
 }
 
 impl Cell {
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         match self {
+            Self::Lines(lines) => lines.join("\n"),
             Self::Text(text) => text.clone(),
             Self::Number(number) => number.to_string(),
             Self::Signed(number) => number.to_string(),
@@ -71,6 +74,7 @@ impl Cell {
     fn json(&self) -> Value {
         match self {
             Self::Text(text) => json!(text),
+            Self::Lines(lines) => json!(lines),
             Self::Number(number) | Self::Seconds(number) => json!(number),
             Self::Signed(number) => json!(number),
             Self::Flag(flag) => json!(flag),
@@ -192,17 +196,6 @@ impl Page {
         self.parts.iter().map(|part| text_of(part, colours)).collect::<Vec<_>>().join("\n")
     }
 
-    /// Returns the blocks for a live view: the first value as a heading, the others as its lines.
-    pub(super) fn paragraphs(&self) -> Vec<(String, Vec<String>)> {
-        let blocks = self.parts.iter().flat_map(|part| match part {
-            Part::Blocks { blocks, .. } => &blocks[..],
-            _ => &[],
-        });
-        let line = |((name, _), cell): &Fact| format!("{name}: {}", cell.text());
-        let blocks = blocks.filter_map(|facts| facts.split_first());
-        blocks.map(|((_, first), rest)| (first.text(), rest.iter().map(line).collect())).collect()
-    }
-
     /// Returns the page as one JSON object.
     pub(super) fn json(&self) -> Map<String, Value> {
         let mut object = Map::new();
@@ -276,7 +269,8 @@ fn text_of(part: &Part, colours: Colours) -> String {
 fn text_of_facts(facts: &[Fact], colours: Colours) -> String {
     let width = facts.iter().map(|((title, _), _)| title.len()).max().unwrap_or(0);
     let line = |((title, key), cell): &Fact| {
-        format!("   {title:width$} = {}", colours.paint(style_of(key), &cell.text()))
+        let text = cell.text().replace('\n', &format!("\n   {:width$}   ", ""));
+        format!("   {title:width$} = {}", colours.paint(style_of(key), &text))
     };
     facts.iter().map(line).collect::<Vec<_>>().join("\n")
 }

@@ -83,6 +83,7 @@ impl ClusterSim {
             flapping: flapping.map(|(replica, attempts)| FlappingReplica { replica, attempts }),
             liveness_counter: own.liveness_counter(self.now),
             free_mib: None,
+            usage: outrigger_cluster::service::usage::Usage::NONE,
         }
     }
 

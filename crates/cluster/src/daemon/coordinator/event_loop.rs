@@ -216,8 +216,14 @@ impl EventLoop {
         if self.coordinator.serving().is_none() {
             let config =
                 status.config.as_ref().filter(|it| it.primary != self.identity.instance)?;
-            let coordinator = config.replica(config.primary)?.addresses.first()?.clone();
-            return Some(ClusterReport::Standby { coordinator });
+            let address = |instance| config.replica(instance)?.addresses.first().cloned();
+            let age = |at| Duration::from_micros(status.at_micros.saturating_sub(at));
+            return Some(ClusterReport::Standby {
+                coordinator: address(config.primary)?,
+                is_heard: status.primary_heard_micros.is_some_and(|at| age(at) <= HANG_LIMIT),
+                own_address: address(self.identity.instance)?,
+                cluster_name: self.catalog.read(|state| state.name.clone()),
+            });
         }
         let history = self.catalog.read(|state| {
             let older = state.history.len().saturating_sub(HISTORY_ENTRIES.into());
@@ -226,7 +232,7 @@ impl EventLoop {
         let diagnostics =
             self.catalog.read(|state| self.event_log.diagnostics(state, self.archive.report()));
         let state = Box::new(self.coordinator.cluster_state());
-        Some(ClusterReport::Active { state, diagnostics, history })
+        Some(ClusterReport::Active { at: std::time::Instant::now(), state, diagnostics, history })
     }
 
     /// Writes new events to the log and the history, and sends them to the agents concerned.

@@ -77,6 +77,7 @@ mod tests {
             flapping: None,
             liveness_counter: counter,
             free_mib: None,
+            usage: crate::service::usage::Usage::NONE,
         };
         Input::Heartbeat { from: instance, heartbeat }
     }

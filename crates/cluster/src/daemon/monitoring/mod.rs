@@ -19,7 +19,7 @@ pub(crate) use self::agent::report_agent;
 pub(crate) use self::replica::ReplicaReporter;
 
 /// The number of history entries in a [`ClusterReport`].
-pub const HISTORY_ENTRIES: u16 = 30;
+pub const HISTORY_ENTRIES: u16 = 200;
 /// The time between two reports.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -48,6 +48,7 @@ pub enum Unhealthy {
 pub enum ClusterReport {
     /// This process is the coordinator.
     Active {
+        at: Instant,
         state: Box<ClusterState>,
         /// Since when something is wrong, and why.
         diagnostics: Diagnostics,
@@ -58,6 +59,10 @@ pub enum ClusterReport {
     Standby {
         /// Its first address.
         coordinator: String,
+        /// Whether this process has heard from it lately.
+        is_heard: bool,
+        own_address: String,
+        cluster_name: String,
     },
 }
 

@@ -3,15 +3,16 @@
 //! Each page is made from one state alone. So a removed instance or a deposed coordinator leaves
 //! no series behind.
 
+use std::time::SystemTime;
+
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use outrigger_cluster::admin::{ClusterState, Diagnostics, Subject};
+use outrigger_cluster::admin::{ClusterState, Diagnostics};
 use outrigger_cluster::archive::ArchiveReport;
 
-use super::overview::is_available;
 use super::process_metrics::describe;
 use crate::cli::state::archive;
-use crate::cli::state::problems::has_problems;
+use crate::cli::state::findings::Assessment;
 use crate::cli::state::replicas::pairs;
 
 /// Returns the metrics in the text format of Prometheus.
@@ -20,8 +21,8 @@ pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String 
     metrics::with_local_recorder(&recorder, || {
         describe();
         record(state);
-        let has_disk_failed = diagnostics.incident(&Subject::CoordinatorDisk).is_some();
-        set("outrigger_cluster_needs_attention", &[], has_problems(state) || has_disk_failed);
+        let assessment = Assessment::new(state, diagnostics, Vec::new(), SystemTime::now());
+        set("outrigger_cluster_needs_attention", &[], assessment.is_wrong());
         ArchiveReport::of(diagnostics).inspect(record_archive);
     });
     recorder.handle().render()
@@ -37,11 +38,11 @@ fn record(state: &ClusterState) {
     }
     for pair in pairs(state) {
         let labels = [("content", pair.shard.to_string())];
-        set("outrigger_content_available", &labels, is_available(&pair));
+        set("outrigger_content_available", &labels, pair.is_available());
         if let Some(shard) = pair.state {
             set("outrigger_content_epoch", &labels, shard.epoch.number);
         }
-        for replica in pair.replicas.iter().filter(|it| !it.is_being_removed()) {
+        for replica in pair.remaining() {
             let labels = [
                 ("content", pair.shard.to_string()),
                 ("dbid", replica.dbid().map_or_else(|| replica.name(), |dbid| dbid.to_string())),
@@ -101,7 +102,7 @@ fn set(name: &'static str, labels: &[(&'static str, String)], value: impl Into<u
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::admin::Incident;
+    use outrigger_cluster::admin::{Incident, Subject};
 
     use super::*;
     use crate::cli::state::tests::sample_clusters::healthy;

@@ -1,47 +1,72 @@
-//! The cluster at a glance, as text. `top` and the status page only lay them out.
+//! The cluster at a glance. `top` and the status page only lay it out.
 
-use indicatif::HumanBytes;
+use std::time::SystemTime;
+
 use outrigger_cluster::admin::{ClusterState, Diagnostics, HostState};
 use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{ClusterRunState, HistoryEntry};
+use outrigger_cluster::archive::ArchiveReport;
+use outrigger_cluster::catalog::tables::{HistoryEntry, STATUS_ROW_PREFIX};
 use serde::Serialize;
+use serde_json::{Map, Value};
 
-use super::rates::Rates;
+use super::rates::{Rates, Sample};
 use crate::cli::page::Page;
-use crate::cli::state::replicas::{CATALOG, Pair, ReplicaEntry, pairs};
-use crate::cli::state::{findings, problems};
+use crate::cli::state::findings::{Assessment, Level};
+use crate::cli::state::replicas::{Pair, ReplicaEntry, pairs};
+use crate::cli::state::{archive, problems, tables};
 use crate::cli::time::utc;
+
+const EVENTS: usize = 30;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Overview {
-    pub(super) level: Level,
-    pub(super) headline: &'static str,
+    name: String,
+    #[serde(flatten)]
+    pub(super) assessment: Assessment,
     pub(super) summary: String,
-    /// The findings of `state -e`: headings, each with its lines.
-    pub(super) problems: Vec<(String, Vec<String>)>,
-    pub(super) tables: [Table; 3],
-}
-
-/// How urgently something needs an administrator.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Level {
-    Ok,
-    Warning,
-    Critical,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct Table {
-    pub(super) title: &'static str,
-    pub(super) columns: &'static [&'static str],
-    pub(super) rows: Vec<Row>,
+    mirroring: Option<String>,
+    pub(super) contents: Vec<Content>,
+    pub(super) hosts: Vec<Host>,
+    pub(super) replicas: Vec<Replica>,
+    pub(super) samples: Vec<Sample>,
+    /// What `state` shows of the archives, as text and as JSON.
+    #[serde(skip)]
+    pub(super) archive_text: String,
+    #[serde(flatten)]
+    archives: Map<String, Value>,
+    /// The time in UTC and the event, the newest first.
+    pub(super) history: Vec<[String; 2]>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Row {
+pub(super) struct Content {
+    pub(super) id: i32,
     pub(super) level: Level,
-    pub(super) cells: Vec<String>,
+    pub(super) condition: &'static str,
+    pub(super) lag_bytes: Option<u64>,
+    pub(super) commits_per_second: Option<f64>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) level: Level,
+    pub(super) is_connected: bool,
+    /// Of the disk with the least free space.
+    pub(super) free_bytes: Option<u64>,
+    disk_bytes: Option<u64>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Replica {
+    pub(super) content: i32,
+    pub(super) host: String,
+    label: String,
+    pub(super) is_primary: bool,
+    prefers_primary: bool,
+    /// `None` while it is in sync and answers.
+    pub(super) trouble: Option<String>,
+    is_recovering: bool,
 }
 
 impl Overview {
@@ -52,130 +77,84 @@ impl Overview {
         rates: &Rates,
     ) -> Self {
         let pairs = pairs(state);
-        let mut report = Page::default();
-        let has_problems =
-            findings::add(&mut report, state, diagnostics, None) || problems::has_problems(state);
-        let (level, headline) = if state.run_state == ClusterRunState::Stopped {
-            (Level::Warning, "The cluster is stopped")
-        } else if !pairs.iter().all(is_available) {
-            (Level::Critical, "Contents are unavailable")
-        } else if has_problems {
-            (Level::Warning, "The cluster needs attention")
-        } else {
-            (Level::Ok, "The cluster is healthy")
-        };
-        let replicas = || pairs.iter().flat_map(|pair| &pair.replicas);
-        let summary = format!(
-            "cluster {:.8}: {} of {} hosts connected, {} of {} replicas in sync",
-            state.cluster.to_string(),
-            state.hosts.iter().filter(|host| host.agent_connected).count(),
-            state.hosts.len(),
-            replicas().filter(|it| is_sound(it)).count(),
-            replicas().count(),
-        );
-        let tables = [
-            Table {
-                title: "Contents",
-                columns: &["Content", "Primary", "Mirrors", "Epoch", "Lag", "Log rate", "State"],
-                rows: pairs.iter().map(|pair| shard_row(pair, rates)).collect(),
-            },
-            Table {
-                title: "Hosts",
-                columns: &["Host", "Agent", "Primaries", "Mirrors", "Down", "Log rate", "Catalog"],
-                rows: state.hosts.iter().map(|host| host_row(host, &pairs, rates)).collect(),
-            },
-            Table {
-                title: "History",
-                columns: &["Time (UTC)", "Dbid", "Event"],
-                rows: history.iter().rev().map(history_row).collect(),
-            },
-        ];
-        let mut problems = report.paragraphs();
-        // Instances without an agent have no findings.
-        if has_problems && problems.is_empty() {
-            problems.push(("see the tables of `outrigger state -e`".to_owned(), Vec::new()));
+        let replicas: Vec<_> = pairs.iter().flat_map(Pair::remaining).collect();
+        let mut archives = Page::default();
+        ArchiveReport::of(diagnostics).inspect(|report| archive::add(&mut archives, report));
+        Self {
+            name: state.name.clone(),
+            assessment: Assessment::new(state, diagnostics, Vec::new(), SystemTime::now()),
+            summary: format!(
+                "{} of {} hosts connected, {} of {} replicas in sync",
+                state.hosts.iter().filter(|host| host.agent_connected).count(),
+                state.hosts.len(),
+                replicas.iter().filter(|it| it.is_sound()).count(),
+                replicas.len(),
+            ),
+            mirroring: tables::mirroring(state).map(|kind| kind.to_string()),
+            contents: pairs.iter().map(|pair| content(pair, rates)).collect(),
+            hosts: state.hosts.iter().map(|it| host(it, &replicas)).collect(),
+            replicas: replicas.into_iter().map(replica).collect(),
+            samples: rates.samples.iter().copied().collect(),
+            archive_text: archives.text(),
+            archives: archives.json(),
+            history: history.iter().rev().filter_map(event).take(EVENTS).collect(),
         }
-        Self { level, headline, summary, problems, tables }
     }
 }
 
-/// Returns whether a primary serves the shard. A mirror that could take over is not enough.
-pub(super) fn is_available(pair: &Pair<'_>) -> bool {
-    pair.is_usable() && pair.primary().is_some_and(ReplicaEntry::is_alive)
-}
-
-fn is_sound(replica: &ReplicaEntry<'_>) -> bool {
-    replica.in_sync() && replica.is_alive()
-}
-
-fn shard_row(pair: &Pair<'_>, rates: &Rates) -> Row {
-    let level = if !is_available(pair) {
-        Level::Critical
-    } else if pair.replicas.iter().all(is_sound) {
-        Level::Ok
-    } else {
-        Level::Warning
+fn content(pair: &Pair<'_>, rates: &Rates) -> Content {
+    let (level, condition) = match pair {
+        _ if !pair.is_available() => (Level::Critical, "unavailable"),
+        _ if !pair.takes_writes() => (Level::Critical, "writes wait"),
+        _ if pair.has_single_copy_left() => (Level::Warning, "single copy"),
+        _ if pair.is_changing() || !pair.is_complete() => (Level::Warning, "changing"),
+        _ if pair.is_served_by_mirror() => (Level::Warning, "switched"),
+        _ => (Level::Ok, "ok"),
     };
-    let place = |replica: &ReplicaEntry<'_>| {
-        if let Some(&ProcessState::Rebuilding { done_bytes, total_bytes }) = replica.process() {
-            let percent = problems::percent(done_bytes, total_bytes).unwrap_or(0);
-            return format!("{}:{} ({percent}% copied)", replica.host(), replica.port());
-        }
-        let condition = match (replica.is_alive(), replica.in_sync()) {
-            (true, true) => "",
-            _ if replica.is_recovering() => " (recovering)",
-            (true, false) => " (out)",
-            (false, _) => " (down)",
-        };
-        format!("{}:{}{condition}", replica.host(), replica.port())
-    };
-    let cells = vec![
-        if pair.shard == CATALOG { "catalog".to_owned() } else { pair.shard.to_string() },
-        or_dash(pair.primary().map(place)),
-        or_dash(pair.mirrors().map(place).reduce(|all, next| format!("{all}, {next}"))),
-        or_dash(pair.state.map(|state| state.epoch.number)),
-        or_dash(pair.mirrors().map(ReplicaEntry::lag_bytes).max().map(HumanBytes)),
-        rate_text(rates.bytes_per_second(pair.shard)),
-        pair.note().to_owned(),
-    ];
-    Row { level, cells }
+    let lag_bytes = pair.mirrors().map(ReplicaEntry::lag_bytes).max();
+    let rate = pair.primary().and_then(|it| rates.of_instances.get(&it.id()));
+    Content { id: pair.shard.0, level, condition, lag_bytes, commits_per_second: rate.copied() }
 }
 
-fn host_row(host: &HostState, pairs: &[Pair<'_>], rates: &Rates) -> Row {
-    let all = pairs.iter().flat_map(|pair| &pair.replicas);
-    let (up, down): (Vec<&ReplicaEntry<'_>>, Vec<_>) =
-        all.filter(|it| it.host() == host.host.name).partition(|it| it.is_alive());
-    let level = match (host.agent_connected, down.is_empty()) {
+fn host(host: &HostState, replicas: &[&ReplicaEntry<'_>]) -> Host {
+    let here = || replicas.iter().filter(|it| it.host() == host.host.name);
+    let level = match (host.agent_connected, here().all(|it| it.is_sound())) {
         (false, _) => Level::Critical,
         (true, false) => Level::Warning,
         (true, true) => Level::Ok,
     };
-    let data = || up.iter().filter(|it| it.shard != CATALOG);
-    let written =
-        data().filter(|it| it.in_sync()).filter_map(|it| rates.bytes_per_second(it.shard));
-    let catalog = up.iter().find(|it| it.shard == CATALOG);
-    let cells = vec![
-        host.host.name.clone(),
-        if host.agent_connected { "connected" } else { "no answer" }.to_owned(),
-        data().filter(|it| it.is_primary()).count().to_string(),
-        data().filter(|it| !it.is_primary()).count().to_string(),
-        down.len().to_string(),
-        rate_text(written.reduce(u64::saturating_add)),
-        or_dash(catalog.map(|it| if it.is_primary() { "coordinator" } else { "standby" })),
-    ];
-    Row { level, cells }
+    let reports = here().filter(|it| it.is_alive()).filter_map(|it| it.status);
+    let disks = reports.filter_map(|it| Some((it.free_bytes?, it.usage?.disk_bytes)));
+    let (free_bytes, disk_bytes) = disks.min().unzip();
+    let name = host.host.name.clone();
+    Host { name, level, is_connected: host.agent_connected, free_bytes, disk_bytes }
 }
 
-fn history_row(entry: &HistoryEntry) -> Row {
-    let dbid = or_dash(Some(entry.dbid).filter(|dbid| dbid.0 != 0));
-    let cells = vec![format!("{:.19}", utc(entry.at)), dbid, entry.description.clone()];
-    Row { level: Level::Ok, cells }
+fn replica(replica: &ReplicaEntry<'_>) -> Replica {
+    let trouble = match replica.process() {
+        Some(&ProcessState::Rebuilding { done_bytes, total_bytes }) => {
+            Some(format!("{}% copied", problems::percent(done_bytes, total_bytes).unwrap_or(0)))
+        }
+        _ if replica.is_sound() => None,
+        _ if replica.is_recovering() => Some("recovering".to_owned()),
+        _ => Some(if replica.is_alive() { "left out" } else { "down" }.to_owned()),
+    };
+    Replica {
+        content: replica.shard.0,
+        host: replica.host().to_owned(),
+        label: replica.label(),
+        is_primary: replica.is_primary(),
+        prefers_primary: replica.prefers_primary(),
+        trouble,
+        is_recovering: replica.is_recovering(),
+    }
 }
 
-fn rate_text(bytes_per_second: Option<u64>) -> String {
-    or_dash(bytes_per_second.map(|bytes| format!("{}/s", HumanBytes(bytes))))
-}
-
-fn or_dash(value: Option<impl ToString>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+/// Leaves WarehousePG's rows to `catalog`, because the history also has their events in words.
+fn event(entry: &HistoryEntry) -> Option<[String; 2]> {
+    let mut text = entry.description.replace("contentid", "content");
+    if entry.dbid.0 != 0 && !text.contains("dbid") {
+        text = format!("dbid {}: {text}", entry.dbid);
+    }
+    (!text.starts_with(STATUS_ROW_PREFIX)).then(|| [format!("{:.19}", utc(entry.at)), text])
 }

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use outrigger_cluster::admin::ClusterState;
@@ -110,8 +110,8 @@ impl Site {
         loop {
             self.metrics.run_upkeep();
             match monitoring::cluster().as_deref() {
-                Some(ClusterReport::Active { state, .. }) => {
-                    self.rates.lock().record(Instant::now(), state);
+                Some(ClusterReport::Active { at, state, .. }) => {
+                    self.rates.lock().record(*at, state);
                 }
                 _ => *self.rates.lock() = Rates::default(),
             }
@@ -138,12 +138,7 @@ impl Site {
             ("/", _) => Response::ok("text/html", include_str!("status.html")),
             ("/status.css", _) => Response::ok("text/css", include_str!("status.css")),
             ("/status.js", _) => Response::ok("text/javascript", include_str!("status.js")),
-            ("/status.json", Some(ClusterReport::Active { state, diagnostics, history })) => {
-                json(json!(Overview::new(state, diagnostics, history, &self.rates.lock())))
-            }
-            ("/status.json", Some(ClusterReport::Standby { coordinator })) => {
-                json(json!({ "coordinator": page_address(coordinator, self.port_offset) }))
-            }
+            ("/status.json", Some(report)) => json(self.status(report)),
             ("/targets", Some(ClusterReport::Active { state, .. })) => json(self.targets(state)),
             ("/targets", Some(ClusterReport::Standby { .. })) => json(json!([])),
             // After an error, Prometheus keeps the targets that it knows.
@@ -151,6 +146,24 @@ impl Site {
                 Response::error(UNAVAILABLE, "this process is not the coordinator now")
             }
             _ => missing,
+        }
+    }
+
+    fn status(&self, report: &ClusterReport) -> Value {
+        match report {
+            ClusterReport::Active { state, diagnostics, history, .. } => json!({
+                "cluster": Overview::new(state, diagnostics, history, &self.rates.lock()),
+                "release": env!("CARGO_PKG_VERSION"),
+                "started_at": process_metrics::START_TIME.get().map(Duration::as_secs),
+                "now": UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+            }),
+            ClusterReport::Standby { coordinator, is_heard, own_address, cluster_name } => json!({
+                "name": cluster_name,
+                "standby": own_address,
+                "coordinator": coordinator,
+                "coordinator_page": page_address(coordinator, self.port_offset),
+                "is_heard": is_heard,
+            }),
         }
     }
 

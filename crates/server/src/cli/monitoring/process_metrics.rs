@@ -17,7 +17,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The name and the help text of each metric, one on a line.
 const DESCRIPTIONS: &str = include_str!("metrics.txt");
 
-static START_TIME: OnceLock<Duration> = OnceLock::new();
+pub(super) static START_TIME: OnceLock<Duration> = OnceLock::new();
 
 /// Installs the recorder of this process.
 pub(super) fn install() -> Result<PrometheusHandle, BuildError> {

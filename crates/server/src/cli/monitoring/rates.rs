@@ -1,39 +1,63 @@
-//! How fast the log of each shard grows, from consecutive states of the cluster.
+//! The load of a cluster over the last minutes, from its consecutive states.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_wal::{Lsn, ShardId};
+use outrigger_cluster::service::usage::Usage;
+use outrigger_wal::InstanceId;
+use serde::Serialize;
 
-/// Replicas report about once a second, so a rate between two samples alone would jump.
-const SAMPLES: usize = 6;
+/// Five minutes, at one state a second.
+const SAMPLES: usize = 300;
 
-/// The latest commit LSNs of each shard.
+/// The load between two states.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct Sample {
+    seconds: f64,
+    pub(super) commits_per_second: f64,
+    /// The mean; `None` without commits.
+    pub(super) latency_micros: Option<u64>,
+    /// That of the mirror which is furthest behind.
+    lag_bytes: u64,
+}
+
 #[derive(Default, Debug)]
-pub(super) struct Rates(BTreeMap<ShardId, VecDeque<(Instant, Lsn)>>);
+pub(super) struct Rates {
+    recorded_at: Option<Instant>,
+    totals: BTreeMap<InstanceId, Usage>,
+    /// The commits per second of each instance, in the latest sample.
+    pub(super) of_instances: BTreeMap<InstanceId, f64>,
+    /// The oldest first.
+    pub(super) samples: VecDeque<Sample>,
+}
 
 impl Rates {
-    pub(super) fn record(&mut self, now: Instant, state: &ClusterState) {
-        for shard in &state.shards {
-            let samples = self.0.entry(shard.shard).or_default();
-            let primary = shard.replicas.iter().find(|it| it.instance == shard.primary);
-            // A coordinator that has just started knows no LSN yet.
-            match primary.filter(|it| it.is_reachable && it.commit != Lsn::ZERO) {
-                Some(primary) => samples.push_back((now, primary.commit)),
-                None => samples.clear(),
-            }
-            if samples.len() > SAMPLES {
-                samples.pop_front();
-            }
+    /// Takes the state as of `at`. A state that is recorded again changes nothing.
+    pub(super) fn record(&mut self, at: Instant, state: &ClusterState) {
+        let replicas = || state.shards.iter().flat_map(|shard| &shard.replicas);
+        let totals = replicas().filter_map(|it| Some((it.instance, it.usage?))).collect();
+        let before = std::mem::replace(&mut self.totals, totals);
+        let Some(began) = self.recorded_at.replace(at).filter(|began| *began < at) else { return };
+        let seconds = (at - began).as_secs_f64();
+        let (mut commits, mut micros) = (0_u64, 0_u64);
+        self.of_instances.clear();
+        for (instance, now) in &self.totals {
+            let Some(old) = before.get(instance) else { continue };
+            // The totals of an instance that was restarted have begun again.
+            let Some(new) = now.commits.checked_sub(old.commits) else { continue };
+            self.of_instances.insert(*instance, new as f64 / seconds);
+            commits = commits.saturating_add(new);
+            micros = micros.saturating_add(now.commit_micros.saturating_sub(old.commit_micros));
         }
-    }
-
-    /// Returns the committed log space; `None` before the second sample.
-    pub(super) fn bytes_per_second(&self, shard: ShardId) -> Option<u64> {
-        let samples = self.0.get(&shard)?;
-        let ((began, from), (ended, to)) = (samples.front()?, samples.back()?);
-        let bytes = u128::from(to.0.saturating_sub(from.0));
-        (bytes * 1000).checked_div(ended.duration_since(*began).as_millis())?.try_into().ok()
+        self.samples.push_back(Sample {
+            seconds,
+            commits_per_second: commits as f64 / seconds,
+            latency_micros: micros.checked_div(commits),
+            lag_bytes: replicas().map(|it| it.lag_bytes).max().unwrap_or(0),
+        });
+        if self.samples.len() > SAMPLES {
+            self.samples.pop_front();
+        }
     }
 }

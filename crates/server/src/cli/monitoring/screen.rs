@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use indicatif::HumanBytes;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Style};
@@ -9,10 +10,14 @@ use ratatui::termion::event::Key;
 use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Tabs, Wrap};
 
-use super::overview::{Level, Overview, Table};
+use super::overview::{Content, Host, Overview, Replica};
+use crate::cli::state::findings::Level;
+use crate::cli::state::replicas::CATALOG;
 use crate::colour::Colours;
 
-const TABS: [&str; 5] = ["All", "Contents", "Hosts", "Problems", "History"];
+const TABS: [&str; 6] = ["All", "Contents", "Hosts", "Problems", "Archive", "History"];
+const CONTENTS: [&str; 6] = ["Content", "Primary", "Mirrors", "Lag", "Commits/s", "State"];
+const HOSTS: [&str; 7] = ["Host", "Agent", "Primaries", "Mirrors", "Out", "Free", "Catalog"];
 const PAGE_LINES: usize = 10;
 /// From this age on, the screen says how old its answer is.
 const OUTDATED_SECONDS: u64 = 3;
@@ -62,7 +67,7 @@ impl Screen {
         self.first_line = self.first_line.min(lines.len().saturating_sub(1));
         let lines = lines.split_off(self.first_line);
         frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }), body);
-        frame.render_widget(Line::from("arrows: view, scroll  q: quit").right_aligned(), foot);
+        frame.render_widget(Line::from("arrows: move  q: quit").right_aligned(), foot);
         frame.render_widget(Tabs::new(TABS).select(self.tab).divider(""), foot);
     }
 
@@ -76,33 +81,45 @@ impl Screen {
         const SILENT: &str = "No coordinator answers";
         let age = |at: &Instant| now.duration_since(*at).as_secs();
         let (level, headline, summary) = match (&self.latest, &self.error) {
-            (Some((at, it)), None) if age(at) >= OUTDATED_SECONDS => {
-                (it.level, it.headline, format!("{} s ago, {}", age(at), it.summary))
+            (Some((at, it)), None) => {
+                let summary = match (age(at), it.samples.last().and_then(|it| it.latency_micros)) {
+                    (age @ OUTDATED_SECONDS.., _) => format!("{age} s ago, {}", it.summary),
+                    (_, Some(micros)) => format!("{}, {micros} us per commit", it.summary),
+                    (_, None) => it.summary.clone(),
+                };
+                (it.assessment.level, it.assessment.verdict.as_str(), summary)
             }
-            (Some((_, it)), None) => (it.level, it.headline, it.summary.clone()),
             (Some((at, _)), Some(_)) => {
                 (Level::Critical, SILENT, format!("the tables are {} s old", age(at)))
             }
             (None, Some(_)) => (Level::Critical, SILENT, String::new()),
             (None, None) => (Level::Ok, "Asking the coordinator", String::new()),
         };
-        vec![Line::styled(headline, self.style(level).bold()), summary.into()]
+        vec![Line::styled(headline.to_owned(), self.style(level).bold()), summary.into()]
     }
 
     fn body(&self) -> Vec<Line<'static>> {
         let error = self.error.iter().flat_map(|text| text.lines());
         let mut lines: Vec<_> = error.map(|line| Line::from(line.to_owned())).collect();
         let Some((_, overview)) = &self.latest else { return lines };
-        let [shards, hosts, history] = overview.tables.each_ref().map(|table| self.table(table));
+        let Overview { assessment, contents, hosts, replicas, .. } = overview;
+        let contents = self.table(CONTENTS, contents.iter().map(|it| content_row(it, replicas)));
+        let hosts = self.table(HOSTS, hosts.iter().map(|it| host_row(it, replicas)));
+        let history = overview.history.iter().map(|event| (Level::Ok, event.clone()));
+        let history = self.table(["Time (UTC)", "Event"], history);
+        let archive = overview.archive_text.lines().skip(1).map(|it| Line::from(it.to_owned()));
         let mut problems = Vec::new();
-        for (heading, details) in &overview.problems {
-            problems.push(Line::styled(heading.clone(), self.style(overview.level)));
-            problems.extend(details.iter().map(|line| Line::from(format!("  {line}"))));
+        for finding in &assessment.findings {
+            problems.push(Line::styled(finding.what.clone(), self.style(assessment.level)));
+            for ((name, _), cell) in finding.facts().iter().skip(1) {
+                problems
+                    .extend(cell.text().lines().map(|it| Line::from(format!("  {name}: {it}"))));
+            }
         }
         if problems.is_empty() {
             problems.push("No problems".into());
         }
-        for (tab, section) in (1..).zip([shards, hosts, problems, history]) {
+        for (tab, section) in (1..).zip([contents, hosts, problems, archive.collect(), history]) {
             if self.tab == 0 || self.tab == tab {
                 lines.push(Line::default());
                 lines.extend(section);
@@ -112,13 +129,16 @@ impl Screen {
     }
 
     /// Lays a table out as lines, so that a narrow terminal wraps its cells and cuts none.
-    fn table(&self, table: &Table) -> Vec<Line<'static>> {
-        let header: Vec<_> = table.columns.iter().map(ToString::to_string).collect();
-        let mut rows = vec![(&header, Style::new().bold().underlined())];
-        rows.extend(table.rows.iter().map(|row| (&row.cells, self.style(row.level))));
+    fn table<const N: usize>(
+        &self,
+        columns: [&str; N],
+        body: impl Iterator<Item = (Level, [String; N])>,
+    ) -> Vec<Line<'static>> {
+        let mut rows = vec![(columns.map(str::to_owned), Style::new().bold().underlined())];
+        rows.extend(body.map(|(level, cells)| (cells, self.style(level))));
         let width = |at| rows.iter().filter_map(|(row, _)| row.get(at)).map(String::len).max();
-        let widths: Vec<usize> = (0..header.len()).filter_map(width).collect();
-        let line = |(cells, style): &(&Vec<String>, Style)| {
+        let widths: Vec<usize> = (0..N).filter_map(width).collect();
+        let line = |(cells, style): &([String; N], Style)| {
             let cells = cells.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}"));
             Line::styled(cells.collect::<Vec<_>>().join("  ").trim_end().to_owned(), *style)
         };
@@ -133,4 +153,40 @@ impl Screen {
             Level::Critical => Color::Red.into(),
         }
     }
+}
+
+fn content_row(content: &Content, replicas: &[Replica]) -> (Level, [String; 6]) {
+    let place = |it: &Replica| match &it.trouble {
+        Some(trouble) => format!("{} ({trouble})", it.host),
+        None => it.host.clone(),
+    };
+    let places = |is_primary| {
+        let all = replicas.iter().filter(|it| it.content == content.id);
+        all.filter(|it| it.is_primary == is_primary).map(place).collect::<Vec<_>>().join(", ")
+    };
+    let name = if content.id == CATALOG.0 { "catalog".to_owned() } else { content.id.to_string() };
+    let lag = or_dash(content.lag_bytes.map(HumanBytes));
+    let rate = or_dash(content.commits_per_second.map(f64::round));
+    (content.level, [name, places(true), places(false), lag, rate, content.condition.to_owned()])
+}
+
+fn host_row(host: &Host, replicas: &[Replica]) -> (Level, [String; 7]) {
+    let here = replicas.iter().filter(|it| it.host == host.name);
+    let (sound, out): (Vec<_>, Vec<_>) = here.partition(|it| it.trouble.is_none());
+    let data = || sound.iter().filter(|it| it.content != CATALOG.0);
+    let catalog = sound.iter().find(|it| it.content == CATALOG.0);
+    let cells = [
+        host.name.clone(),
+        if host.is_connected { "connected" } else { "no answer" }.to_owned(),
+        data().filter(|it| it.is_primary).count().to_string(),
+        data().filter(|it| !it.is_primary).count().to_string(),
+        out.len().to_string(),
+        or_dash(host.free_bytes.map(HumanBytes)),
+        or_dash(catalog.map(|it| if it.is_primary { "coordinator" } else { "standby" })),
+    ];
+    (host.level, cells)
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

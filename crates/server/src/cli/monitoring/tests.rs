@@ -3,17 +3,19 @@
 use std::time::{Duration, Instant};
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics};
-use outrigger_wal::{Lsn, ShardId};
+use outrigger_cluster::catalog::tables::{Dbid, HistoryEntry, STATUS_ROW_PREFIX};
+use outrigger_cluster::service::usage::Usage;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::termion::event::Key;
 
 use super::cluster_metrics;
-use super::overview::{Level, Overview};
+use super::overview::Overview;
 use super::rates::Rates;
 use super::screen::Screen;
+use crate::cli::state::findings::Level;
 use crate::cli::state::tests::sample_clusters::{
-    double_fault, failed_over, healthy, rebuilding, with_replica, without_agents,
+    catching_up, double_fault, failed_over, healthy, rebuilding, with_replica, without_agents,
 };
 
 fn overview(state: &ClusterState) -> Overview {
@@ -28,23 +30,43 @@ fn draw(screen: &mut Screen, now: Instant, width: u16, height: u16) -> String {
 
 #[test]
 fn the_overview_names_the_acting_primary_and_what_is_going_on() {
-    let levels = [healthy(), failed_over(), double_fault()].map(|state| overview(&state).level);
+    let levels =
+        [healthy(), failed_over(), double_fault()].map(|state| overview(&state).assessment.level);
     assert_eq!(levels, [Level::Ok, Level::Warning, Level::Critical]);
-    assert!(overview(&healthy()).problems.is_empty());
-    let cells = &overview(&failed_over()).tables[0].rows[1].cells;
-    assert!(cells[1].starts_with("sdw2:") && cells[2].ends_with("(down)"), "{cells:?}");
-    assert_eq!(cells[4], "4.00 KiB");
-    assert!(overview(&rebuilding()).tables[0].rows[1].cells[2].contains("84%"));
+    for (state, row) in [
+        (healthy(), "Cluster sales is healthy"),
+        (failed_over(), "0 sdw2 sdw1 (down) 4.00 KiB - single copy"),
+        (rebuilding(), "0 sdw2 sdw1 (84% copied) 4.00 KiB - single copy"),
+        // A replica that runs without being in sync is no mirror to count on.
+        (catching_up(), "sdw1 connected 0 1 1 - coordinator"),
+    ] {
+        let (mut screen, now) = (Screen::default(), Instant::now());
+        screen.update(now, Ok(overview(&state)));
+        let text = draw(&mut screen, now, 80, 24);
+        let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.lines().any(|line| words(line).contains(row)), "{text}");
+    }
 }
 
 #[test]
-fn a_new_coordinator_does_not_count_the_whole_log_as_a_rate() {
+fn rates_count_neither_the_past_of_an_instance_nor_its_restart() {
     let (mut state, mut rates, start) = (healthy(), Rates::default(), Instant::now());
-    for (second, commit, rate) in [(0, 0, None), (1, 9000, None), (3, 9500, Some(250))] {
-        with_replica(&mut state, 2, |primary| primary.commit = Lsn(commit));
+    let reports = [(0, None), (1, Some(9000)), (3, Some(9500)), (3, Some(9500)), (4, Some(7))];
+    for (second, commits) in reports {
+        let usage = commits.map(|it| Usage { commits: it, commit_micros: it * 80, disk_bytes: 0 });
+        with_replica(&mut state, 2, |primary| primary.usage = usage);
         rates.record(start + Duration::from_secs(second), &state);
-        assert_eq!(rates.bytes_per_second(ShardId(0)), rate);
     }
+    let found = rates.samples.iter().map(|it| (it.commits_per_second, it.latency_micros));
+    assert_eq!(Vec::from_iter(found), [(0.0, None), (250.0, Some(80)), (0.0, None)]);
+}
+
+#[test]
+fn the_history_is_in_words() {
+    let rows = ["added for contentid 0".to_owned(), format!("{STATUS_ROW_PREFIX} for dbid 2")];
+    let rows = rows.map(|description| HistoryEntry { at: 0, dbid: Dbid(2), description });
+    let shown = Overview::new(&healthy(), &Diagnostics::default(), &rows, &Rates::default());
+    assert_eq!(shown.history, [["1970-01-01 00:00:00", "dbid 2: added for content 0"]]);
 }
 
 #[test]

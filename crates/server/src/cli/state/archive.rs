@@ -25,7 +25,7 @@ fn time(moment: Option<Time>) -> Cell {
 }
 
 /// Adds the facts of the archives that the cluster writes and follows.
-pub(super) fn add(page: &mut Page, report: &ArchiveReport) {
+pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
     let facts = |url: &str,
                  label,
                  moment: Option<Time>,

@@ -13,14 +13,14 @@ use outrigger_replica::transfer::{TransferRequest, TransferResponse};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::findings::{Finding, finding};
 use super::replicas::data_pairs;
-use crate::cli::page::{Cell, Row};
 
 /// Time limit of an instance's answer.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns a row for each corrupt range of each connected instance.
-pub(super) async fn rows(client: &RpcClient, state: &ClusterState) -> Vec<Row> {
+/// Returns a finding for each corrupt range of each connected instance.
+pub(super) async fn findings(client: &RpcClient, state: &ClusterState) -> Vec<Finding> {
     let mut asked = JoinSet::new();
     for replica in data_pairs(state).iter().flat_map(|pair| &pair.replicas) {
         let Some(status) = replica.status.filter(|status| status.is_reachable) else { continue };
@@ -31,30 +31,24 @@ pub(super) async fn rows(client: &RpcClient, state: &ClusterState) -> Vec<Row> {
             instance: replica.id(),
             role: Role::Operator,
         };
-        let place = (replica.shard, replica.host().to_owned(), replica.port());
+        let place = replica.place();
         let client = client.clone();
         asked.spawn(async move { (place, timeout(STATUS_TIMEOUT, ask(&client, &target)).await) });
     }
     let mut found = Vec::new();
     while let Some(answer) = asked.join_next().await {
         let Ok((place, Ok(Ok(ranges)))) = answer else { continue };
-        found.extend(ranges.into_iter().map(|range| (place.clone(), range)));
+        found.extend(ranges.into_iter().map(|range| describe(&place, range)));
     }
-    found.sort_by_key(|((shard, host, port), range)| (*shard, host.clone(), *port, range.from));
-    let row = |((shard, host, port), range): ((_, String, u16), UnrepairedRange)| {
-        let outrigger_wal::ShardId(shard) = shard;
-        Row::new([
-            Cell::Signed(i64::from(shard)),
-            host.into(),
-            u64::from(port).into(),
-            Cell::Lsn(range.from),
-            Cell::Lsn(range.to),
-            if range.is_lost_everywhere { "refused" } else { "accepted" }.into(),
-            range.cause.into(),
-        ])
-        .bad_if(range.is_lost_everywhere)
-    };
-    found.into_iter().map(row).collect()
+    found.sort_by(|a, b| a.place.cmp(&b.place));
+    found
+}
+
+fn describe(place: &str, range: UnrepairedRange) -> Finding {
+    let writes = if range.is_lost_everywhere { "refused" } else { "accepted" };
+    let what = format!("corrupt log could not be repaired, and writes are {writes}");
+    let next = "`outrigger wal salvage DATADIR` on that host shows what is readable";
+    finding(what, format!("{place}, LSN {} to {}", range.from, range.to), range.cause, next)
 }
 
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {

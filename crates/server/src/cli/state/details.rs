@@ -56,7 +56,12 @@ fn head(state: &ClusterState) -> Vec<Fact> {
 }
 
 fn instance_summary(replica: &ReplicaEntry<'_>) -> Cell {
-    let alive = if replica.is_alive() { "active" } else { "not active" };
+    let alive = match (replica.is_alive(), replica.in_sync()) {
+        _ if replica.is_primary() => "active",
+        (true, true) => "passive, in sync",
+        (true, false) => "passive, not in sync",
+        (false, _) => "down",
+    };
     format!("{} port {}, {alive}", replica.host(), replica.port()).into()
 }
 

@@ -1,325 +1,471 @@
-//! The last part of `outrigger state -e`: what is wrong, where, since when, why, and what to type.
+//! What is wrong with a cluster: a verdict, and one finding for each cause.
 //!
-//! The findings stand in the order in which an administrator should deal with them.
+//! `state`, `top`, the status page and the metrics all show an [`Assessment`], so they cannot
+//! disagree. Whatever merely follows from a cause, as a failover does from a lost host, is an
+//! effect within that finding.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use humantime::format_rfc3339_seconds;
 use outrigger_cluster::admin::{
-    Caveat, CaveatKind, ClusterState, Diagnostics, InstanceCondition, Subject, VoteStatus,
+    Caveat, CaveatKind, ClusterState, Diagnostics, HostState, InstanceCondition, Subject,
+    VoteState, VoteStatus,
 };
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::archive::ArchiveReport;
 use outrigger_cluster::catalog::tables::ClusterRunState;
 use outrigger_node::identity::{EXPIRY_WARNING, Expiry};
+use serde::Serialize;
 
 use super::archive::{self, Problem};
-use super::problems::is_down;
-use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
+use super::replicas::{CATALOG, Pair, ReplicaEntry, pairs};
 use crate::cli::page::{Cell, Fact, Page};
 use crate::cli::time::rough_duration;
 use crate::cli::votes::status_text;
 
 const WAIT: &str = "wait, then `outrigger state -e`";
+const ONE_DISK: &str = "to go on with one disk: `outrigger config --set min_in_sync=1`";
 
-/// A problem, as the state shows it.
-struct Finding {
-    subject: Subject,
-    what: String,
-    place: String,
-    /// The cause, unless the coordinator knows a better one.
-    reason: String,
-    next: String,
+/// How urgently something needs an administrator.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(in crate::cli) enum Level {
+    Ok,
+    Warning,
+    Critical,
 }
 
-/// Adds the findings to a page, and returns whether there are any. `own_expiry` is that of the
-/// user's certificate.
+/// A cause, and what to do about it.
+#[derive(Default, Debug, Serialize)]
+pub(in crate::cli) struct Finding {
+    pub(in crate::cli) what: String,
+    #[serde(rename = "where")]
+    pub(super) place: String,
+    pub(super) since: Option<String>,
+    pub(super) why: String,
+    /// What follows from it, the worst first.
+    pub(super) effects: Vec<String>,
+    pub(super) next: String,
+}
+
+impl Finding {
+    pub(in crate::cli) fn facts(&self) -> Vec<Fact> {
+        let mut facts = vec![
+            (("What", "what"), self.what.as_str().into()),
+            (("Where", "where"), self.place.as_str().into()),
+            (("Since", "since"), self.since.clone().map_or(Cell::Missing("unknown"), Cell::Text)),
+            (("Why", "why"), self.why.as_str().into()),
+        ];
+        if !self.effects.is_empty() {
+            facts.push((("Means", "effects"), Cell::Lines(self.effects.clone())));
+        }
+        facts.push((("Next", "next"), self.next.as_str().into()));
+        facts
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(in crate::cli) struct Assessment {
+    pub(in crate::cli) level: Level,
+    /// One line with the name of the cluster and the worst fact about it.
+    pub(in crate::cli) verdict: String,
+    /// In the order in which an administrator should deal with them.
+    pub(in crate::cli) findings: Vec<Finding>,
+}
+
+impl Assessment {
+    /// `others` are findings that the coordinator cannot know of.
+    pub(in crate::cli) fn new(
+        state: &ClusterState,
+        diagnostics: &Diagnostics,
+        others: Vec<Finding>,
+        now: SystemTime,
+    ) -> Self {
+        let (pairs, archive) = (pairs(state), ArchiveReport::of(diagnostics));
+        let mut findings = Evidence { state, diagnostics, pairs: &pairs, now }.findings();
+        for Problem { what, url, since, reason, next } in archive.iter().flat_map(archive::problems)
+        {
+            let since = Some(moment(UNIX_EPOCH + Duration::from_micros(since.0), now));
+            findings.push(Finding { since, ..finding(what, url, reason, next) });
+        }
+        findings.extend(others);
+        findings.extend(diagnostics.certificates.iter().filter_map(|(host, end)| {
+            certificate(&format!("host {host}"), &end.clone().into(), now)
+        }));
+        let data = || pairs.iter().filter(|pair| pair.shard != CATALOG);
+        let unserved = contents(data().filter(|pair| !pair.takes_writes()));
+        let worst = single_copies(data()).or_else(|| Some(findings.first()?.what.clone()));
+        let (level, verdict) = match (unserved, worst) {
+            _ if state.run_state == ClusterRunState::Stopped => {
+                (Level::Warning, "is stopped".into())
+            }
+            (Some(contents), _) => {
+                (Level::Critical, format!("is failing: no writes to {contents}"))
+            }
+            (None, Some(worst)) => (Level::Warning, format!("needs attention: {worst}")),
+            (None, None) => (Level::Ok, "is healthy".into()),
+        };
+        let follows = archive.is_some_and(|report| report.settings.follow.is_some());
+        let kind = if follows { ", a read-only second site," } else { "" };
+        Self { level, verdict: format!("Cluster {}{kind} {verdict}", state.name), findings }
+    }
+
+    pub(in crate::cli) fn is_wrong(&self) -> bool {
+        self.level != Level::Ok
+    }
+
+    pub(super) fn add_findings(&self, page: &mut Page) {
+        if !self.findings.is_empty() {
+            let blocks = self.findings.iter().map(Finding::facts).collect();
+            page.rule().line("What to do, in this order").blocks("findings", blocks);
+        }
+    }
+}
+
+/// Adds the findings to the output of a command, and returns whether something is wrong.
 pub(in crate::cli) fn add(
     page: &mut Page,
     state: &ClusterState,
     diagnostics: &Diagnostics,
-    own_expiry: Option<Expiry>,
 ) -> bool {
-    let now = SystemTime::now();
-    let describe = |Finding { subject, what, place, reason, next }| {
-        let incident = diagnostics.incident(&subject);
-        let since = incident.map_or(Cell::Missing("unknown"), |incident| {
-            let at = UNIX_EPOCH + Duration::from_secs(incident.since_seconds);
-            let earlier = if incident.is_inherited { " or earlier" } else { "" };
-            format!("{}{earlier}", moment(at, now)).into()
-        });
-        let cause = incident.map(|at| at.cause.clone()).filter(|cause| !cause.is_empty());
-        block([what.into(), place.into(), since, cause.unwrap_or(reason).into(), next.into()])
-    };
-    // ORDER: caveats come first, because a recovery may discard what they are about.
-    let mut blocks: Vec<_> = state.caveats.iter().map(|at| caveat(state, at, now)).collect();
-    blocks.extend(coordinator_disk(state, diagnostics).map(describe));
-    blocks.extend(findings(state).into_iter().map(describe));
-    for Problem { what, url, since, reason, next } in
-        ArchiveReport::of(diagnostics).iter().flat_map(archive::problems)
-    {
-        let since = moment(now.min(UNIX_EPOCH + Duration::from_micros(since.0)), now);
-        blocks.push(block([what.into(), url.into(), since.into(), reason.into(), next.into()]));
+    let assessment = Assessment::new(state, diagnostics, Vec::new(), SystemTime::now());
+    assessment.add_findings(page);
+    assessment.is_wrong()
+}
+
+pub(super) fn finding(
+    what: impl Into<String>,
+    place: impl Into<String>,
+    why: impl Into<String>,
+    next: impl Into<String>,
+) -> Finding {
+    let (what, place, why, next) = (what.into(), place.into(), why.into(), next.into());
+    Finding { what, place, why, next, ..Finding::default() }
+}
+
+struct Evidence<'a> {
+    state: &'a ClusterState,
+    diagnostics: &'a Diagnostics,
+    pairs: &'a [Pair<'a>],
+    now: SystemTime,
+}
+
+impl Evidence<'_> {
+    fn findings(&self) -> Vec<Finding> {
+        let state = self.state;
+        // ORDER: caveats come first, because a recovery may discard what they are about.
+        let mut found: Vec<_> = state.caveats.iter().map(|it| self.caveat(it)).collect();
+        found.extend(self.coordinator_disk());
+        found.extend(state.hosts.iter().filter_map(|host| self.host(host)));
+        found.extend(state.votes.iter().filter_map(|vote| self.vote(vote)));
+        if let Some(cluster) = self.cluster() {
+            found.push(cluster);
+            return found;
+        }
+        let data = || self.pairs.iter().filter(|pair| pair.shard != CATALOG);
+        found.extend(data().filter_map(|pair| self.shard(pair)));
+        found.extend(self.instances());
+        found.extend(state.hosts.iter().filter_map(|host| self.network(&host.host.name)));
+        found.extend(self.roles());
+        found
     }
-    let hosts = diagnostics.certificates.iter();
-    let hosts = hosts.map(|(host, end)| (format!("host {host}"), Expiry::from(end.clone())));
-    let own = own_expiry.map(|own| ("the directory of --tls".to_owned(), own));
-    for (place, expiry) in hosts.chain(own).filter(|(_, expiry)| expiry.is_near(now)) {
-        let since = moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now);
-        let reason = "from that date on, new connections are refused".to_owned();
-        let renewal = match expiry.party() {
-            Some((kind, name)) => format!(
-                "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
-                 old files"
-            ),
-            None => {
-                "create another authority with `outrigger cert NEWDIR`, and change to it".into()
+
+    /// Adds what the coordinator remembers: the beginning, and perhaps a better cause.
+    fn explain(&self, subject: &Subject, finding: Finding) -> Finding {
+        let Some(incident) = self.diagnostics.incident(subject) else { return finding };
+        let since = moment(UNIX_EPOCH + Duration::from_secs(incident.since_seconds), self.now);
+        let earlier = if incident.is_inherited { " or earlier" } else { "" };
+        let why = if incident.cause.is_empty() { finding.why } else { incident.cause.clone() };
+        Finding { since: Some(since + earlier), why, ..finding }
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = &ReplicaEntry<'_>> {
+        self.pairs.iter().flat_map(Pair::remaining)
+    }
+
+    fn lacks_agent(&self, host: &str) -> bool {
+        self.state.hosts.iter().any(|it| it.host.name == host && !it.agent_connected)
+    }
+
+    fn is_lost(&self, host: &str) -> bool {
+        self.lacks_agent(host) && !self.replicas().any(|it| it.host() == host && it.is_alive())
+    }
+
+    /// Returns what follows from the absence of these replicas.
+    fn effects(&self, absent: &[&ReplicaEntry<'_>]) -> Vec<String> {
+        let has = |shard| absent.iter().any(|it| it.shard == shard);
+        let hit = || self.pairs.iter().filter(|pair| pair.shard != CATALOG && has(pair.shard));
+        let mut effects = Vec::new();
+        for Pair { shard, .. } in hit().filter(|pair| pair.is_below_min_in_sync()) {
+            effects.push(format!("content {shard} takes no writes; {ONE_DISK}"));
+        }
+        effects.extend(single_copies(hit()));
+        for pair in hit().filter(|pair| pair.is_changing()) {
+            effects.push(format!("content {}: {}", pair.shard, pair.note()));
+        }
+        if let Some(contents) = contents(hit().filter(|pair| pair.is_served_by_mirror())) {
+            let back = "after the recovery, `outrigger recover -r` switches back";
+            effects.push(format!("{contents} failed over; {back}"));
+        }
+        effects.extend(has(CATALOG).then(|| "no standby can replace the coordinator".to_owned()));
+        effects
+    }
+
+    fn host(&self, host: &HostState) -> Option<Finding> {
+        let name = &host.host.name;
+        let place = format!("host {name} ({})", host.host.agent_addresses.join(", "));
+        if host.agent_connected {
+            let next = "if a newer coordinator exists, use that one; otherwise move agent-0 and \
+                        agent-1 out of the agent's directory, and `systemctl reload outrigger-agent`";
+            let why = host.refusal.as_ref()?;
+            return Some(finding("an agent refuses this coordinator", place, why, next));
+        }
+        let here: Vec<_> = self.replicas().filter(|it| it.host() == name).collect();
+        let start = format!("on {name}: `systemctl start outrigger-agent`");
+        let mut found = if self.is_lost(name) {
+            let replace = match here.iter().map(|it| it.shard).max() {
+                None => format!("remove-host {name}"),
+                Some(CATALOG) => "remove-standby".to_owned(),
+                Some(_) => "recover -p NEWHOST --cluster FILE.toml".to_owned(),
+            };
+            let next = format!(
+                "{start}, then `outrigger recover`; if the host is lost: `outrigger {replace}`"
+            );
+            let place = here.iter().fold(place, |all, it| format!("{all}, {}", it.name()));
+            let why = "it is down or cut off, or none of its processes runs";
+            let found = finding(format!("host {name} does not answer"), place, why, next);
+            let is_running = self.state.run_state.is_running();
+            Finding { effects: if is_running { self.effects(&here) } else { Vec::new() }, ..found }
+        } else {
+            let why = "it has exited, or its port is closed; the host's instances still answer";
+            finding(format!("the agent of {name} does not answer"), place, why, start)
+        };
+        found.why = host.refusal.clone().unwrap_or(found.why);
+        if self.state.votes.iter().any(|vote| vote.host == *name) {
+            found.effects.push(self.state.vote_count().to_string());
+        }
+        Some(self.explain(&Subject::Host(name.clone()), found))
+    }
+
+    fn vote(&self, vote: &VoteState) -> Option<Finding> {
+        let host = &vote.host;
+        let next = match vote.status {
+            VoteStatus::Voting => return None,
+            _ if self.lacks_agent(host) => return None,
+            VoteStatus::Lost => "it gets a new one; if not, its agent's log says why".to_owned(),
+            VoteStatus::Unreachable => {
+                format!("start its agent, or `outrigger votes --take {host}`")
             }
         };
-        let next = format!("{renewal}; nothing needs a restart");
-        blocks.push(block([expiry.to_string(), place, since, reason, next].map(Cell::from)));
+        let what = self.state.vote_count().to_string();
+        let found = finding(what, format!("host {host}"), status_text(vote.status), next);
+        Some(self.explain(&Subject::Vote(host.clone()), found))
     }
-    let is_wrong = !blocks.is_empty();
-    if is_wrong {
-        page.rule().line("What to do, in this order").blocks("findings", blocks);
-    }
-    is_wrong
-}
 
-fn caveat(state: &ClusterState, caveat: &Caveat, now: SystemTime) -> Vec<Fact> {
-    let (what, next) = match caveat.kind {
-        CaveatKind::NotCompared => (
-            "two logs were not compared",
-            "`outrigger recover`; if its partner was restored from a disk snapshot, copy this \
-             data first",
-        ),
-        CaveatKind::BelowFloor => {
-            ("a replica lacks commits", "bring the host of the other replica back")
+    fn coordinator_disk(&self) -> Option<Finding> {
+        self.diagnostics.incident(&Subject::CoordinatorDisk)?;
+        let catalog = self.pairs.iter().find(|pair| pair.shard == CATALOG)?;
+        let standby = catalog.mirrors().find(|it| it.in_sync()).and_then(|it| it.instance);
+        let way_out = standby.and_then(|it| it.row.addresses.first()).map(|address| {
+            format!("; if that takes long: `outrigger activate-standby --standby {address}`")
+        });
+        let what = "the coordinator's disk accepts no writes, so failovers wait";
+        let next = format!("check the disk and its free space{}", way_out.unwrap_or_default());
+        let found = finding(what, catalog.primary()?.place(), "", next);
+        Some(self.explain(&Subject::CoordinatorDisk, found))
+    }
+
+    fn cluster(&self) -> Option<Finding> {
+        let (why, next) = match &self.state.run_state {
+            ClusterRunState::Creating if !self.state.instances.is_empty() => {
+                ("its creation is not complete".to_owned(), "`outrigger init FILE.toml`")
+            }
+            ClusterRunState::Stopped => ("an administrator stopped it".into(), "`outrigger start`"),
+            ClusterRunState::ShutDown { reason } => {
+                (format!("it shut down automatically: {reason}"), "`outrigger start`")
+            }
+            _ => return None,
+        };
+        let found = finding("the cluster is down", "all hosts", why, next);
+        Some(self.explain(&Subject::Cluster, found))
+    }
+
+    /// A double fault has two causes and a remedy of its own. Any other trouble of a shard is a
+    /// finding only if no replica explains it.
+    fn shard(&self, pair: &Pair<'_>) -> Option<Finding> {
+        let shard = pair.shard;
+        let (what, next) = if pair.is_double_fault() {
+            let last = format!("`outrigger promote --content {shard} --accept-data-loss`");
+            let next =
+                format!("`outrigger recover`; only if no in-sync replica will return: {last}");
+            ("serves no requests", next)
+        } else if !pair.is_complete() {
+            return None;
+        } else if pair.is_below_min_in_sync() {
+            ("takes no writes", format!("`outrigger recover`; {ONE_DISK}"))
+        } else {
+            let next = format!("{WAIT}; if it lasts, check the votes and the coordinator's disk");
+            pair.is_changing().then_some(("has a change in progress", next))?
+        };
+        let place = list(pair.replicas.iter().map(ReplicaEntry::label));
+        let found = finding(format!("content {shard} {what}"), place, pair.note(), next);
+        Some(self.explain(&Subject::Shard(shard), found))
+    }
+
+    /// Replicas of a host that are out for the same reason, as after its reboot, share a finding.
+    fn instances(&self) -> Vec<Finding> {
+        let mut groups: Vec<(_, Finding, Vec<_>)> = Vec::new();
+        for replica in self.replicas().filter(|it| !self.is_lost(it.host())) {
+            let Some(found) = self.instance(replica) else { continue };
+            let key = (replica.host(), found.what.clone(), found.why.clone());
+            match groups.iter_mut().find(|group| group.0 == key) {
+                Some((_, _, replicas)) => replicas.push(replica),
+                None => groups.push((key, found, vec![replica])),
+            }
         }
-        CaveatKind::HasLostCommits => (
-            "acknowledged rows are not served",
-            "move its data directory aside and keep it, then `outrigger recover -F`",
-        ),
-        CaveatKind::EpochConflict => (
-            "two primaries have served",
-            "move its data directory aside and keep it, then `outrigger recover -F`",
-        ),
-        CaveatKind::AheadOfCatalog => (
-            "this coordinator is out of date",
-            "start the host of the newer coordinator; if it is lost, stop this one, then \
+        let merge = |(_, found, replicas): (_, Finding, Vec<&ReplicaEntry<'_>>)| {
+            let place = replicas.iter().map(|it| it.place()).collect::<Vec<_>>().join("; ");
+            let what = match replicas.len() {
+                1 => found.what,
+                count => format!("{}; the same holds for {} more", found.what, count - 1),
+            };
+            Finding { what, place, effects: self.effects(&replicas), ..found }
+        };
+        groups.into_iter().map(merge).collect()
+    }
+
+    fn instance(&self, replica: &ReplicaEntry<'_>) -> Option<Finding> {
+        let (host, is_standby) = (replica.host(), replica.shard == CATALOG);
+        let name = match (is_standby, replica.is_primary()) {
+            (true, true) => return None,
+            (true, false) => "the standby coordinator".to_owned(),
+            (false, true) => format!("a primary on {host}"),
+            (false, false) => format!("a replica on {host}"),
+        };
+        let (what, next) = if replica.is_down() {
+            let first = match replica.process() {
+                _ if self.lacks_agent(host) => format!("start the agent of {host}, then "),
+                Some(ProcessState::Exited { .. }) => format!("remove the cause on {host}, then "),
+                _ => String::new(),
+            };
+            let replace = "`outrigger remove-standby`, then `outrigger init-standby --host HOST`";
+            let next = match (is_standby, replica.process()) {
+                (true, Some(ProcessState::Running { .. })) => {
+                    format!("`outrigger recover`; if it stays out: {replace}")
+                }
+                (true, _) => format!("{first}`outrigger start`; or {replace}"),
+                (false, _) => format!("{first}`outrigger recover`"),
+            };
+            let runs = matches!(replica.process(), Some(ProcessState::Running { .. }))
+                && replica.condition() != InstanceCondition::Dead;
+            match (runs, replica.in_sync() && !is_standby) {
+                (true, true) => (
+                    "has no connection to the coordinator",
+                    format!("if it lasts, check that {host} reaches the coordinator's TCP port"),
+                ),
+                (true, false) => ("runs, but is left out", next),
+                (false, _) => ("is down", next),
+            }
+        } else if !replica.in_sync() || replica.is_recovering() {
+            ("is catching up", WAIT.to_owned())
+        } else {
+            let is_suspect = replica.condition() == InstanceCondition::Suspect;
+            is_suspect.then(|| ("is late with its heartbeats", WAIT.to_owned()))?
+        };
+
+        let found = finding(format!("{name} {what}"), replica.place(), replica.symptom(), next);
+        Some(self.explain(&Subject::Instance(replica.dbid().unwrap_or_default()), found))
+    }
+
+    fn network(&self, host: &str) -> Option<Finding> {
+        let here = self.state.instances.iter().filter(|it| it.row.host == host);
+        let hit: Vec<_> = here.filter(|it| !it.unreachable_addresses.is_empty()).collect();
+        let subject = Subject::Network(hit.first().filter(|_| !self.is_lost(host))?.dbid);
+        let what = format!("host {host} is reachable on some of its paths only");
+        let silent = list(hit.iter().flat_map(|it| &it.unreachable_addresses));
+        let next = "check that network, and open these ports for TCP and UDP";
+        let place = list(hit.iter().map(|it| it.label()));
+        Some(self.explain(&subject, finding(what, place, format!("no answer from {silent}"), next)))
+    }
+
+    /// Switched roles are a finding of their own once nothing else is left of their cause.
+    fn roles(&self) -> Option<Finding> {
+        let switched =
+            || self.pairs.iter().filter(|it| it.is_served_by_mirror() && it.is_complete());
+        let what = format!("primary and mirror of {} have switched roles", contents(switched())?);
+        let place = list(switched().filter_map(Pair::primary).map(ReplicaEntry::label));
+        let why = "see `outrigger catalog gp_configuration_history`";
+        let found = finding(what, place, why, "`outrigger recover -r`");
+        Some(self.explain(&Subject::Roles(switched().next()?.shard), found))
+    }
+
+    fn caveat(&self, caveat: &Caveat) -> Finding {
+        let (what, next) = match caveat.kind {
+            CaveatKind::NotCompared => (
+                "two logs were not compared",
+                "`outrigger recover`; if its partner was restored from a disk snapshot, copy this \
+             data first",
+            ),
+            CaveatKind::BelowFloor => {
+                ("a replica lacks commits", "bring the host of the other replica back")
+            }
+            CaveatKind::HasLostCommits => (
+                "acknowledged rows are not served",
+                "move its data directory aside and keep it, then `outrigger recover -F`",
+            ),
+            CaveatKind::EpochConflict => (
+                "two primaries have served",
+                "move its data directory aside and keep it, then `outrigger recover -F`",
+            ),
+            CaveatKind::AheadOfCatalog => (
+                "this coordinator is out of date",
+                "start the host of the newer coordinator; if it is lost, stop this one, then \
              `outrigger rebuild-catalog --force`",
+            ),
+        };
+
+        let replica = self.replicas().find(|it| it.dbid() == Some(caveat.dbid));
+        let place = replica.map(ReplicaEntry::place).unwrap_or_default();
+        let since = Some(moment(UNIX_EPOCH + Duration::from_micros(caveat.since_micros), self.now));
+        Finding { since, ..finding(what, place, &caveat.text, next) }
+    }
+}
+
+pub(super) fn certificate(place: &str, expiry: &Expiry, now: SystemTime) -> Option<Finding> {
+    let renewal = match expiry.party() {
+        Some((kind, name)) => format!(
+            "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
+                 old files"
         ),
+        None => "create another authority with `outrigger cert NEWDIR`, and change to it".into(),
     };
-    let instance = state.instances.iter().find(|at| at.dbid == caveat.dbid);
-    let place =
-        instance.map(|at| format!("{}, {}", at.label(), at.row.data_dir)).unwrap_or_default();
-    let since = moment(now.min(UNIX_EPOCH + Duration::from_micros(caveat.since_micros)), now);
-    block([what.into(), place.into(), since.into(), caveat.text.as_str().into(), next.into()])
+    let next = format!("{renewal}; nothing needs a restart");
+
+    let since = Some(moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now));
+    let why = "from that date on, new connections are refused";
+    expiry.is_near(now).then(|| Finding { since, ..finding(expiry.to_string(), place, why, next) })
 }
 
-fn block(cells: [Cell; 5]) -> Vec<Fact> {
-    let labels = [
-        ("What", "what"),
-        ("Where", "where"),
-        ("Since", "since"),
-        ("Why", "why"),
-        ("Next", "next"),
-    ];
-    labels.into_iter().zip(cells).collect()
+fn single_copies<'a>(pairs: impl Iterator<Item = &'a Pair<'a>>) -> Option<String> {
+    let contents = contents(pairs.filter(|pair| pair.has_single_copy_left()))?;
+    Some(format!("a single copy is left of {contents}"))
 }
 
-/// Formats a time as the logs do, with its age.
+/// Returns `content 1` or `contents 1, 2`; `None` for no pairs.
+fn contents<'a>(pairs: impl Iterator<Item = &'a Pair<'a>>) -> Option<String> {
+    match &pairs.map(|pair| pair.shard).collect::<Vec<_>>()[..] {
+        [] => None,
+        [shard] => Some(format!("content {shard}")),
+        shards => Some(format!("contents {}", list(shards.iter()))),
+    }
+}
+
+fn list(items: impl Iterator<Item = impl ToString>) -> String {
+    items.map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats a time in the past as the logs do, with its age.
 fn moment(at: SystemTime, now: SystemTime) -> String {
     let age = rough_duration(now.duration_since(at).unwrap_or_default().as_secs());
-    format!("{} ({age} ago)", format_rfc3339_seconds(at))
-}
-
-fn host_advice(state: &ClusterState, host: &str) -> String {
-    let replicas = pairs(state).into_iter().flat_map(|pair| pair.replicas);
-    let left = replicas.filter(|it| it.host() == host && !it.is_being_removed());
-    let next = match left.map(|it| it.shard).max() {
-        None => format!("remove-host {host}"),
-        Some(CATALOG) => "remove-standby".to_owned(),
-        Some(_) => "recover -p NEWHOST --cluster FILE.toml".to_owned(),
-    };
-    format!("on {host}: `systemctl start outrigger-agent`; if the host is lost: `outrigger {next}`")
-}
-
-fn findings(state: &ClusterState) -> Vec<Finding> {
-    let hosts = state.hosts.iter().filter(|at| !at.agent_connected).map(|at| Finding {
-        subject: Subject::Host(at.host.name.clone()),
-        what: "an agent does not answer".to_owned(),
-        place: format!("host {} ({})", at.host.name, at.host.agent_addresses.join(", ")),
-        reason: "the agent has exited, or its host is down or cut off".to_owned(),
-        next: host_advice(state, &at.host.name),
-    });
-    let mut found: Vec<_> = hosts.collect();
-    found.extend(state.hosts.iter().filter_map(|at| {
-        Some(Finding {
-            subject: Subject::Host(at.host.name.clone()),
-            what: "an agent refuses this coordinator".to_owned(),
-            place: format!("host {} ({})", at.host.name, at.host.agent_addresses.join(", ")),
-            reason: at.refusal.clone()?,
-            next: "if a newer coordinator exists, use that one; otherwise move agent-0 and \
-                   agent-1 out of the agent's directory, and `systemctl reload outrigger-agent`"
-                .to_owned(),
-        })
-    }));
-    let votes = state.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
-    found.extend(votes.map(|vote| Finding {
-        subject: Subject::Vote(vote.host.clone()),
-        what: state.vote_count().to_string(),
-        place: format!("host {}", vote.host),
-        reason: status_text(vote.status).to_owned(),
-        next: match vote.status {
-            VoteStatus::Lost => "it gets a new one; if not, its agent's log says why".to_owned(),
-            _ => format!(
-                "start its agent; if the host is lost, a new host gets the vote; without one: \
-                 `outrigger votes --take {}`",
-                vote.host
-            ),
-        },
-    }));
-    if let Some(cluster) = cluster(state) {
-        found.push(cluster);
-        return found;
-    }
-    let data = data_pairs(state);
-    found.extend(data.iter().filter_map(shard));
-    for replica in pairs(state).iter().flat_map(|pair| &pair.replicas) {
-        found.extend(instance(state, replica).into_iter().chain(network(replica)));
-    }
-    found.extend(data.iter().filter_map(roles));
-    found
-}
-
-fn coordinator_disk(state: &ClusterState, diagnostics: &Diagnostics) -> Option<Finding> {
-    diagnostics.incident(&Subject::CoordinatorDisk)?;
-    let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG)?;
-    let coordinator = catalog.primary()?;
-    let standby = catalog.mirrors().find(|it| it.in_sync()).and_then(|it| it.instance);
-    let way_out = standby.and_then(|it| it.row.addresses.first()).map(|address| {
-        format!("; if that takes long: `outrigger activate-standby --standby {address}`")
-    });
-    Some(Finding {
-        subject: Subject::CoordinatorDisk,
-        what: "the coordinator's disk accepts no writes, so failovers wait".to_owned(),
-        place: format!("{}, {}", coordinator.label(), coordinator.data_dir()),
-        reason: String::new(),
-        next: format!("check the disk and its free space{}", way_out.unwrap_or_default()),
-    })
-}
-
-fn cluster(state: &ClusterState) -> Option<Finding> {
-    let (reason, next) = match &state.run_state {
-        ClusterRunState::Creating if !state.instances.is_empty() => {
-            ("its creation is not complete", "`outrigger init FILE.toml`")
-        }
-        ClusterRunState::Stopped => ("an administrator stopped it", "`outrigger start`"),
-        ClusterRunState::ShutDown { reason } => (reason.as_str(), "`outrigger start`"),
-        _ => return None,
-    };
-    let [what, place, reason, next] =
-        ["the cluster is down", "all hosts", reason, next].map(str::to_owned);
-    Some(Finding { subject: Subject::Cluster, what, place, reason, next })
-}
-
-fn shard(pair: &Pair<'_>) -> Option<Finding> {
-    let shard = pair.shard;
-    let (what, next) = if pair.is_double_fault() {
-        let last = format!("`outrigger promote --content {shard} --accept-data-loss`");
-        (
-            "serves no requests",
-            format!("`outrigger recover`; only if no in-sync replica will return: {last}"),
-        )
-    } else if pair.is_below_min_in_sync() {
-        let next = "`outrigger recover`, with -F if a replica has lost its files; to go on with \
-                    one disk: `outrigger config --set min_in_sync=1`";
-        ("takes no writes", next.to_owned())
-    } else {
-        let next = format!("{WAIT}; if it lasts, check the votes and the coordinator's disk");
-        pair.is_changing().then_some(("has a change in progress", next))?
-    };
-    Some(Finding {
-        subject: Subject::Shard(shard),
-        what: format!("content {shard} {what}"),
-        place: pair.replicas.iter().map(ReplicaEntry::label).collect::<Vec<_>>().join(", "),
-        reason: pair.note().to_owned(),
-        next,
-    })
-}
-
-fn instance(state: &ClusterState, replica: &ReplicaEntry<'_>) -> Option<Finding> {
-    let is_standby = replica.shard == CATALOG;
-    if replica.is_being_removed() || is_standby && replica.is_primary() {
-        return None;
-    }
-    let (host, content) = (replica.host(), replica.shard);
-    let has_agent = state.hosts.iter().any(|at| at.host.name == host && at.agent_connected);
-    let (what, next) = if is_down(replica) {
-        let first = match replica.process() {
-            _ if !has_agent => format!("start the agent of {host}, then "),
-            Some(ProcessState::Exited { .. }) => format!("remove the cause on {host}, then "),
-            _ => String::new(),
-        };
-        let replace = "`outrigger remove-standby`, then `outrigger init-standby --host HOST`";
-        let next = match (is_standby, replica.process()) {
-            (true, Some(ProcessState::Running { .. })) => {
-                format!("`outrigger recover`; if it stays out: {replace}")
-            }
-            (true, _) => format!("{first}`outrigger start`; or {replace}"),
-            (false, _) => format!("{first}`outrigger recover`"),
-        };
-        let runs = matches!(replica.process(), Some(ProcessState::Running { .. }))
-            && replica.condition() != InstanceCondition::Dead;
-        match (runs, replica.in_sync() && !is_standby) {
-            (true, true) => (
-                "has no connection to the coordinator",
-                format!("if it lasts, check that {host} reaches the coordinator's TCP port"),
-            ),
-            (true, false) => ("runs, but is left out", next),
-            (false, _) => ("is down", next),
-        }
-    } else if !replica.in_sync() {
-        ("is catching up", WAIT.to_owned())
-    } else {
-        let is_suspect = replica.condition() == InstanceCondition::Suspect;
-        is_suspect.then(|| ("is late with its heartbeats", WAIT.to_owned()))?
-    };
-    let name = match (is_standby, replica.is_primary()) {
-        (true, _) => "the standby coordinator".to_owned(),
-        (false, true) => format!("the primary of content {content}"),
-        (false, false) => format!("a replica of content {content}"),
-    };
-    Some(Finding {
-        subject: Subject::Instance(replica.dbid()?),
-        what: format!("{name} {what}"),
-        place: format!("{}, {}", replica.label(), replica.data_dir()),
-        reason: replica.symptom(),
-        next,
-    })
-}
-
-fn network(replica: &ReplicaEntry<'_>) -> Option<Finding> {
-    let instance = replica.instance.filter(|at| !at.unreachable_addresses.is_empty())?;
-    Some(Finding {
-        subject: Subject::Network(instance.dbid),
-        what: "an instance is reachable on some of its paths only".to_owned(),
-        place: replica.label(),
-        reason: format!("no answer from {}", instance.unreachable_addresses.join(", ")),
-        next: format!("check that network, and open port {} for TCP and UDP", replica.port()),
-    })
-}
-
-fn roles(pair: &Pair<'_>) -> Option<Finding> {
-    let has_mirror = pair.mirrors().any(|mirror| !mirror.is_being_removed());
-    let primary = pair.primary().filter(|_| has_mirror && pair.roles_are_switched())?;
-    let first = if pair.is_synchronized() { "" } else { "when the pair is in sync: " };
-    Some(Finding {
-        subject: Subject::Roles(pair.shard),
-        what: format!("the mirror of content {} acts as primary", pair.shard),
-        place: primary.label(),
-        reason: "see `outrigger catalog gp_configuration_history`".to_owned(),
-        next: format!("{first}`outrigger recover -r`"),
-    })
+    format!("{} ({age} ago)", format_rfc3339_seconds(at.min(now)))
 }

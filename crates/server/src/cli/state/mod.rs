@@ -14,16 +14,20 @@ pub(super) mod tables;
 pub(super) mod tests;
 mod without_coordinator;
 
+use std::time::SystemTime;
+
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::archive::ArchiveReport;
 use outrigger_node::process;
 use serde_json::{Map, Value, json};
 
+use self::findings::{Assessment, Level};
 use super::admin_client::AdminClient;
 use super::hosts::is_same_cluster;
-use super::page::{Page, Row};
-use crate::output::print_json;
+use super::page::Page;
+use crate::colour::{self, Colours};
+use crate::output::{print_json, print_line};
 use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
@@ -65,15 +69,15 @@ struct View {
 }
 
 impl View {
-    fn page(self, state: &ClusterState, corrupt_ranges: Vec<Row>) -> (Page, bool) {
+    fn page(self, state: &ClusterState, assessment: &Assessment) -> (Page, bool) {
         if self.problems {
-            problems::page(state, corrupt_ranges)
+            (problems::page(state, assessment), assessment.is_wrong())
         } else if self.mirrors {
             tables::mirrors(state)
         } else if self.configured {
             tables::configured(state)
         } else if self.segments {
-            (details::detailed(state), problems::has_problems(state))
+            (details::detailed(state), assessment.is_wrong())
         } else if self.map {
             (tables::map(state), false)
         } else if self.standby {
@@ -101,42 +105,52 @@ impl View {
 
 impl State {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let runtime = process::runtime()?;
-        let (state, corrupt_ranges) = runtime.block_on(async {
-            let state = self.client.state().await;
-            if state.is_err() {
-                without_coordinator::print(&self.client, self.client.address.agents()).await?;
-            }
-            let state = state?;
-            if !is_same_cluster(&self.client, &state, &self.client.address.agents()).await? {
-                crate::output::print_error(format_args!(
-                    "warning: none of the agents that were named answers for cluster {}, which is \
-                     shown here",
-                    state.cluster
-                ));
-            }
-            let corrupt_ranges = if self.view.problems {
-                corruption::rows(&self.client.cluster, &state).await
-            } else {
-                Vec::new()
-            };
-            Ok::<_, Error>((state, corrupt_ranges))
-        })?;
-        let (mut page, mut wrong) = self.view.page(&state, corrupt_ranges);
-        if self.view.problems || self.view.name() == "brief" {
-            let diagnostics = runtime.block_on(self.client.diagnostics()).unwrap_or_default();
-            ArchiveReport::of(&diagnostics).inspect(|report| archive::add(&mut page, report));
-            wrong |= self.view.problems
-                && findings::add(
-                    &mut page,
-                    &state,
-                    &diagnostics,
-                    self.client.cluster.certificates.expiry(),
-                );
+        process::runtime()?.block_on(self.show())
+    }
+
+    async fn show(self) -> Result<Verdict, Error> {
+        let Self { view, client } = self;
+        let state = client.state().await;
+        if state.is_err() {
+            without_coordinator::print(&client, client.address.agents()).await?;
         }
-        if self.client.json {
-            print_json(&as_json(&state, self.view, &page, wrong))?;
+        let (state, now) = (state?, SystemTime::now());
+        if !is_same_cluster(&client, &state, &client.address.agents()).await? {
+            crate::output::print_error(format_args!(
+                "warning: none of the agents that were named answers for cluster {}, which is \
+                 shown here",
+                state.cluster
+            ));
+        }
+        let mut others = Vec::new();
+        if view.problems || view.segments {
+            others = corruption::findings(&client.cluster, &state).await;
+        }
+        if let Some(expiry) = client.cluster.certificates.expiry() {
+            others.extend(findings::certificate("the directory of --tls", &expiry, now));
+        }
+        // Only administrators may ask for these.
+        let diagnostics = client.diagnostics().await;
+        let unchecked = if diagnostics.is_ok() { "" } else { " (its archive was not checked)" };
+        let diagnostics = diagnostics.unwrap_or_default();
+        let mut assessment = Assessment::new(&state, &diagnostics, others, now);
+        assessment.verdict.push_str(unchecked);
+        let (mut page, wrong) = view.page(&state, &assessment);
+        let is_general = view.problems || view.segments || view.name() == "brief";
+        if is_general {
+            ArchiveReport::of(&diagnostics).inspect(|report| archive::add(&mut page, report));
+        }
+        if client.json {
+            print_json(&as_json(&state, view, &assessment, &page, wrong))?;
         } else {
+            let (style, line) = match assessment.level {
+                // The exit code of such a table is about that table alone.
+                _ if !is_general => (colour::TITLE, format!("Cluster {}", state.name)),
+                Level::Ok => (colour::GOOD, assessment.verdict),
+                Level::Warning => (colour::WARNING, assessment.verdict),
+                Level::Critical => (colour::BAD, assessment.verdict),
+            };
+            print_line(format_args!("{}", Colours::of_stdout().paint(style, &line)))?;
             page.print(false)?;
         }
         Ok(Verdict::good_if(!wrong))
@@ -145,10 +159,18 @@ impl State {
 
 /// Returns the JSON form: common values, then the table. Without an option, all shards and replicas
 /// follow.
-fn as_json(state: &ClusterState, view: View, page: &Page, wrong: bool) -> Value {
+fn as_json(
+    state: &ClusterState,
+    view: View,
+    found: &Assessment,
+    page: &Page,
+    wrong: bool,
+) -> Value {
     let mut object = Map::new();
     object.insert("view".to_owned(), json!(view.name()));
     object.insert("cluster".to_owned(), json!(state.cluster.to_string()));
+    object.insert("name".to_owned(), json!(state.name));
+    object.insert("verdict".to_owned(), json!(found.verdict));
     object.insert("coordinator_epoch".to_owned(), json!(state.coordinator_epoch));
     object.insert("wrong".to_owned(), json!(wrong));
     for (key, value) in page.json() {

@@ -83,7 +83,7 @@ impl<'a> Pair<'a> {
 
     /// Returns the replicas that are not being removed. The removal may have to wait long for a
     /// lost host.
-    fn remaining(&self) -> impl Iterator<Item = &ReplicaEntry<'a>> {
+    pub(in crate::cli) fn remaining(&self) -> impl Iterator<Item = &ReplicaEntry<'a>> {
         self.replicas.iter().filter(|replica| !replica.is_being_removed())
     }
 
@@ -111,8 +111,32 @@ impl<'a> Pair<'a> {
 
     /// Returns whether a replica with every commit is alive.
     pub(in crate::cli) fn is_usable(&self) -> bool {
-        !self.is_double_fault()
-            && self.replicas.iter().any(|replica| replica.in_sync() && replica.is_alive())
+        !self.is_double_fault() && self.replicas.iter().any(ReplicaEntry::is_sound)
+    }
+
+    /// Returns whether a primary serves the shard. A mirror that could take over is not enough.
+    pub(in crate::cli) fn is_available(&self) -> bool {
+        self.is_usable() && self.primary().is_some_and(ReplicaEntry::is_alive)
+    }
+
+    pub(in crate::cli) fn takes_writes(&self) -> bool {
+        self.is_available() && !self.is_below_min_in_sync()
+    }
+
+    pub(in crate::cli) fn is_complete(&self) -> bool {
+        self.remaining().all(ReplicaEntry::is_sound)
+    }
+
+    /// A shard that never had a mirror has lost nothing, and does not count.
+    pub(in crate::cli) fn has_single_copy_left(&self) -> bool {
+        let copies =
+            self.remaining().filter(|it| it.in_sync() && it.condition() != InstanceCondition::Dead);
+        copies.count() == 1 && self.remaining().count() > 1
+    }
+
+    /// The catalog does not count, because an activated standby is the coordinator for good.
+    pub(in crate::cli) fn is_served_by_mirror(&self) -> bool {
+        self.shard != CATALOG && self.remaining().count() > 1 && self.roles_are_switched()
     }
 
     /// Returns whether there are at least two replicas, and all of them are in sync.
@@ -153,13 +177,13 @@ impl ReplicaEntry<'_> {
         }
     }
 
+    pub(super) fn addresses(&self) -> &[String] {
+        let listed = self.instance.map(|instance| &instance.row.addresses[..]);
+        listed.or(self.status.map(|status| &status.addresses[..])).unwrap_or_default()
+    }
+
     fn first_address(&self) -> &str {
-        let addresses = match (self.instance, self.status) {
-            (Some(instance), _) => &instance.row.addresses,
-            (None, Some(status)) => &status.addresses,
-            (None, None) => return "",
-        };
-        addresses.first().map_or("", String::as_str)
+        self.addresses().first().map_or("", String::as_str)
     }
 
     /// Returns the first address without its port.
@@ -224,6 +248,16 @@ impl ReplicaEntry<'_> {
             && self.status.is_some_and(|status| status.is_reachable)
     }
 
+    pub(in crate::cli) fn is_sound(&self) -> bool {
+        self.in_sync() && self.is_alive()
+    }
+
+    pub(super) fn is_down(&self) -> bool {
+        !self.is_being_removed()
+            && !self.is_recovering()
+            && (self.is_excluded() || !self.is_alive())
+    }
+
     pub(in crate::cli) fn condition(&self) -> InstanceCondition {
         self.instance.map_or(InstanceCondition::Other, |instance| instance.condition)
     }
@@ -254,6 +288,10 @@ impl ReplicaEntry<'_> {
     /// Returns its name with its place, such as `dbid 3 (sdw2:6000)`.
     pub(in crate::cli) fn label(&self) -> String {
         format!("{} ({}:{})", self.name(), self.host(), self.port())
+    }
+
+    pub(super) fn place(&self) -> String {
+        format!("{}, {}", self.label(), self.data_dir())
     }
 
     /// Returns `s` or `n`, the letters of WarehousePG's tables.

@@ -30,11 +30,6 @@ fn shard_json(pair: &Pair<'_>) -> Value {
 
 fn replica_json(replica: &ReplicaEntry<'_>) -> Value {
     let status = replica.status;
-    let addresses = match (replica.instance, status) {
-        (Some(instance), _) => instance.row.addresses.clone(),
-        (None, Some(status)) => status.addresses.clone(),
-        (None, None) => Vec::new(),
-    };
     let pid = match replica.process() {
         Some(ProcessState::Running { pid }) => Some(*pid),
         _ => None,
@@ -46,7 +41,7 @@ fn replica_json(replica: &ReplicaEntry<'_>) -> Value {
         "preferred_role": if replica.prefers_primary() { "primary" } else { "mirror" },
         "host": replica.host(),
         "datadir": replica.data_dir(),
-        "addresses": addresses,
+        "addresses": replica.addresses(),
         "in_sync": replica.in_sync(),
         "held": replica.is_excluded(),
         "in_touch": status.is_some_and(|status| status.is_reachable),

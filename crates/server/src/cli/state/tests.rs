@@ -1,14 +1,16 @@
 //! Tests of each table, for each condition of a cluster.
 
+mod causes;
 mod explanations;
 pub(in crate::cli) mod sample_clusters;
 
-use outrigger_cluster::admin::{ClusterState, InstanceCondition, ShardCondition};
+use outrigger_cluster::admin::{ClusterState, Diagnostics, InstanceCondition, ShardCondition};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::ClusterRunState;
 use outrigger_wal::Lsn;
 use serde_json::Value;
 
+use super::findings::Assessment;
 use super::{View, details, problems, tables};
 use crate::cli::page::Page;
 
@@ -16,9 +18,19 @@ fn json(page: &Page) -> Value {
     Value::Object(page.json())
 }
 
+fn assess(state: &ClusterState) -> Assessment {
+    Assessment::new(state, &Diagnostics::default(), Vec::new(), std::time::UNIX_EPOCH)
+}
+
+#[track_caller]
+fn assert_finds(state: &ClusterState, text: &str) {
+    let findings = problems_of(state)["findings"].to_string();
+    assert!(findings.contains(text), "{findings}");
+}
+
 fn problems_of(state: &ClusterState) -> Value {
-    let (page, wrong) = problems::page(state, Vec::new());
-    assert_eq!(wrong, problems::has_problems(state));
+    let (page, wrong) = View { problems: true, ..View::default() }.page(state, &assess(state));
+    assert_eq!(wrong, assess(state).verdict != "Cluster sales is healthy");
     assert_eq!(wrong, !page.text().contains("All segments are running normally"));
     json(&page)
 }
@@ -46,7 +58,7 @@ fn a_failover_shows_switched_roles_the_lost_segment_and_the_pair_out_of_sync() {
     assert_eq!((&down["segment"], &down["config_status"]), (&"sdw1".into(), &"Down".into()));
     assert!(down["status"].as_str().unwrap().contains("until it is recovered"), "{down}");
     assert!(found.get("segments_in_recovery").is_none());
-    let text = problems::page(&state, Vec::new()).0.text();
+    let text = problems::page(&state, &assess(&state)).text();
     assert!(text.contains("Segments with Primary and Mirror Roles Switched"), "{text}");
     assert!(text.contains("Unknown") && !text.contains("UNAVAILABLE"), "{text}");
 }
@@ -59,7 +71,7 @@ fn silent_addresses_and_remaining_slot_time_are_shown() {
     let late = state.shards.iter_mut().flat_map(|shard| &mut shard.replicas);
     late.filter(|replica| !replica.in_sync).for_each(|replica| replica.slot_left_ms = Some(61_500));
     let found = problems_of(&state);
-    assert_eq!(found["silent_addresses"][0]["silent_at"], address);
+    assert_finds(&state, &address);
     assert_eq!(found["unsynchronized_pairs"][0]["slot_left_s"], 61);
 }
 
@@ -93,8 +105,8 @@ fn a_shard_without_a_usable_instance_raises_a_banner() {
     let state = sample_clusters::double_fault();
     let found = problems_of(&state);
     assert_eq!(found["banners"][0], "DATABASE IS PROBABLY UNAVAILABLE");
-    assert_eq!(found["banners"][1], "Contents without a usable instance: 0");
-    assert!(found["double_faults"][0]["note"].as_str().unwrap().contains("durable to"), "{found}");
+    assert_eq!(assess(&state).verdict, "Cluster sales is failing: no writes to content 0");
+    assert_finds(&state, "durable to");
     // The catalog never marks the acting primary as down, but its condition is shown.
     let down = found["downed_segments"].as_array().unwrap();
     let primary = down.iter().find(|row| row["segment"] == "sdw2").unwrap();
@@ -111,27 +123,26 @@ fn changes_in_progress_and_suspects_are_problems() {
     state.shards[1].note = "promoting dbid 4".to_owned();
     sample_clusters::instance(&mut state, 2).condition = InstanceCondition::Suspect;
     let found = problems_of(&state);
-    assert_eq!(found["under_way"][0]["note"], "promoting dbid 4");
-    assert_eq!(found["under_way"][0]["in_sync_set"], "dbid 2, dbid 4");
-    assert_eq!(found["suspect_segments"][0]["segment"], "sdw1");
+    assert_eq!(found["findings"][0]["why"], "promoting dbid 4");
+    assert_finds(&state, "a primary on sdw1 is late");
 }
 
 #[test]
 fn a_disconnected_agent_is_a_problem() {
     let mut state = sample_clusters::healthy();
     state.hosts[1].agent_connected = false;
-    assert_eq!(problems_of(&state)["hosts_without_agent"][0]["host"], "sdw2");
+    assert_finds(&state, "the agent of sdw2 does not answer");
 }
 
 #[test]
 fn a_stopped_cluster_says_why() {
     let mut state = sample_clusters::healthy();
     state.run_state = ClusterRunState::Stopped;
-    assert!(problems_of(&state)["banners"][0].as_str().unwrap().contains("outrigger start"));
+    assert_finds(&state, "outrigger start");
     state.run_state = ClusterRunState::ShutDown { reason: "content 0 has no mirror".to_owned() };
     let found = problems_of(&state);
     assert_eq!(found["banners"][0], "DATABASE IS PROBABLY UNAVAILABLE");
-    assert!(found["banners"][1].as_str().unwrap().contains("content 0 has no mirror"));
+    assert_finds(&state, "content 0 has no mirror");
 }
 
 #[test]
@@ -142,7 +153,7 @@ fn a_lagging_standby_is_a_problem() {
         replica.durable = Lsn(sample_clusters::END - 512);
         replica.lag_bytes = 512;
     });
-    assert_eq!(problems_of(&state)["standby"][0]["segment"], "sdw2");
+    assert_finds(&state, "the standby coordinator");
     let shown = json(&details::standby(&state));
     assert_eq!(shown["replication"]["sync_state"], "not in sync");
     assert_eq!(
@@ -175,9 +186,9 @@ fn the_standby_table_says_if_there_is_no_standby() {
 fn a_running_standby_that_does_not_replicate_is_a_problem() {
     let mut state = sample_clusters::healthy();
     sample_clusters::instance(&mut state, 6).process = Some(ProcessState::Running { pid: 7 });
-    assert!(problems_of(&state)["standby"].is_null(), "it replicates");
+    assert!(!assess(&state).is_wrong(), "it replicates");
     sample_clusters::with_replica(&mut state, 6, |replica| replica.is_reachable = false);
-    assert_eq!(problems_of(&state)["standby"][0]["segment"], "sdw2");
+    assert_finds(&state, "the standby coordinator");
 }
 
 #[test]
@@ -318,16 +329,17 @@ fn every_view_renders_every_cluster() {
     ];
     for state in &worlds {
         for view in views {
-            let (page, wrong) = view.page(state, Vec::new());
+            let (page, wrong) = view.page(state, &assess(state));
             assert!(!page.text().is_empty());
-            let shown = super::as_json(state, view, &page, wrong);
+            let shown = super::as_json(state, view, &assess(state), &page, wrong);
             assert_eq!(shown["cluster"], state.cluster.to_string());
             assert_eq!(shown["wrong"], wrong);
         }
         let shown = super::as_json(
             state,
             View::default(),
-            &View::default().page(state, Vec::new()).0,
+            &assess(state),
+            &View::default().page(state, &assess(state)).0,
             false,
         );
         assert_eq!(shown["contents"].as_array().unwrap().len(), state.shards.len());

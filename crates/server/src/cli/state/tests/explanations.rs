@@ -4,7 +4,7 @@ use outrigger_cluster::admin::{ClusterState, Diagnostics, Journal, Subject};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
 
-use super::super::{findings, problems};
+use super::super::findings;
 use super::sample_clusters::{self, catching_up, failed_over, healthy, instance, with_replica};
 use crate::cli::page::Page;
 
@@ -52,7 +52,7 @@ fn a_primary_without_a_connection_is_named_before_and_after_its_replacement() {
     let mut before = healthy();
     with_replica(&mut before, 2, |replica| replica.is_reachable = false);
     let mut page = Page::default();
-    findings::add(&mut page, &before, &Diagnostics::default(), None);
+    findings::add(&mut page, &before, &Diagnostics::default());
     assert!(page.text().contains("has no connection to the coordinator"), "{}", page.text());
     let mut after = before.clone();
     let new = instance(&mut after, 4).row.instance;
@@ -91,13 +91,30 @@ fn a_new_coordinator_reports_no_old_event_and_no_cause_outlives_a_readmission() 
 fn every_problem_has_a_finding_with_a_time() {
     let mut silent = healthy();
     with_replica(&mut silent, 4, |replica| replica.is_reachable = false);
-    assert!(problems::page(&silent, Vec::new()).0.text().contains("runs, but is not connected"));
+    super::assert_finds(&silent, "runs, but is not connected");
     let (rebuilding, double) = (sample_clusters::rebuilding(), sample_clusters::double_fault());
     for state in [healthy(), failed_over(), catching_up(), rebuilding, double, silent] {
         let incidents = observe(&[&healthy(), &state]).0.incidents();
         let (found, mut page) =
             (Diagnostics { incidents, ..Diagnostics::default() }, Page::default());
-        assert_eq!(findings::add(&mut page, &state, &found, None), problems::has_problems(&state));
+        assert_eq!(findings::add(&mut page, &state, &found), state != healthy());
         assert!(!page.text().contains("unknown"), "{}", page.text());
+    }
+}
+
+#[test]
+fn a_machine_that_was_paused_is_not_blamed_on_its_disk() {
+    let seen_as = |symptom: &str| {
+        let mut state = failed_over();
+        instance(&mut state, 2).process = Some(ProcessState::Running { pid: 7 });
+        instance(&mut state, 2).health_text = symptom.to_owned();
+        state
+    };
+    let (silent, disk) = ("dead: no heartbeat", "dead: its disk does not complete writes");
+    let full = &*format!("{disk}, because it is full");
+    for (first, then, expected) in [(silent, disk, silent), (disk, full, full)] {
+        let incidents = observe(&[&healthy(), &seen_as(first), &seen_as(then)]).0.incidents();
+        let found = Diagnostics { incidents, ..Diagnostics::default() };
+        assert_eq!(found.incident(&Subject::Instance(Dbid(2))).unwrap().cause, expected);
     }
 }

@@ -65,6 +65,8 @@ fn replica(instance: &InstanceState) -> ReplicaState {
         applied: Lsn(END),
         lag_bytes: 0,
         slot_left_ms: None,
+        free_bytes: None,
+        usage: None,
     }
 }
 

@@ -1,0 +1,45 @@
+//! What an instance tells administrators about its work. It travels in heartbeats, and no decision
+//! depends on it.
+//!
+//! A process has one instance, so the figures are global, as its metrics are.
+
+use std::path::Path;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+static USAGE: Mutex<Usage> = Mutex::new(Usage::NONE);
+
+/// The figures of an instance since its process started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Usage {
+    /// The writes that its application has reported to [`record_commit`].
+    pub commits: u64,
+    /// The sum of their latencies.
+    pub commit_micros: u64,
+    /// The size of its file system at the start; 0 if it is unknown.
+    pub disk_bytes: u64,
+}
+
+impl Usage {
+    /// The figures of an instance that has reported none.
+    pub const NONE: Self = Self { commits: 0, commit_micros: 0, disk_bytes: 0 };
+
+    pub(crate) fn of_process() -> Self {
+        *USAGE.lock()
+    }
+}
+
+/// Counts a client's write, with the time from its append to its commit.
+pub fn record_commit(latency: Duration) {
+    let micros = latency.as_micros().try_into().unwrap_or(u64::MAX);
+    let mut usage = USAGE.lock();
+    usage.commits = usage.commits.saturating_add(1);
+    usage.commit_micros = usage.commit_micros.saturating_add(micros);
+}
+
+pub(crate) fn measure_disk(dir: &Path) {
+    let size = rustix::fs::statvfs(dir).map_or(0, |it| it.f_blocks.saturating_mul(it.f_frsize));
+    USAGE.lock().disk_bytes = size;
+}

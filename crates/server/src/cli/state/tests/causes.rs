@@ -1,0 +1,95 @@
+//! Tests of the verdict, and that one cause gives one finding.
+
+use std::time::UNIX_EPOCH;
+
+use outrigger_archive::{Failure, Location, Time};
+use outrigger_cluster::admin::{
+    ClusterState, Diagnostics, ReplicaRole, ShardCondition, VoteState, VoteStatus,
+};
+use outrigger_cluster::archive::{ArchiveReport, FollowSettings};
+
+use super::sample_clusters::{healthy, with_replica};
+use super::{Assessment, View, assess, details};
+
+/// Both segments of sdw2 are excluded, and the mirror of content 1 has taken over.
+fn after_reboot() -> ClusterState {
+    let mut state = healthy();
+    for dbid in [3, 4] {
+        with_replica(&mut state, dbid, |it| {
+            (it.role, it.in_sync, it.excluded) = (ReplicaRole::Mirror, false, true);
+        });
+    }
+    with_replica(&mut state, 5, |it| it.role = ReplicaRole::Primary);
+    state
+}
+
+fn with_archive(report: &ArchiveReport) -> Assessment {
+    let archive = outrigger_net::rpc::encode(report).unwrap();
+    let diagnostics = Diagnostics { archive, ..Diagnostics::default() };
+    Assessment::new(&healthy(), &diagnostics, Vec::new(), UNIX_EPOCH)
+}
+
+#[test]
+fn a_lost_host_is_one_finding_with_its_effects() {
+    let mut state = after_reboot();
+    state.hosts[1].agent_connected = false;
+    state.votes = vec![VoteState { host: "sdw2".to_owned(), status: VoteStatus::Unreachable }];
+    for dbid in [3, 4, 6] {
+        with_replica(&mut state, dbid, |it| it.is_reachable = false);
+    }
+    let Assessment { verdict, findings, .. } = assess(&state);
+    assert_eq!(verdict, "Cluster sales needs attention: a single copy is left of contents 0, 1");
+    let [host] = &findings[..] else { panic!("{findings:#?}") };
+    assert_eq!(host.what, "host sdw2 does not answer");
+    let effects = ["left of contents 0, 1", "content 1 failed over", "no standby", "agents vote"];
+    assert_eq!(host.effects.len(), effects.len());
+    assert!(host.effects.iter().zip(effects).all(|(found, it)| found.contains(it)), "{host:#?}");
+
+    state.shards[1].condition = ShardCondition::BelowMinInSync;
+    let Assessment { verdict, findings, .. } = assess(&state);
+    assert_eq!(
+        (&*verdict, findings.len()),
+        ("Cluster sales is failing: no writes to content 0", 1)
+    );
+}
+
+#[test]
+fn a_host_that_is_back_stays_one_finding_until_its_roles_are_restored() {
+    let steps = |state: &_| Vec::from_iter(assess(state).findings.into_iter().map(|it| it.next));
+    let mut state = after_reboot();
+    assert_eq!(steps(&state), ["`outrigger recover`"]);
+    for dbid in [3, 4] {
+        with_replica(&mut state, dbid, |it| (it.in_sync, it.excluded) = (true, false));
+    }
+    assert_eq!(steps(&state), ["`outrigger recover -r`"]);
+}
+
+#[test]
+fn nothing_looks_healthy_while_only_the_archive_is_broken() {
+    let failure = Some(Failure { cause: "denied".to_owned(), since: Time(0), is_over: false });
+    let mut report = ArchiveReport { failure, ..ArchiveReport::default() };
+    report.settings.location = Some(Location::new("file:///backups"));
+    let found = with_archive(&report);
+    assert_eq!(found.verdict, "Cluster sales needs attention: archiving fails or lags");
+    for view in
+        [View { problems: true, ..View::default() }, View { segments: true, ..View::default() }]
+    {
+        let (page, wrong) = view.page(&healthy(), &found);
+        assert!(wrong && !page.text().contains("normally"));
+    }
+}
+
+#[test]
+fn a_second_site_says_that_it_is_read_only() {
+    let (mut report, location) = (ArchiveReport::default(), Location::new("file:///backups"));
+    let source = serde_json::from_str(r#"{"layout": 1, "shards": []}"#).unwrap();
+    report.settings.follow = Some(FollowSettings { location, source, mode: Default::default() });
+    let found = with_archive(&report);
+    assert_eq!(found.verdict, "Cluster sales, a read-only second site, is healthy");
+    assert!(!found.is_wrong());
+}
+
+#[test]
+fn only_the_coordinator_is_called_active() {
+    assert_eq!(details::brief(&healthy()).text().matches(", active").count(), 1);
+}
