@@ -21,7 +21,7 @@ RULES = (ROOT / "deploy/prometheus/alerts.yml").read_text()
 RULE_TESTS = ROOT / "tests/monitoring/alerts_test.yml"
 PROCESSES = [(host, port) for host in HOSTS for port in (6000, 7070, 8000)]
 PROCESSES += [("sdw1", 7000), ("sdw2", 7000)]
-PRIMARY_OF_CONTENT_2 = "#contents tr:nth-child(4) [data-column=Primary]"
+PRIMARY_OF_CONTENT_2 = '.host:has(.primary[data-content="2"]) h3'
 triggered = set(re.findall(r'alertname="(\w+)"', RULE_TESTS.read_text()))
 
 
@@ -63,15 +63,37 @@ def a_healthy_cluster_under_load():
           lambda: [query for query in queries if not prometheus.query(query)], lambda it: not it)
     # Other programs use the same disk.
     until("no alert is raised", prometheus.alerts, {"OutriggerDiskFillsUp"}.issuperset)
-    for name, look in ("the page", lambda: phone.text("body")), ("top", top.text):
-        shows(f"{name} shows rates and history", look, r"(?s)is healthy.*KiB/s.*\d\d:\d\d:\d\d\s+\d")
-    assert phone.text(PRIMARY_OF_CONTENT_2) == "sdw3:6000"
+    shows("top shows the name, latency, disks, archive and history", top.text,
+          r"(?s)monitored is healthy.*us per commit.*iB +coordinator.*Newest restorable.*Event")
+    shows("so does the page", lambda: phone.text("body"),
+          r"(?s)monitored is healthy.*iB free.*latency\s+\d.*Verified\s+\d.*the cluster is up")
+    assert phone.evaluate("document.title").startswith("monitored")
+    assert "FTS" not in phone.evaluate("document.body.textContent")
+    assert phone.text(PRIMARY_OF_CONTENT_2) == "sdw3"
+    points = "document.querySelector('#commits_per_second .line')?.getAttribute('d').split('L')"
+    until("the graphs grow", lambda: len(phone.evaluate(points)) > 10)
+    phone.ask("/url", {"url": url("sdw1", 7000, "/")})
+    assert len(until("a new page has graphs", lambda: phone.evaluate(points))) > 10, "no past"
     assert json.loads(run(OUTRIGGER, "top", "--json", "--interval", "0.1"))["level"] == "ok"
     # The browser logs errors of the script, and each attempt to load something from outside.
     errors = [it for it in phone.ask("/se/log", {"type": "browser"}) if it["level"] == "SEVERE"]
     assert not errors, errors
     check_layout("healthy")
     kill(load)
+
+
+def names_are_hostile():
+    name = "<img src=x>" + "w" * 60
+    status = json.loads(fetch(url("sdw1", 7000, "/status.json"))[1].replace("sdw3", name))
+    status["cluster"].update(name=name, verdict=name, operations=[
+        {"id": 1, "title": name, "step": name, "percent": 40, "administrator": name}])
+    phone.evaluate(f"void (window.fetch = async () => Response.json({json.dumps(status)}))")
+    shows("the page shows operations", lambda: phone.text("#operations"), r"(?is)<img.*40%")
+    assert phone.evaluate("document.images.length") == 0, "a name has become markup"
+    check_layout("hostile")
+    phone.ask("/url", {"url": url("sdw2", 7000, "/")})
+    shows("the standby links to the coordinator", lambda: phone.text("header a"), HOSTS["sdw1"])
+    phone.ask("/url", {"url": url("sdw1", 7000, "/")})
 
 
 def a_certificate_ends_soon():
@@ -86,10 +108,10 @@ def a_primary_dies_and_cannot_start():
     away = data.rename("sdw3/away")
     os.kill(int(Path("sdw3/agent/instances/4.pid").read_text().split()[0]), signal.SIGKILL)
     shows("the agent is unhealthy", lambda: health("sdw3", 7070), "503 .*dbid 4")
-    shows("the page follows by itself", lambda: phone.text(PRIMARY_OF_CONTENT_2), "sdw1:8000")
-    shows("top follows", top.text, r"(?s)needs attention.*\n2 +sdw1:8000")
+    shows("the page follows by itself", lambda: phone.text(PRIMARY_OF_CONTENT_2), "sdw1")
+    shows("top follows", top.text, r"(?s)needs attention.*\n2 +sdw1 .*single copy")
     shows("the page says since when, and what to type", lambda: phone.text("#problems"),
-          r"(?s)Since: \d.*outrigger recover")
+          r"(?s)single copy is left of content 2.*Since\s+\d.*outrigger recover")
     alerts("ReplicaOut", "PrimaryChanged", "RolesSwitched", "ProcessUnhealthy")
     check_layout("failover")
     away.rename(data)
@@ -106,7 +128,9 @@ def the_coordinators_host_is_lost():
     alerts("NoCoordinator")
     check_layout("outdated")
     phone.ask("/url", {"url": url("sdw2", 7000, "/")})
-    shows("the standby links to the coordinator", lambda: phone.text("header a"), HOSTS["sdw1"])
+    shows("the standby's page shows the outage, and the command", lambda: phone.text("body"),
+          f"(?s)coordinator does not answer.*activate-standby --standby {HOSTS['sdw2']}:7000")
+    check_layout("standby")
     run(OUTRIGGER, "activate-standby", "--standby", f"{HOSTS['sdw2']}:7000", "-a")
     shows("its page becomes the coordinator's", lambda: phone.text("#hosts"), "no answer")
     shows("top finds the new coordinator", top.text, r"sdw2 +connected.*coordinator")
@@ -131,6 +155,7 @@ with cleanup:
     phone.ask("/url", {"url": url("sdw1", 7000, "/")})
     top = Terminal(f"a=$(stty -g); '{OUTRIGGER}' top && [ $a = $(stty -g) ] && echo restored; cat")
     a_healthy_cluster_under_load()
+    names_are_hostile()
     a_certificate_ends_soon()
     a_primary_dies_and_cannot_start()
     the_coordinators_host_is_lost()

@@ -131,7 +131,7 @@ impl State {
         }
         // Only administrators may ask for these.
         let diagnostics = client.diagnostics().await;
-        let unchecked = if diagnostics.is_ok() { "" } else { " (its archive was not checked)" };
+        let unchecked = if diagnostics.is_some() { "" } else { " (its archive was not checked)" };
         let diagnostics = diagnostics.unwrap_or_default();
         let mut assessment = Assessment::new(&state, &diagnostics, others, now);
         assessment.verdict.push_str(unchecked);
