@@ -253,7 +253,7 @@ function showStandby({ name, standby, coordinator, coordinator_page, is_heard })
     what: "the standby hears nothing from the coordinator",
     where: coordinator,
     why: "the coordinator or its host is down, or this standby is cut off from it",
-    effects: ["without a coordinator, no mirror takes over and its clients are not served"],
+    effects: ["without a coordinator, no mirror takes over, and no request is routed"],
     next: "`outrigger state` tells which; if the coordinator's host is lost: " +
       `\`outrigger activate-standby --standby ${standby}\``,
   };

@@ -82,7 +82,7 @@ fn nothing_looks_healthy_while_only_the_archive_is_broken() {
 #[test]
 fn a_second_site_says_that_it_is_read_only() {
     let (mut report, location) = (ArchiveReport::default(), Location::new("file:///backups"));
-    let source = serde_json::from_str(r#"{"layout": 1, "shards": []}"#).unwrap();
+    let source = serde_json::from_str(r#"{"layout": 1, "shards": {}}"#).unwrap();
     report.settings.follow = Some(FollowSettings { location, source, mode: Default::default() });
     let found = with_archive(&report);
     assert_eq!(found.verdict, "Cluster sales, a read-only second site, is healthy");
