@@ -334,6 +334,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         segment_status: health,
         process,
         condition: InstanceCondition::Suspect,
+        is_silent: false,
         health_text: seen,
         unreachable_addresses: silent_at,
     });

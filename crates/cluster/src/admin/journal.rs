@@ -47,6 +47,9 @@ pub struct Journal {
 enum Source {
     PastSymptom,
     Symptom,
+    /// A machine that was paused is silent, and then reports an overdue write for a moment. That
+    /// must not put the blame on its disk.
+    Silence,
     Host,
     Order,
     Process,
@@ -155,7 +158,7 @@ impl Journal {
             }
             let host = self.incidents.get(&Subject::Host(instance.row.host.clone()));
             if let Some(cause) = cause(instance, host)
-                && self.causes.get(&dbid).is_none_or(|known| supersedes(&cause, known))
+                && self.causes.get(&dbid).is_none_or(|known| known.0 <= cause.0)
             {
                 self.causes.insert(dbid, cause);
             }
@@ -243,15 +246,6 @@ impl Journal {
     }
 }
 
-/// The first symptom stays unless a later one adds to it: a machine that was paused is silent, and
-/// then reports for a moment that a write to its disk is overdue.
-fn supersedes(new: &Cause, known: &Cause) -> bool {
-    match (new.0, known.0) {
-        (Source::Symptom, Source::Symptom) => new.1.starts_with(&known.1),
-        (new, known) => new >= known,
-    }
-}
-
 /// Returns what the state says about the cause of an instance's incident.
 fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
     let is_dead = instance.condition == InstanceCondition::Dead;
@@ -270,6 +264,7 @@ fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
         _ if host.is_some_and(|host| is_dead || !host.is_inherited) => {
             Some((Source::Host, format!("host {} stopped answering", instance.row.host)))
         }
+        _ if is_dead && instance.is_silent => Some((Source::Silence, instance.health_text.clone())),
         _ => is_dead.then(|| (Source::Symptom, instance.health_text.clone())),
     }
 }

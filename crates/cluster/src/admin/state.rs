@@ -63,6 +63,8 @@ pub struct InstanceState {
     pub condition: InstanceCondition,
     /// Its condition.
     pub health_text: String,
+    /// Whether it counts as dead only because no heartbeat arrives.
+    pub is_silent: bool,
     /// The addresses at which it does not answer, although it answers at others: a network failed.
     pub unreachable_addresses: Vec<String>,
 }

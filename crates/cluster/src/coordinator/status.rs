@@ -13,7 +13,7 @@ use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::CatalogState;
 use crate::catalog::state::SegmentStatus as Row;
 use crate::catalog::tables::{Dbid, Instance};
-use crate::detect::Health;
+use crate::detect::{FailureReason, Health};
 use crate::failover::{Decision, PrimaryChange};
 use crate::settings;
 
@@ -70,6 +70,7 @@ impl Coordinator {
             segment_status: named.map(|config| Row::of(config, row.instance)),
             condition,
             health_text: seen,
+            is_silent: matches!(health, Some(Health::Dead { reason: FailureReason::Silent, .. })),
             unreachable_addresses: self.unreachable_addresses(row),
             process,
         }

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusBuilder;
+use outrigger_archive::Failure;
 use outrigger_cluster::admin::{ClusterState, Diagnostics};
 use outrigger_cluster::archive::ArchiveReport;
 
@@ -60,7 +61,14 @@ fn record(state: &ClusterState) {
 fn record_archive(report: &ArchiveReport) {
     set("outrigger_archive_needs_attention", &[], !archive::problems(report).is_empty());
     let verified = &report.verification;
+    let record_use = |archive: &str, moment, failure: Option<&Failure>| {
+        let labels = [("archive", archive.to_owned())];
+        gauge!("outrigger_archive_age_seconds", &labels).set(report.age(moment));
+        let since = failure.map_or(0, |it| it.since.0 / 1_000_000);
+        set("outrigger_archive_last_error_timestamp_seconds", &labels, since);
+    };
     if report.settings.location.is_some() {
+        record_use("written", report.restorable_until(), report.archive_failure());
         set("outrigger_archive_lost_objects", &[], verified.lost_objects);
         for (name, time) in [
             ("outrigger_archive_verified_timestamp_seconds", verified.verified_at),
@@ -71,28 +79,8 @@ fn record_archive(report: &ArchiveReport) {
             set(name, &[], time.unwrap_or_default().0 / 1_000_000);
         }
     }
-    let uses = [
-        (
-            "written",
-            report.settings.location.is_some(),
-            report.restorable_until(),
-            report.archive_failure(),
-        ),
-        (
-            "followed",
-            report.settings.follow.is_some(),
-            report.followed_until(),
-            report.follow_failure(),
-        ),
-    ];
-    for (archive, _, moment, failure) in uses.into_iter().filter(|(_, is_used, ..)| *is_used) {
-        let labels = [("archive", archive.to_owned())];
-        gauge!("outrigger_archive_age_seconds", &labels).set(report.age(moment));
-        set(
-            "outrigger_archive_last_error_timestamp_seconds",
-            &labels,
-            failure.map_or(0, |it| it.since.0 / 1_000_000),
-        );
+    if report.settings.follow.is_some() {
+        record_use("followed", report.followed_until(), report.follow_failure());
     }
 }
 

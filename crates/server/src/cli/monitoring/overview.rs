@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use outrigger_cluster::admin::{ClusterState, Diagnostics, HostState};
+use outrigger_cluster::admin::{ClusterState, Diagnostics, HostState, OperationState};
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::archive::ArchiveReport;
 use outrigger_cluster::catalog::tables::{HistoryEntry, STATUS_ROW_PREFIX};
@@ -28,6 +28,7 @@ pub(super) struct Overview {
     pub(super) contents: Vec<Content>,
     pub(super) hosts: Vec<Host>,
     pub(super) replicas: Vec<Replica>,
+    pub(super) operations: Vec<Operation>,
     pub(super) samples: Vec<Sample>,
     /// What `state` shows of the archives, as text and as JSON.
     #[serde(skip)]
@@ -69,6 +70,15 @@ pub(super) struct Replica {
     is_recovering: bool,
 }
 
+#[derive(Debug, Serialize)]
+pub(super) struct Operation {
+    id: u64,
+    administrator: String,
+    pub(super) title: String,
+    pub(super) step: String,
+    pub(super) percent: u64,
+}
+
 impl Overview {
     pub(super) fn new(
         state: &ClusterState,
@@ -94,6 +104,7 @@ impl Overview {
             contents: pairs.iter().map(|pair| content(pair, rates)).collect(),
             hosts: state.hosts.iter().map(|it| host(it, &replicas)).collect(),
             replicas: replicas.into_iter().map(replica).collect(),
+            operations: state.operations.iter().map(operation).collect(),
             samples: rates.samples.iter().copied().collect(),
             archive_text: archives.text(),
             archives: archives.json(),
@@ -148,6 +159,11 @@ fn replica(replica: &ReplicaEntry<'_>) -> Replica {
         trouble,
         is_recovering: replica.is_recovering(),
     }
+}
+
+fn operation(operation: &OperationState) -> Operation {
+    let OperationState { id, administrator, title, step, .. } = operation.clone();
+    Operation { id: id.0, administrator, title, step, percent: operation.percent() }
 }
 
 /// Leaves WarehousePG's rows to `catalog`, because the history also has their events in words.

@@ -10,7 +10,7 @@ use ratatui::termion::event::Key;
 use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Tabs, Wrap};
 
-use super::overview::{Content, Host, Overview, Replica};
+use super::overview::{Content, Host, Operation, Overview, Replica};
 use crate::cli::state::findings::Level;
 use crate::cli::state::replicas::CATALOG;
 use crate::colour::Colours;
@@ -102,6 +102,9 @@ impl Screen {
         let error = self.error.iter().flat_map(|text| text.lines());
         let mut lines: Vec<_> = error.map(|line| Line::from(line.to_owned())).collect();
         let Some((_, overview)) = &self.latest else { return lines };
+        for Operation { title, step, percent, .. } in &overview.operations {
+            lines.push(format!("Running: {title}: {step} ({percent}%)").into());
+        }
         let Overview { assessment, contents, hosts, replicas, .. } = overview;
         let contents = self.table(CONTENTS, contents.iter().map(|it| content_row(it, replicas)));
         let hosts = self.table(HOSTS, hosts.iter().map(|it| host_row(it, replicas)));

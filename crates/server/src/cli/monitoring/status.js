@@ -81,10 +81,10 @@ function problems({ level, findings }) {
 function operations({ operations }) {
   const operation = ({ id, title, step, percent, administrator }) => [
     split(element("h3", {}, title), small(`operation ${id}, by ${administrator}`)),
-    percent !== null && bar(percent),
-    split(element("p", {}, step), percent !== null && small(`${percent}%`)),
+    bar(percent),
+    split(element("p", {}, step), small(`${percent}%`)),
   ];
-  return operations?.length && card("operations", "Running", "", operations.map(operation));
+  return operations.length && card("operations", "Running", "", operations.map(operation));
 }
 
 function graph(samples, key, title, format) {

@@ -62,6 +62,20 @@ fn rates_count_neither_the_past_of_an_instance_nor_its_restart() {
 }
 
 #[test]
+fn the_live_views_show_running_operations() {
+    let (mut state, mut screen, now) = (healthy(), Screen::default(), Instant::now());
+    let operation = serde_json::json!({
+        "id": 7, "title": "expand", "administrator": "ann", "submitted_at": 0, "step": "move rows",
+        "completed_steps": 1, "total_steps": 4, "waits": [], "replicas": [], "failures": [],
+        "warnings": [],
+    });
+    state.operations.push(serde_json::from_value(operation).unwrap());
+    assert_eq!(serde_json::json!(overview(&state))["operations"][0]["administrator"], "ann");
+    screen.update(now, Ok(overview(&state)));
+    assert!(screen.text(now).contains("expand: move rows (25%)"));
+}
+
+#[test]
 fn the_history_is_in_words() {
     let rows = ["added for contentid 0".to_owned(), format!("{STATUS_ROW_PREFIX} for dbid 2")];
     let rows = rows.map(|description| HistoryEntry { at: 0, dbid: Dbid(2), description });

@@ -21,19 +21,16 @@ const SHARDS: &[Label] = &[
     ("Condition", "note"),
 ];
 
-fn run_state_label(up: &ClusterRunState) -> &'static str {
-    match up {
+fn head(state: &ClusterState) -> Vec<Fact> {
+    let run_state = match state.run_state {
         ClusterRunState::Creating => "Being created",
         ClusterRunState::Running => "Running",
         ClusterRunState::Stopped => "Stopped",
         ClusterRunState::ShutDown { .. } => "Shut down automatically",
-    }
-}
-
-fn head(state: &ClusterState) -> Vec<Fact> {
+    };
     let mut facts = vec![
         (("Cluster", "id"), state.cluster.to_string().into()),
-        (("Cluster state", "state"), run_state_label(&state.run_state).into()),
+        (("Cluster state", "state"), run_state.into()),
         (("Coordinator's epoch", "coordinator_epoch"), state.coordinator_epoch.into()),
     ];
     if let ClusterRunState::ShutDown { reason } = &state.run_state {

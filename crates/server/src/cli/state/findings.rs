@@ -13,7 +13,7 @@ use outrigger_cluster::admin::{
 };
 use outrigger_cluster::agent::ProcessState;
 use outrigger_cluster::archive::ArchiveReport;
-use outrigger_cluster::catalog::tables::ClusterRunState;
+use outrigger_cluster::catalog::tables::{ClusterRunState, DesiredState};
 use outrigger_node::identity::{EXPIRY_WARNING, Expiry};
 use serde::Serialize;
 
@@ -24,6 +24,7 @@ use crate::cli::time::rough_duration;
 use crate::cli::votes::status_text;
 
 const WAIT: &str = "wait, then `outrigger state -e`";
+const STOPPED: &str = "an administrator stopped it";
 const ONE_DISK: &str = "to go on with one disk: `outrigger config --set min_in_sync=1`";
 
 /// How urgently something needs an administrator.
@@ -187,8 +188,17 @@ impl Evidence<'_> {
         self.state.hosts.iter().any(|it| it.host.name == host && !it.agent_connected)
     }
 
-    fn is_lost(&self, host: &str) -> bool {
-        self.lacks_agent(host) && !self.replicas().any(|it| it.host() == host && it.is_alive())
+    /// Returns whether an administrator has stopped the host, while the cluster runs on.
+    fn is_stopped(&self, host: &str) -> bool {
+        let mut here = self.state.instances.iter().filter(|it| it.row.host == host);
+        self.state.run_state.is_running()
+            && here.any(|it| it.row.desired_state == DesiredState::Down)
+    }
+
+    /// Returns whether the host as a whole is the reason why its replicas are down.
+    fn is_away(&self, host: &str) -> bool {
+        (self.lacks_agent(host) || self.is_stopped(host))
+            && !self.replicas().any(|it| it.host() == host && it.is_alive())
     }
 
     /// Returns what follows from the absence of these replicas.
@@ -204,8 +214,8 @@ impl Evidence<'_> {
             effects.push(format!("content {}: {}", pair.shard, pair.note()));
         }
         if let Some(contents) = contents(hit().filter(|pair| pair.is_served_by_mirror())) {
-            let back = "after the recovery, `outrigger recover -r` switches back";
-            effects.push(format!("{contents} failed over; {back}"));
+            let back = "once in sync, `outrigger recover -r` switches back";
+            effects.push(format!("mirrors have taken over {contents}; {back}"));
         }
         effects.extend(has(CATALOG).then(|| "no standby can replace the coordinator".to_owned()));
         effects
@@ -214,15 +224,21 @@ impl Evidence<'_> {
     fn host(&self, host: &HostState) -> Option<Finding> {
         let name = &host.host.name;
         let place = format!("host {name} ({})", host.host.agent_addresses.join(", "));
+        let here: Vec<_> = self.replicas().filter(|it| it.host() == name).collect();
+        if host.agent_connected && host.refusal.is_none() && self.is_away(name) {
+            let next = format!("`outrigger start --host {name}`");
+            let found = finding(format!("host {name} is stopped"), place, STOPPED, next);
+            let found = Finding { effects: self.effects(&here), ..found };
+            return Some(self.explain(&Subject::Instance(here.last()?.dbid()?), found));
+        }
         if host.agent_connected {
             let next = "if a newer coordinator exists, use that one; otherwise move agent-0 and \
                         agent-1 out of the agent's directory, and `systemctl reload outrigger-agent`";
             let why = host.refusal.as_ref()?;
             return Some(finding("an agent refuses this coordinator", place, why, next));
         }
-        let here: Vec<_> = self.replicas().filter(|it| it.host() == name).collect();
         let start = format!("on {name}: `systemctl start outrigger-agent`");
-        let mut found = if self.is_lost(name) {
+        let mut found = if self.is_away(name) {
             let replace = match here.iter().map(|it| it.shard).max() {
                 None => format!("remove-host {name}"),
                 Some(CATALOG) => "remove-standby".to_owned(),
@@ -280,7 +296,7 @@ impl Evidence<'_> {
             ClusterRunState::Creating if !self.state.instances.is_empty() => {
                 ("its creation is not complete".to_owned(), "`outrigger init FILE.toml`")
             }
-            ClusterRunState::Stopped => ("an administrator stopped it".into(), "`outrigger start`"),
+            ClusterRunState::Stopped => (STOPPED.into(), "`outrigger start`"),
             ClusterRunState::ShutDown { reason } => {
                 (format!("it shut down automatically: {reason}"), "`outrigger start`")
             }
@@ -315,7 +331,7 @@ impl Evidence<'_> {
     /// Replicas of a host that are out for the same reason, as after its reboot, share a finding.
     fn instances(&self) -> Vec<Finding> {
         let mut groups: Vec<(_, Finding, Vec<_>)> = Vec::new();
-        for replica in self.replicas().filter(|it| !self.is_lost(it.host())) {
+        for replica in self.replicas().filter(|it| !self.is_away(it.host())) {
             let Some(found) = self.instance(replica) else { continue };
             let key = (replica.host(), found.what.clone(), found.why.clone());
             match groups.iter_mut().find(|group| group.0 == key) {
@@ -380,7 +396,7 @@ impl Evidence<'_> {
     fn network(&self, host: &str) -> Option<Finding> {
         let here = self.state.instances.iter().filter(|it| it.row.host == host);
         let hit: Vec<_> = here.filter(|it| !it.unreachable_addresses.is_empty()).collect();
-        let subject = Subject::Network(hit.first().filter(|_| !self.is_lost(host))?.dbid);
+        let subject = Subject::Network(hit.first().filter(|_| !self.is_away(host))?.dbid);
         let what = format!("host {host} is reachable on some of its paths only");
         let silent = list(hit.iter().flat_map(|it| &it.unreachable_addresses));
         let next = "check that network, and open these ports for TCP and UDP";

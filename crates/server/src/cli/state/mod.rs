@@ -69,23 +69,16 @@ struct View {
 }
 
 impl View {
-    fn page(self, state: &ClusterState, assessment: &Assessment) -> (Page, bool) {
-        if self.problems {
-            (problems::page(state, assessment), assessment.is_wrong())
-        } else if self.mirrors {
-            tables::mirrors(state)
-        } else if self.configured {
-            tables::configured(state)
-        } else if self.segments {
-            (details::detailed(state), assessment.is_wrong())
-        } else if self.map {
-            (tables::map(state), false)
-        } else if self.standby {
-            (details::standby(state), false)
-        } else if self.ports {
-            (tables::ports(state), false)
-        } else {
-            (details::brief(state), false)
+    fn page(self, state: &ClusterState, found: &Assessment) -> (Page, bool) {
+        match self {
+            Self { problems: true, .. } => (problems::page(state, found), found.is_wrong()),
+            Self { mirrors: true, .. } => tables::mirrors(state),
+            Self { configured: true, .. } => tables::configured(state),
+            Self { segments: true, .. } => (details::detailed(state), found.is_wrong()),
+            Self { map: true, .. } => (tables::map(state), false),
+            Self { standby: true, .. } => (details::standby(state), false),
+            Self { ports: true, .. } => (tables::ports(state), false),
+            _ => (details::brief(state), false),
         }
     }
 
@@ -139,6 +132,9 @@ impl State {
         let is_general = view.problems || view.segments || view.name() == "brief";
         if is_general {
             ArchiveReport::of(&diagnostics).inspect(|report| archive::add(&mut page, report));
+        }
+        if is_general && !state.operations.is_empty() {
+            super::operations::add_table(page.rule(), "Running operations", &state.operations);
         }
         if client.json {
             print_json(&as_json(&state, view, &assessment, &page, wrong))?;

@@ -7,8 +7,9 @@ use outrigger_cluster::admin::{
     ClusterState, Diagnostics, ReplicaRole, ShardCondition, VoteState, VoteStatus,
 };
 use outrigger_cluster::archive::{ArchiveReport, FollowSettings};
+use outrigger_cluster::catalog::tables::DesiredState;
 
-use super::sample_clusters::{healthy, with_replica};
+use super::sample_clusters::{healthy, instance, with_replica};
 use super::{Assessment, View, assess, details};
 
 /// Both segments of sdw2 are excluded, and the mirror of content 1 has taken over.
@@ -41,7 +42,7 @@ fn a_lost_host_is_one_finding_with_its_effects() {
     assert_eq!(verdict, "Cluster sales needs attention: a single copy is left of contents 0, 1");
     let [host] = &findings[..] else { panic!("{findings:#?}") };
     assert_eq!(host.what, "host sdw2 does not answer");
-    let effects = ["left of contents 0, 1", "content 1 failed over", "no standby", "agents vote"];
+    let effects = ["left of contents 0, 1", "taken over content 1", "no standby", "agents vote"];
     assert_eq!(host.effects.len(), effects.len());
     assert!(host.effects.iter().zip(effects).all(|(found, it)| found.contains(it)), "{host:#?}");
 
@@ -62,6 +63,17 @@ fn a_host_that_is_back_stays_one_finding_until_its_roles_are_restored() {
         with_replica(&mut state, dbid, |it| (it.in_sync, it.excluded) = (true, false));
     }
     assert_eq!(steps(&state), ["`outrigger recover -r`"]);
+}
+
+#[test]
+fn a_host_in_maintenance_is_one_finding() {
+    let mut state = after_reboot();
+    for dbid in [3, 4, 6] {
+        instance(&mut state, dbid).row.desired_state = DesiredState::Down;
+        with_replica(&mut state, dbid, |it| it.is_reachable = false);
+    }
+    let steps = Vec::from_iter(assess(&state).findings.into_iter().map(|it| it.next));
+    assert_eq!(steps, ["`outrigger start --host sdw2`"]);
 }
 
 #[test]

@@ -108,6 +108,7 @@ fn a_machine_that_was_paused_is_not_blamed_on_its_disk() {
         let mut state = failed_over();
         instance(&mut state, 2).process = Some(ProcessState::Running { pid: 7 });
         instance(&mut state, 2).health_text = symptom.to_owned();
+        instance(&mut state, 2).is_silent = symptom == "dead: no heartbeat";
         state
     };
     let (silent, disk) = ("dead: no heartbeat", "dead: its disk does not complete writes");

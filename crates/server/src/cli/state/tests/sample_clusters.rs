@@ -47,6 +47,7 @@ fn row(shard: i32, dbid: u16, host: &str, primary: bool) -> InstanceState {
         process: Some(ProcessState::Running { pid: 100 + u32::from(dbid) }),
         condition: InstanceCondition::Other,
         health_text: "up".to_owned(),
+        is_silent: false,
         unreachable_addresses: Vec::new(),
     }
 }
