@@ -332,8 +332,11 @@ fn commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(cluster: &Hosts,
     cluster.ask(&format!("{line} --at sdw3:6000,sdw4:8000")).ok();
     cluster.ask("start --agent sdw1:7070").ok();
     wait_until(|| put("key000001", 1, "sdw2:6000,sdw3:8000", 10).code == Some(0));
-    cluster.ask("recover -a").ok();
-    cluster.wait_in_sync();
+    // The primary's request to go on alone may arrive after its mirror is back.
+    wait_until(|| {
+        cluster.ask("recover -a");
+        cluster.ask("state -e").code == Some(0)
+    });
 }
 
 #[test]

@@ -6,7 +6,8 @@ use super::*;
 
 /// Commands that change nothing. Every other one needs `--dry-run`.
 const READING: &str = "state,top,catalog,version,compare,backup list,backup verify,backup get,\
-                       backup export,wal dump,wal verify,wal salvage,store dump,demo";
+                       backup export,wal dump,wal verify,wal salvage,store dump,demo,operations,\
+                       operations list,operations follow";
 /// Processes, and commands that write a file of a fixed format.
 const WITHOUT_ANSWER: &str = "agent,coordinator,instance,completions,man-pages";
 
