@@ -277,7 +277,11 @@ def a_certificate_is_renewed(cluster):
 
 @day
 def a_host_is_maintained(cluster):
-    cluster.type(f"stop --host {cluster.random.choice(cluster.machines[2:]).name} -a")
+    machine = cluster.any_machine()
+    cluster.type(f"stop --host {machine.name} -a")
+    machine.stop_agent(SIGTERM)
+    machine.boot()
+    cluster.type(f"start --host {machine.name}")
 
 
 @day

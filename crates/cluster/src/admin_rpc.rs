@@ -11,8 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::admin::{Answer, Request, ShardLocation};
-
-const CATALOG: ShardId = ShardId(-1);
+use crate::placement::CATALOG;
 
 /// Time after which the next address is dialled, if the earlier ones are still silent.
 const DIAL_DELAY: Duration = Duration::from_millis(200);

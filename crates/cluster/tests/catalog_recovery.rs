@@ -8,14 +8,13 @@ use bytes::Bytes;
 use outrigger_cluster::agent::{
     ControlState, DataDirState, InstanceInventory, InstanceSpec, ProcessState, StoredCatalogBackup,
 };
-use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, Host, Instance, PreferredRole,
-};
+use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
 use outrigger_cluster::catalog::{CatalogBackup, CatalogError, CatalogState, Change, PartitionMap};
 use outrigger_cluster::catalog_recovery::{
     CatalogRecoveryError, CatalogRecoveryPlan, Caveat, ClusterInventory, CoordinatorTarget, Force,
     HostInventory, QuorumState, plan,
 };
+use outrigger_cluster::placement::Role;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::shard_config::{
     ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
@@ -72,7 +71,7 @@ fn config(shard: i32, version: u64, epoch: u64) -> ShardConfig {
     }
 }
 
-fn row(shard: i32, instance: u128, preferred: PreferredRole) -> Instance {
+fn row(shard: i32, instance: u128, preferred: Role) -> Instance {
     let host = host_of(instance);
     let port = if shard < 0 { 5432 } else { 6000 + instance };
     Instance {
@@ -110,11 +109,11 @@ fn rows() -> CatalogState {
         };
         state.hosts.insert(row.name.clone(), row);
     }
-    state.instances.insert(Dbid(1), row(-1, 1, PreferredRole::Primary));
+    state.instances.insert(Dbid(1), row(-1, 1, Role::Primary));
     for (shard, primary, mirror) in REPLICAS {
         let dbid = |instance: u128| Dbid(u16::try_from(instance).unwrap());
-        state.instances.insert(dbid(primary), row(shard, primary, PreferredRole::Primary));
-        state.instances.insert(dbid(mirror), row(shard, mirror, PreferredRole::Mirror));
+        state.instances.insert(dbid(primary), row(shard, primary, Role::Primary));
+        state.instances.insert(dbid(mirror), row(shard, mirror, Role::Mirror));
     }
     state.settings.insert("switchover_timeout".to_owned(), 777);
     state.partition_map = Some(partition_map(&[ShardId(0), ShardId(1)]));
@@ -436,7 +435,7 @@ fn an_existing_catalog_blocks_the_recovery_unless_forced() {
     ));
     // The same holds for a standby, whether it was in sync or not.
     let mut standby = inventory();
-    let row = Instance { host: "h3".to_owned(), ..row(-1, 6, PreferredRole::Mirror) };
+    let row = Instance { host: "h3".to_owned(), ..row(-1, 6, Role::Mirror) };
     standby.hosts[2].instances.push(holding(&row, Dbid(6), accepted(-1, 6, None)));
     standby.voters.newest.replicas.push(replica(6, false));
     let refusal = recovery_error(&standby);
@@ -453,7 +452,7 @@ fn an_existing_catalog_blocks_the_recovery_unless_forced() {
 #[test]
 fn a_catalog_replica_that_was_replaced_earlier_is_forgotten() {
     let mut old = inventory();
-    let row = Instance { host: "h3".to_owned(), ..row(-1, 6, PreferredRole::Mirror) };
+    let row = Instance { host: "h3".to_owned(), ..row(-1, 6, Role::Mirror) };
     old.hosts[2].instances.push(holding(&row, Dbid(6), accepted(-1, 6, None)));
     assert!(planned(&old).old_replicas.contains(&("h3".to_owned(), Dbid(6), false)));
 }
@@ -534,7 +533,7 @@ fn a_replica_known_to_its_agent_is_added_and_an_unknown_one_blocks_the_recovery(
     let mut found = inventory();
     found.hosts.iter_mut().for_each(|host| host.backup = stored_backup(&state, 5, 11));
     let plan = planned(&found);
-    assert_eq!(plan.state.instances[&Dbid(5)].preferred_role, PreferredRole::Mirror);
+    assert_eq!(plan.state.instances[&Dbid(5)].preferred_role, Role::Mirror);
     make_unreachable(&mut found, "h3");
     let (shard, instance) = (ShardId(1), at(1).1);
     assert_eq!(recovery_error(&found), CatalogRecoveryError::UnknownReplica { shard, instance });
@@ -543,7 +542,7 @@ fn a_replica_known_to_its_agent_is_added_and_an_unknown_one_blocks_the_recovery(
 #[test]
 fn an_instance_outside_every_configuration_is_listed() {
     let mut state = rows();
-    let row = row(0, 8, PreferredRole::Mirror);
+    let row = row(0, 8, Role::Mirror);
     state.instances.insert(Dbid(8), row);
     let mut found = inventory();
     found.hosts.iter_mut().for_each(|host| host.backup = stored_backup(&state, 5, 11));

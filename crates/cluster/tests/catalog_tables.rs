@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, Host, Instance, MAX_HISTORY, PreferredRole,
+    ClusterRunState, Dbid, DesiredState, Host, Instance, MAX_HISTORY,
 };
 use outrigger_cluster::catalog::{
     Catalog, CatalogError, CatalogState, Change, MoveProgress, PartitionMap,
 };
+use outrigger_cluster::placement::Role;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::config::dual_slot_file::MemorySlots;
 use outrigger_replica::config::register::Initiator;
@@ -34,7 +35,7 @@ fn row(instance: InstanceId, host: &str, port: u16) -> Instance {
     Instance {
         shard: SHARD,
         instance,
-        preferred_role: if instance == A { PreferredRole::Primary } else { PreferredRole::Mirror },
+        preferred_role: if instance == A { Role::Primary } else { Role::Mirror },
         host: host.to_owned(),
         addresses: vec![format!("{host}:{port}")],
         data_dir: format!("/data/{port}"),

@@ -5,15 +5,16 @@
 use bytes::Bytes;
 use outrigger_cluster::admin::{
     Answer, Caveat, CaveatKind, CertificateEnd, ClusterSpec, ClusterState, Diagnostics, HostState,
-    Incident, InstanceCondition, InstanceState, LossPolicy, RecoverMode, ReplicaRole, ReplicaState,
-    Request, ShardCondition, ShardLocation, ShardState, Subject, Task, VoteState, VoteStatus,
+    Incident, InstanceCondition, InstanceState, LossPolicy, RecoverMode, ReplicaState, Request,
+    ShardCondition, ShardLocation, ShardState, Subject, Task, VoteState, VoteStatus,
 };
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::state::SegmentStatus;
 use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, PreferredRole, Rebuild,
+    ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, Rebuild,
 };
 use outrigger_cluster::catalog::{Catalog, Change, Record, Ticket};
+use outrigger_cluster::placement::Role;
 use outrigger_net::codec::CodecError;
 use outrigger_net::rpc::{Encoding, VERSION};
 use outrigger_net::shard_config::{
@@ -118,7 +119,7 @@ fn a_row() -> impl Strategy<Value = Instance> {
         Just(DesiredState::Rebuild(Rebuild::Full)),
         Just(DesiredState::Removed),
     ];
-    let preferred = prop_oneof![Just(PreferredRole::Primary), Just(PreferredRole::Mirror)];
+    let preferred = prop_oneof![Just(Role::Primary), Just(Role::Mirror)];
     let names = ("\\PC{0,20}", addresses(), "\\PC{0,20}");
     (any::<i32>(), an_instance(), preferred, names, wanted, any::<u64>(), any::<u64>()).prop_map(
         |(shard, instance, preferred, names, wanted, run, max_rate_bytes)| {
@@ -233,7 +234,7 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
             (primary, in_sync, held, in_touch),
             (durable, commit, applied, (lag_bytes, slot_left_ms)),
         )| {
-            let role = if primary { ReplicaRole::Primary } else { ReplicaRole::Mirror };
+            let role = if primary { Role::Primary } else { Role::Mirror };
             ReplicaState {
                 instance,
                 addresses,

@@ -1,7 +1,8 @@
 //! Tests of the coordinator's service for operators, clients and new instances.
 
-use outrigger_cluster::admin::{Answer, LossPolicy, ReplicaRole, Request};
+use outrigger_cluster::admin::{Answer, LossPolicy, Request};
 use outrigger_cluster::coordinator::{CATALOG, Input};
+use outrigger_cluster::placement;
 use outrigger_net::message::{Envelope, Message, Role};
 use outrigger_net::rpc::{Encoding, Service};
 use outrigger_net::shard_config::ConfigVersion;
@@ -151,9 +152,9 @@ fn the_state_shows_the_progress_of_every_replica() {
     let shard = state.shards.iter().find(|row| row.shard == ShardId(0)).unwrap();
     assert_eq!((shard.version, shard.epoch, shard.primary), (ConfigVersion(5), epoch(1), A));
     let [a, b] = &shard.replicas[..] else { panic!("two copies") };
-    assert_eq!((a.role, a.in_sync, a.is_reachable), (ReplicaRole::Primary, true, true));
+    assert_eq!((a.role, a.in_sync, a.is_reachable), (placement::Role::Primary, true, true));
     assert_eq!((a.durable, a.commit, a.lag_bytes), (Lsn(10_000), Lsn(10_000), 0));
-    assert_eq!((b.role, b.in_sync, b.is_reachable), (ReplicaRole::Mirror, true, false));
+    assert_eq!((b.role, b.in_sync, b.is_reachable), (placement::Role::Mirror, true, false));
     assert_eq!((b.durable, b.lag_bytes), (Lsn(4_000), 6_000));
 }
 

@@ -3,8 +3,9 @@
 
 use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::agent::{ExitCause, ProcessState};
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, PreferredRole, Rebuild};
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Rebuild};
 use outrigger_cluster::coordinator::{CATALOG, Input};
+use outrigger_cluster::placement::Role;
 use outrigger_net::shard_config::{ReplicaInfo, ShardConfig};
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{InstanceId, ShardId};
@@ -382,7 +383,7 @@ fn the_replacement_of_a_lost_primary_takes_over_its_role() {
     fleet.run(3_000);
     assert_eq!(fleet.primary(0), instance_of(0, true));
     let (dbid, mut third) = third_replica();
-    third.preferred_role = PreferredRole::Primary;
+    third.preferred_role = Role::Primary;
     let third = (dbid, third);
     fleet.add(std::slice::from_ref(&third));
     fleet.run(3_000);

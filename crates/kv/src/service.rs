@@ -26,8 +26,8 @@ use outrigger_replica::runtime::{
     CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, Status as ReplicaStatus,
     SyncLevel,
 };
+use outrigger_wal::Lsn;
 use outrigger_wal::format::record_frame_bytes;
-use outrigger_wal::{Epoch, Lsn};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, AdmissionPermit};
@@ -248,12 +248,6 @@ impl Service {
             PendingAnswer::ReadAtLevel { key, level, max_wait } => {
                 match replica.readable(level, max_wait).await {
                     Ok(_) => self.get(&key),
-                    Err(ReplicaError::LostWrite { epoch, .. }) if !has_epoch(replica, epoch) => {
-                        let text = "the token is of another cluster or history, as after a restore \
-                                    or a change of sites, and its write may well be here; read \
-                                    without the token";
-                        Answer::Failed { text: text.to_owned() }
-                    }
                     Err(ReplicaError::NotPrimary) => Answer::NotPrimary { hint: String::new() },
                     Err(error) => Answer::Failed { text: error.to_string() },
                 }
@@ -465,21 +459,6 @@ enum Read {
     Get(Bytes),
     Range(RangeRead),
     WriteStatus(ClientId, u64),
-}
-
-/// Returns whether the log has a part of this epoch. Only then does it prove that a write is lost,
-/// because a restored cluster and a second site have the rows of their source without its epochs.
-fn has_epoch(replica: &Replica, epoch: Epoch) -> bool {
-    let (mut low, mut high) = (0, u64::MAX);
-    while low < high {
-        let middle = u64::midpoint(low, high);
-        if replica.epoch_at(Lsn(middle)).is_some_and(|found| found.number >= epoch.number) {
-            high = middle;
-        } else {
-            low = middle + 1;
-        }
-    }
-    replica.epoch_at(Lsn(low)) == Some(epoch)
 }
 
 /// Whether the replica is being promoted. A refused client would soon return.
@@ -701,8 +680,7 @@ mod tests {
     fn a_write_of_another_cluster_is_not_called_lost() {
         let instance = TestInstance::open();
         let own = instance.replica.serving_epoch().unwrap();
-        assert!(has_epoch(&instance.replica, own));
-        let epoch = Epoch { nonce: own.nonce ^ 1, ..own };
+        let epoch = outrigger_wal::Epoch { nonce: own.nonce ^ 1, ..own };
         let write = outrigger_replica::runtime::ReadToken { epoch, end: Lsn(9000) };
         let consistency = ReadConsistency::Token(crate::protocol::Token { shard: 0, write });
         let read = Request::Read { key: Bytes::new(), consistency, timeout_millis: u32::MAX };

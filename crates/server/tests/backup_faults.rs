@@ -107,7 +107,7 @@ fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
     wait_archived(&cluster);
     cluster.assert_rows_of("backup export");
     assert_eq!(inventory().restorable().len(), 2, "a gap");
-    assert!(cluster.ask("state").ok().contains("recycled before it was archived"));
+    assert!(cluster.ask("state").out.contains("recycled before it was archived"));
 }
 
 #[test]

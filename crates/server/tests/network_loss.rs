@@ -36,7 +36,7 @@ fn the_cluster_works_with_one_of_two_networks() {
     let all = all.collect::<Vec<_>>().join(",");
     run(&["kv", "put", "row", "1", "--coordinator", &coordinator(2, 1)]).ok();
     for network in [1, 2] {
-        run(&["state", "--coordinator", &coordinator(network, 1)]).ok();
+        run(&["state", "-p", "--coordinator", &coordinator(network, 1)]).ok();
         let at = (0..3_u8).map(|shard| {
             let direct = format!("{}:{}", address(network, shard + 1), 6000);
             let shard = shard.to_string();

@@ -12,7 +12,7 @@ use outrigger_cluster::admin_rpc;
 use outrigger_cluster::agent::{AgentRequest, ProcessState};
 use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent};
 use outrigger_cluster::archive::ArchiveReport;
-use outrigger_cluster::catalog::tables::{HistoryEntry, PreferredRole};
+use outrigger_cluster::catalog::tables::HistoryEntry;
 use outrigger_cluster::placement::{CATALOG, PlacedInstance, Role};
 use outrigger_kv::client::{Client, ClientOptions};
 use outrigger_kv::connector::Route;
@@ -250,7 +250,7 @@ pub fn switched_shards(state: &ClusterState) -> Vec<ShardId> {
     let shards = state.shards.iter().map(|it| it.shard).filter(|shard| *shard != CATALOG);
     let is_switched = |shard: &ShardId| {
         acting_replica(state, *shard, Role::Primary)
-            .is_none_or(|primary| primary.row.preferred_role != PreferredRole::Primary)
+            .is_none_or(|primary| primary.row.preferred_role != Role::Primary)
     };
     shards.filter(is_switched).collect()
 }

@@ -185,10 +185,7 @@ impl Cluster {
 
     /// Returns the addresses of an instance, beginning with the one that it prefers.
     pub fn addresses(&self, placed: &PlacedInstance) -> Vec<String> {
-        let place = &placed.location;
-        let all = self.layout.host(&place.host).into_iter().flat_map(|host| &host.addresses);
-        let all = std::iter::once(&place.address).chain(all.filter(|it| **it != place.address));
-        all.map(|address| format!("{address}:{}", place.port)).collect()
+        self.layout.addresses(&placed.location)
     }
 
     pub(crate) fn shard_addresses(&self, shard: ShardId) -> Vec<String> {

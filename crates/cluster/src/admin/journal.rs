@@ -12,8 +12,9 @@ use super::{
     ShardState, Subject, VoteStatus,
 };
 use crate::agent::ProcessState;
-use crate::catalog::tables::{Dbid, DesiredState, PreferredRole};
+use crate::catalog::tables::{Dbid, DesiredState};
 use crate::placement::CATALOG;
+use crate::placement::Role;
 
 /// How long an event waits for its cause. A failover is often faster than the agent's report.
 const CAUSE_MICROS: u64 = 300_000;
@@ -288,7 +289,7 @@ fn subjects(state: &ClusterState, index: &Index<'_>) -> Vec<Subject> {
     }
     for shard in &state.shards {
         let role = index.instances.get(&shard.primary).map(|at| at.row.preferred_role);
-        found.extend((role == Some(PreferredRole::Mirror)).then_some(Subject::Roles(shard.shard)));
+        found.extend((role == Some(Role::Mirror)).then_some(Subject::Roles(shard.shard)));
         let is_steady = shard.condition == ShardCondition::Steady;
         found.extend((!is_steady).then_some(Subject::Shard(shard.shard)));
     }

@@ -33,8 +33,8 @@ pub use diagnostics::{Diagnostics, Incident, Subject};
 pub use journal::{Journal, Notice};
 pub use operation::{OperationState, Replacement, ReplicaPlan, Task, Wait};
 pub use state::{
-    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
-    ShardCondition, ShardState,
+    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
+    ShardState,
 };
 pub use votes::{VoteCount, VoteState, VoteStatus};
 

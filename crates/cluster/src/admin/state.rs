@@ -10,6 +10,7 @@ use super::votes::VoteState;
 use crate::agent::ProcessState;
 use crate::catalog::state::SegmentStatus;
 use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
+use crate::placement::Role;
 use crate::service::usage::Usage;
 
 /// The state of a cluster.
@@ -124,21 +125,13 @@ pub enum ShardCondition {
     BelowMinInSync,
 }
 
-/// The role of a replica.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum ReplicaRole {
-    Primary,
-    Mirror,
-}
-
 /// The state of a replica. Reachable replicas report their LSNs at least once a second.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaState {
     pub instance: InstanceId,
     /// The addresses where it listens.
     pub addresses: Vec<String>,
-    pub role: ReplicaRole,
+    pub role: Role,
     /// Whether commits wait for it.
     pub in_sync: bool,
     /// Whether it is excluded until an administrator readmits it.

@@ -11,6 +11,7 @@ use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
 pub use crate::placement::Dbid;
+use crate::placement::Role;
 
 /// Maximum number of hosts in a cluster.
 pub const MAX_HOSTS: usize = 4096;
@@ -46,13 +47,6 @@ pub struct Host {
     pub program: Vec<String>,
 }
 
-/// The role that an instance was created for. A rebalance restores it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum PreferredRole {
-    Primary,
-    Mirror,
-}
-
 /// Desired state of an instance's process.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
 pub enum DesiredState {
@@ -86,7 +80,7 @@ pub struct Instance {
     pub shard: ShardId,
     pub instance: InstanceId,
     /// The role that it was created for.
-    pub preferred_role: PreferredRole,
+    pub preferred_role: Role,
     /// Name of its host.
     pub host: String,
     /// Addresses (`host:port`) that it listens on, in order of preference.

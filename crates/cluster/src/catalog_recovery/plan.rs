@@ -18,11 +18,10 @@ use super::inventory::{
 use crate::agent::{ControlState, DataDirState, InstanceSpec};
 use crate::catalog::record::MAX_RESTORED_BYTES;
 use crate::catalog::state::{LOSS_ACCEPTED_PREFIX, UNVERIFIED_EPOCH, VERIFIED_EPOCH};
-use crate::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, HistoryEntry, Instance, PreferredRole,
-};
+use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, HistoryEntry, Instance};
 use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, ShardEntry as Row, encode_image};
 use crate::coordinator::CATALOG;
+use crate::placement::Role;
 
 /// Whether to discard whatever blocks the recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -206,8 +205,7 @@ fn place_coordinator(
 ) -> Result<(Dbid, Instance), CatalogRecoveryError> {
     let catalogs = || backup.rows.instances.iter().filter(|(_, row)| row.shard == CATALOG);
     let was = catalogs().find(|(_, row)| row.instance == inventory.voters.newest.primary);
-    let was =
-        was.or_else(|| catalogs().find(|(_, row)| row.preferred_role == PreferredRole::Primary));
+    let was = was.or_else(|| catalogs().find(|(_, row)| row.preferred_role == Role::Primary));
     let host = target.host.clone().or_else(|| was.map(|(_, row)| row.host.clone()));
     let host = host.unwrap_or_default();
     let no = |reason: &str| CatalogRecoveryError::UnusableHost {
@@ -247,7 +245,7 @@ fn place_coordinator(
     let coordinator = Instance {
         shard: CATALOG,
         instance: target.instance,
-        preferred_role: PreferredRole::Primary,
+        preferred_role: Role::Primary,
         host,
         addresses,
         data_dir,
@@ -416,7 +414,7 @@ fn row_of(order: &InstanceSpec, host: String) -> Instance {
         instance: order.instance,
         // The preferred role is unknown. As a mirror it will not become primary because of a
         // preference.
-        preferred_role: PreferredRole::Mirror,
+        preferred_role: Role::Mirror,
         host,
         addresses: order.addresses.clone(),
         data_dir: order.data_dir.clone(),

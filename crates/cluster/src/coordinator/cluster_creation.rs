@@ -13,8 +13,9 @@ use super::connections::Requester;
 use super::event::Action;
 use super::{Coordinator, min_in_sync};
 use crate::admin::ClusterSpec;
-use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance, PreferredRole};
+use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
 use crate::catalog::{CatalogState, Change, state::is_segment_size};
+use crate::placement::Role;
 use crate::settings;
 
 impl Coordinator {
@@ -104,8 +105,7 @@ impl Coordinator {
         }
         for shard in shards.difference(&there) {
             let replicas: Vec<_> = rows.iter().filter(|(_, row)| row.shard == *shard).collect();
-            let primary =
-                replicas.iter().find(|(_, row)| row.preferred_role == PreferredRole::Primary);
+            let primary = replicas.iter().find(|(_, row)| row.preferred_role == Role::Primary);
             let Some((_, primary)) = primary else {
                 return Err(format!("content {shard} has no primary"));
             };
@@ -156,7 +156,7 @@ fn validate_rows(
             if same_host && (other.data_dir == row.data_dir || other.addresses == row.addresses) {
                 return Err(format!("{both} have the same data directory or address"));
             }
-            let primary = PreferredRole::Primary;
+            let primary = Role::Primary;
             if other.shard == row.shard
                 && other.preferred_role == primary
                 && row.preferred_role == primary

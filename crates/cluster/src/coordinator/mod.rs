@@ -86,7 +86,7 @@ use change_batches::ChangeBatches;
 use connections::Connections;
 use detection::Detection;
 use operations::Operations;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Micros, ShardId};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Micros};
 use pending_records::{PendingRecord, PendingRecords};
 use primary_changes::PrimaryChanges;
 use recovery_schedule::RecoverySchedule;
@@ -102,10 +102,8 @@ use crate::catalog::{Catalog, Change};
 use crate::detect::{self, DetectOptions};
 use crate::settings;
 
+pub use crate::placement::CATALOG;
 pub use event::{Action, AlarmKind, Event, Input};
-
-/// The shard of the catalog.
-pub const CATALOG: ShardId = ShardId(-1);
 
 /// Options of a coordinator. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]

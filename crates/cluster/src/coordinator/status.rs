@@ -6,8 +6,8 @@ use outrigger_wal::{InstanceId, ShardId};
 
 use super::{CATALOG, Coordinator};
 use crate::admin::{
-    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
-    ShardCondition, ShardState,
+    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
+    ShardState,
 };
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::CatalogState;
@@ -15,6 +15,7 @@ use crate::catalog::state::SegmentStatus as Row;
 use crate::catalog::tables::{Dbid, Instance};
 use crate::detect::{FailureReason, Health};
 use crate::failover::{Decision, PrimaryChange};
+use crate::placement::Role;
 use crate::settings;
 
 impl Coordinator {
@@ -212,11 +213,7 @@ impl Coordinator {
             ReplicaState {
                 instance,
                 addresses: replica.addresses.clone(),
-                role: if instance == config.primary {
-                    ReplicaRole::Primary
-                } else {
-                    ReplicaRole::Mirror
-                },
+                role: if instance == config.primary { Role::Primary } else { Role::Mirror },
                 in_sync: replica.in_sync,
                 excluded: replica.excluded,
                 is_reachable: self.is_reachable(shard, instance),

@@ -57,9 +57,11 @@ pub enum Mirroring {
 pub struct Dbid(pub u16);
 
 /// Role of an instance in its shard.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize,
+)]
 pub enum Role {
-    /// Acting primary; for the catalog, the coordinator.
+    /// Primary; for the catalog, the coordinator.
     Primary,
     /// Mirror; for the catalog, the standby.
     Mirror,
@@ -127,6 +129,15 @@ pub struct Layout {
 }
 
 impl Layout {
+    /// Returns where an instance at this place listens. Its own address comes before the others of
+    /// its host, because the other replica prefers another network.
+    #[must_use]
+    pub fn addresses(&self, place: &InstanceLocation) -> Vec<String> {
+        let all = self.host(&place.host).into_iter().flat_map(|host| &host.addresses);
+        let ordered = std::iter::once(&place.address).chain(all.filter(|it| **it != place.address));
+        ordered.map(|address| outrigger_net::transport::join_address(address, place.port)).collect()
+    }
+
     #[must_use]
     pub fn host(&self, name: &str) -> Option<&HostSpec> {
         self.hosts.iter().find(|host| host.name == name)

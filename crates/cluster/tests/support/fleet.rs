@@ -9,11 +9,10 @@ use outrigger_cluster::agent::{
     AgentRequest, AgentResponse, ExitCause, InstanceSpec, InstanceStatus, ProcessState,
 };
 use outrigger_cluster::catalog::Change;
-use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, Host, Instance, PreferredRole,
-};
+use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
 use outrigger_cluster::coordinator::{Action, CATALOG, Input};
 use outrigger_cluster::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+use outrigger_cluster::placement;
 use outrigger_net::message::{Envelope, Message, Role, SessionId};
 use outrigger_net::shard_config::{AcceptedDataLoss, ConfigVersion, ShardConfig};
 use outrigger_replica::config::Denial;
@@ -126,7 +125,7 @@ pub(crate) fn row(shard: i32, mirror: bool, host: &str) -> Instance {
     Instance {
         shard: ShardId(shard),
         instance,
-        preferred_role: if mirror { PreferredRole::Mirror } else { PreferredRole::Primary },
+        preferred_role: if mirror { placement::Role::Mirror } else { placement::Role::Primary },
         host: host.to_owned(),
         addresses: vec![format!("{host}:{}", 6000 + shard)],
         data_dir: format!("/data/{instance}"),
@@ -140,7 +139,7 @@ pub(crate) fn catalog_row(instance: InstanceId, host: &str) -> Instance {
     Instance {
         shard: CATALOG,
         instance,
-        preferred_role: PreferredRole::Mirror,
+        preferred_role: placement::Role::Mirror,
         host: host.to_owned(),
         addresses: vec![format!("{host}:5432")],
         data_dir: format!("/data/{instance}"),

@@ -77,10 +77,10 @@ pub enum ReplicaError {
         /// The end of the write.
         end: outrigger_wal::Lsn,
     },
-    /// A read refers to a write whose epoch is no longer in the epoch table.
+    /// A read refers to a write whose epoch is not in the epoch table.
     #[error(
-        "the write that ended at {end} belongs to epoch {epoch}, which is too old to check; read \
-         without its token"
+        "the write that ended at {end} belongs to epoch {epoch}, which is too old to check, or of \
+         another cluster, as after a restore; it may well be here, so read without its token"
     )]
     UnknownWrite {
         /// The epoch of the write.

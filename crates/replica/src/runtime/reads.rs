@@ -85,7 +85,7 @@ impl Replica {
     /// # Errors
     /// - [`ReplicaError::Timeout`] if the state is not reached within `timeout`
     /// - [`ReplicaError::LostWrite`] or [`ReplicaError::UnknownWrite`] if the token's write is
-    ///   lost, or too old to check
+    ///   lost, or cannot be checked
     /// - [`ReplicaError::NotPrimary`] for a linearizable read on a replica that does not serve, or
     ///   stops serving
     /// - [`ReplicaError::Down`] if the replica fails or is closed
@@ -126,8 +126,14 @@ impl Replica {
             let reached = applied.reached();
             match self.commit_status(epoch, end) {
                 CommitStatus::Committed => return self.applied(end).await,
-                CommitStatus::Lost => return Err(ReplicaError::LostWrite { epoch, end }),
-                CommitStatus::Unknown => return Err(ReplicaError::UnknownWrite { epoch, end }),
+                // A restored log has the state of its source without its epochs, so only a log with
+                // a part of the epoch proves a loss.
+                CommitStatus::Lost if self.shared.has_epoch(epoch) => {
+                    return Err(ReplicaError::LostWrite { epoch, end });
+                }
+                CommitStatus::Lost | CommitStatus::Unknown => {
+                    return Err(ReplicaError::UnknownWrite { epoch, end });
+                }
                 CommitStatus::Pending => self.shared.wake_apply(),
             }
             // The status is final once the write itself is applied, or the first block of a later

@@ -6,7 +6,6 @@
 use clap::{Args, ValueEnum};
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::catalog::tables::HistoryEntry;
-use outrigger_node::process;
 use serde_json::Value;
 
 use super::admin_client::AdminClient;
@@ -62,15 +61,13 @@ enum Table {
 }
 
 impl Catalog {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        let (columns, rows) = process::runtime()?.block_on(async {
-            Ok::<_, Error>(match self.table {
-                Table::Configuration => (CONFIGURATION, configuration(&self.client.state().await?)),
-                Table::History => (HISTORY, history(&self.client.history(self.limit).await?)),
-                Table::Replication => (REPLICATION, replication(&self.client.state().await?)),
-                Table::Slots => (SLOTS, slots(&self.client.state().await?)),
-            })
-        })?;
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
+        let (columns, rows) = match self.table {
+            Table::Configuration => (CONFIGURATION, configuration(&self.client.state().await?)),
+            Table::History => (HISTORY, history(&self.client.history(self.limit).await?)),
+            Table::Replication => (REPLICATION, replication(&self.client.state().await?)),
+            Table::Slots => (SLOTS, slots(&self.client.state().await?)),
+        };
         let mut page = Page::default();
         page.rows("rows", "", columns, rows);
         if self.client.json {

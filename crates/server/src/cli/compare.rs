@@ -8,7 +8,6 @@ use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::comparison::compare;
 use outrigger_net::message::Role;
 use outrigger_net::rpc::RpcTarget;
-use outrigger_node::process;
 use outrigger_replica::compare::{Comparison, ComparisonReport};
 use outrigger_wal::ShardId;
 
@@ -41,11 +40,7 @@ pub(super) struct Compare {
 }
 
 impl Compare {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.compare())
-    }
-
-    async fn compare(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let state = self.client.state().await?;
         let pairs = data_pairs(&state);
         let named = |pair: &&Pair<'_>| self.shard.is_none_or(|at| at == pair.shard.0);

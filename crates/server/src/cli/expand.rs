@@ -7,29 +7,18 @@ use std::path::PathBuf;
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterSpec, ClusterState, Task};
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance, PreferredRole};
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance};
 use outrigger_cluster::placement::{HostSpec, Layout, Mirroring, Role, expand};
-use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{
     check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
 };
-use super::layout::{addresses_of, existing_layout, new_row, next_dbid};
+use super::layout::{add_instances, existing_layout, new_row, with_dbids};
 use super::operations::Follow;
-use super::page::{Cell, Label, Page, Row};
+use super::page::Page;
 use super::state::replicas::CATALOG;
 use crate::{Error, Verdict};
-
-const PLAN: &[Label] = &[
-    ("Dbid", "dbid"),
-    ("Content", "content"),
-    ("Role", "role"),
-    ("Host", "host"),
-    ("Address", "address"),
-    ("Port", "port"),
-    ("Datadir", "datadir"),
-];
 
 #[derive(Debug, Args)]
 pub(super) struct Expand {
@@ -49,11 +38,7 @@ pub(super) struct Expand {
 }
 
 impl Expand {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.expand())
-    }
-
-    async fn expand(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let (config, listed) = hosts_from_file(&self.file)?;
         let state = client.state().await?;
@@ -77,7 +62,7 @@ impl Expand {
         check_data_dirs(client, &state, &hosts, &rows).await?;
         let mut plan = Page::default();
         plan.line(format!("{} new hosts, mirroring {mirroring}", fresh.len()));
-        plan.rows("instances", "", PLAN, rows.iter().map(plan_row).collect());
+        add_instances(&mut plan, &rows);
         self.confirm.plan(&plan, client, "Expand the cluster?").await?;
         claim_agents(client, &state, &hosts).await?;
         let segment_bytes = config.segment_bytes;
@@ -102,33 +87,9 @@ fn rows(
         .iter()
         .filter(|placed| placed.shard != CATALOG && before.instance(placed.dbid).is_none());
     let rows = added.map(|placed| {
-        let preferred = match placed.role {
-            Role::Primary => PreferredRole::Primary,
-            Role::Mirror => PreferredRole::Mirror,
-        };
-        let row = new_row(
-            placed.shard,
-            preferred,
-            &placed.location,
-            addresses_of(after, &placed.location.host),
-            0,
-        )?;
+        let row = new_row(placed.shard, placed.role, &placed.location, after)?;
         // There is nothing to copy: each replica starts with an empty log.
         Ok(Instance { desired_state: DesiredState::New, ..row })
     });
-    let rows = rows.collect::<Result<Vec<_>, Error>>()?;
-    Ok((next_dbid(state)..).map(Dbid).zip(rows).collect())
-}
-
-fn plan_row((dbid, row): &(Dbid, Instance)) -> Row {
-    let role = if row.preferred_role == PreferredRole::Primary { "primary" } else { "mirror" };
-    Row::new([
-        u64::from(dbid.0).into(),
-        Cell::Signed(i64::from(row.shard.0)),
-        role.into(),
-        row.host.as_str().into(),
-        row.address().into(),
-        u64::from(row.port()).into(),
-        row.data_dir.as_str().into(),
-    ])
+    Ok(with_dbids(state, rows.collect::<Result<_, Error>>()?))
 }

@@ -16,25 +16,14 @@ use tokio::task::JoinSet;
 
 use super::admin_client::AdminClient;
 use crate::Error;
+use crate::launcher::catalog_hosts;
 
 /// Returns the hosts of a cluster file, as the planner and as the catalog represent them.
 pub(super) fn hosts_from_file(
     path: &Path,
 ) -> Result<(ClusterConfig, Vec<(HostSpec, tables::Host)>), Error> {
     let config: ClusterConfig = config::read(path)?;
-    let hosts = config.layout_request().hosts.into_iter().zip(&config.hosts);
-    let hosts = hosts.map(|(host, written)| {
-        let row = tables::Host {
-            name: host.name.clone(),
-            addresses: host.addresses.clone(),
-            agent_addresses: written.agent.clone(),
-            rack: host.rack.clone(),
-            storage: host.storage.clone(),
-            program: config.program.clone(),
-        };
-        (host, row)
-    });
-    let hosts = hosts.collect();
+    let hosts = catalog_hosts(&config).collect();
     Ok((config, hosts))
 }
 

@@ -12,20 +12,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::catalog::tables::{
-    self, Dbid, DesiredState, Instance, PreferredRole, Rebuild,
-};
+use outrigger_cluster::catalog::tables::{self, Dbid, DesiredState, Instance, Rebuild};
 use outrigger_cluster::placement::{
     Directories, HOST_PLACEHOLDER, HostSpec, InstanceLocation, Layout, Mirroring, PlacedInstance,
     Ports, Role,
 };
 use outrigger_cluster::settings;
-use outrigger_net::transport::join_address;
 use outrigger_wal::{InstanceId, ShardId};
 
+use super::page::{Cell, Label, Page, Row};
 use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
 use super::state::tables::mirroring;
 use crate::Error;
+
+const PLAN: &[Label] = &[
+    ("Dbid", "dbid"),
+    ("Content", "content"),
+    ("Role", "role"),
+    ("Host", "host"),
+    ("Address", "address"),
+    ("Port", "port"),
+    ("Datadir", "datadir"),
+];
 
 pub(super) fn existing_layout(state: &ClusterState) -> Layout {
     let instances = instances(state);
@@ -116,9 +124,7 @@ pub(super) fn place_of(replica: &ReplicaEntry<'_>) -> InstanceLocation {
 fn primaries_by_host(state: &ClusterState) -> BTreeMap<&str, Vec<(ShardId, &str)>> {
     let mut slots: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     let rows = state.instances.iter().map(|instance| &instance.row);
-    for row in
-        rows.filter(|row| row.shard != CATALOG && row.preferred_role == PreferredRole::Primary)
-    {
+    for row in rows.filter(|row| row.shard != CATALOG && row.preferred_role == Role::Primary) {
         slots.entry(&row.host).or_default().push((row.shard, row.data_dir.as_str()));
     }
     slots.values_mut().for_each(|slots| slots.sort_unstable());
@@ -154,15 +160,12 @@ fn directories(state: &ClusterState, slots_per_host: usize) -> Directories {
     let primaries: Vec<_> =
         slots.iter().map(|(_, dir)| with_host_placeholder(directory_of(dir), name)).collect();
     let rows = state.instances.iter().map(|instance| &instance.row);
-    let first_mirror = rows
-        .clone()
-        .find(|row| row.shard != CATALOG && row.preferred_role == PreferredRole::Mirror);
+    let first_mirror =
+        rows.clone().find(|row| row.shard != CATALOG && row.preferred_role == Role::Mirror);
     let mut mirrors: Vec<_> = match first_mirror {
         Some(first) => {
             let here = rows.filter(|row| {
-                row.host == first.host
-                    && row.shard != CATALOG
-                    && row.preferred_role == PreferredRole::Mirror
+                row.host == first.host && row.shard != CATALOG && row.preferred_role == Role::Mirror
             });
             here.map(|row| with_host_placeholder(directory_of(&row.data_dir), &row.host)).collect()
         }
@@ -200,46 +203,49 @@ fn mirror_directory_beside(directory: &str) -> String {
     }
 }
 
-/// Returns the next free dbid.
-pub(super) fn next_dbid(state: &ClusterState) -> u16 {
-    let numbers = state.instances.iter().map(|instance| instance.dbid.0);
-    numbers.max().unwrap_or(0).saturating_add(1)
-}
-
-/// Returns the row of a new replica, which will be rebuilt from its primary. `addresses` are those
-/// of its host.
+/// Returns the row of a new replica, which will be rebuilt from its primary.
 ///
 /// # Errors
 /// No random numbers are available.
 pub(super) fn new_row(
     shard: ShardId,
-    preferred: PreferredRole,
+    preferred: Role,
     place: &InstanceLocation,
-    addresses: &[String],
-    max_rate_bytes: u64,
+    layout: &Layout,
 ) -> Result<Instance, Error> {
-    // Its own address comes first, because the other replica uses another network.
-    let others = addresses.iter().filter(|address| **address != place.address);
-    let addresses = std::iter::once(&place.address).chain(others);
     Ok(Instance {
         shard,
         instance: InstanceId(outrigger_node::data_dir::random()?),
         preferred_role: preferred,
         host: place.host.clone(),
-        addresses: addresses.map(|address| join_address(address, place.port)).collect(),
+        addresses: layout.addresses(place),
         data_dir: place.data_dir.clone(),
         desired_state: DesiredState::Rebuild(Rebuild::Full),
         run: 1,
-        max_rate_bytes,
+        max_rate_bytes: 0,
     })
+}
+
+/// Adds a table of new instances to a plan.
+pub(super) fn add_instances(plan: &mut Page, rows: &[(Dbid, Instance)]) {
+    plan.rows("instances", "", PLAN, rows.iter().map(plan_row).collect());
+}
+
+fn plan_row((dbid, row): &(Dbid, Instance)) -> Row {
+    let role = if row.preferred_role == Role::Primary { "primary" } else { "mirror" };
+    Row::new([
+        u64::from(dbid.0).into(),
+        Cell::Signed(i64::from(row.shard.0)),
+        role.into(),
+        row.host.as_str().into(),
+        row.address().into(),
+        u64::from(row.port()).into(),
+        row.data_dir.as_str().into(),
+    ])
 }
 
 /// Numbers the rows, starting with the next free dbid.
 pub(super) fn with_dbids(state: &ClusterState, rows: Vec<Instance>) -> Vec<(Dbid, Instance)> {
-    let numbers = next_dbid(state)..;
-    numbers.map(Dbid).zip(rows).collect()
-}
-
-pub(super) fn addresses_of<'a>(layout: &'a Layout, host: &str) -> &'a [String] {
-    layout.host(host).map_or(&[], |host| &host.addresses)
+    let highest = state.instances.iter().map(|instance| instance.dbid.0).max().unwrap_or(0);
+    (highest.saturating_add(1)..).map(Dbid).zip(rows).collect()
 }

@@ -9,7 +9,7 @@ use clap::Args;
 use outrigger_cluster::admin::{ClusterState, InstanceState, OperationId, Outcome, Task};
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceStatus, ProcessState};
 use outrigger_cluster::catalog::tables::{DesiredState, Host};
-use outrigger_node::{ErrorKind, process};
+use outrigger_node::ErrorKind;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin_client::{AdminClient, Confirm};
@@ -73,21 +73,12 @@ pub(super) struct Restart {
 }
 
 impl Start {
-    pub(super) fn run(mut self) -> Result<Verdict, Error> {
+    pub(super) async fn run(mut self) -> Result<Verdict, Error> {
         if self.readdress || self.new_id {
             let machines = if self.new_id { Machines::Copied } else { Machines::Moved };
             let hosts = self.client.address.hosts_of_file()?;
-            process::runtime()?.block_on(readdress(
-                &mut self.client,
-                self.confirm,
-                hosts,
-                machines,
-            ))?;
+            readdress(&mut self.client, self.confirm, hosts, machines).await?;
         }
-        process::runtime()?.block_on(self.start())
-    }
-
-    async fn start(self) -> Result<Verdict, Error> {
         let (client, hosts) = (&self.client, self.client.address.agents());
         if let Some(host) = self.host {
             let plan = format!("recover the instances of {host}, and restore their roles");
@@ -188,25 +179,23 @@ fn no_coordinator_error(error: &Error) -> Error {
 }
 
 impl Stop {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(async {
-            let (client, mut plan) = (&self.client, Page::default());
-            let Some(host) = self.host else {
-                plan.line("plan: stop the primaries, then the mirrors, standby and coordinator");
-                self.confirm.plan(&plan, client, "Stop?").await?;
-                return stop(client).await;
-            };
-            plan.line(format!(
-                "plan: move the primaries and the coordinator away from {host}, if it has them, \
-                 and stop its instances"
-            ));
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
+        let (client, mut plan) = (&self.client, Page::default());
+        let Some(host) = self.host else {
+            plan.line("plan: stop the primaries, then the mirrors, standby and coordinator");
             self.confirm.plan(&plan, client, "Stop?").await?;
-            let done = format!(
-                "the instances of {host} are stopped; `outrigger start --host {host}` brings them \
+            return stop(client).await;
+        };
+        plan.line(format!(
+            "plan: move the primaries and the coordinator away from {host}, if it has them, \
+                 and stop its instances"
+        ));
+        self.confirm.plan(&plan, client, "Stop?").await?;
+        let done = format!(
+            "the instances of {host} are stopped; `outrigger start --host {host}` brings them \
                  back"
-            );
-            Follow::default().run(client, Task::StopHost(host)).await?.print(client, &done)
-        })
+        );
+        Follow::default().run(client, Task::StopHost(host)).await?.print(client, &done)
     }
 }
 
@@ -276,11 +265,7 @@ fn instances_without_agent(state: &ClusterState) -> Vec<String> {
 }
 
 impl Restart {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.restart())
-    }
-
-    async fn restart(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let (client, mut plan) = (&self.client, Page::default());
         let state = client.state().await?;
         check_same_cluster(client, &state, &client.address.agents()).await?;

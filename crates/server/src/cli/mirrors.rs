@@ -9,13 +9,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterSpec, ClusterState, RecoverMode, Replacement, ReplicaPlan};
-use outrigger_cluster::catalog::tables::{Dbid, Instance, PreferredRole};
+use outrigger_cluster::catalog::tables::{Dbid, Instance};
 use outrigger_cluster::placement::{
     InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role, add_mirrors,
     move_mirrors,
 };
 use outrigger_cluster::settings::MirroringPolicy;
-use outrigger_node::process;
 use outrigger_node::settings::SettingValue;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -23,7 +22,7 @@ use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{
     check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
 };
-use super::layout::{addresses_of, existing_layout, new_row, place_of, with_dbids};
+use super::layout::{add_instances, existing_layout, new_row, place_of, with_dbids};
 use super::operations::Follow;
 use super::page::{Cell, Label, Page, Row};
 use super::recover::lost_commits::warn_of_lost_commits;
@@ -32,13 +31,6 @@ use super::time::stamp;
 use crate::output::print_error;
 use crate::{Error, Verdict, output_file};
 
-const PLAN: &[Label] = &[
-    ("Content", "content"),
-    ("Host", "host"),
-    ("Address", "address"),
-    ("Port", "port"),
-    ("Datadir", "datadir"),
-];
 const MOVES: &[Label] = &[
     ("Content", "content"),
     ("From", "from"),
@@ -77,11 +69,7 @@ pub(super) struct MoveMirrors {
 }
 
 impl AddMirrors {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.add())
-    }
-
-    async fn add(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let state = client.state().await?;
         check_file_is_of_cluster(client, &state, self.client.address.file.as_deref()).await?;
@@ -110,7 +98,7 @@ impl AddMirrors {
         check_data_dirs(client, &state, &hosts, &rows).await?;
         let mut plan = Page::default();
         plan.line(format!("mirroring {mirroring}"));
-        plan.rows("mirrors", "", PLAN, rows.iter().map(|(_, row)| plan_row(row)).collect());
+        add_instances(&mut plan, &rows);
         self.confirm.plan(&plan, client, "Add these mirrors?").await?;
         claim_agents(client, &state, &hosts).await?;
         let policy = MirroringPolicy::from(mirroring).to_number();
@@ -126,21 +114,11 @@ impl AddMirrors {
 
 /// Returns rows for the mirrors that the new layout has and the cluster lacks.
 fn mirror_rows(state: &ClusterState, after: &Layout) -> Result<Vec<(Dbid, Instance)>, Error> {
-    let rows = after.segments(Role::Mirror).into_iter().map(|placed| {
-        let addresses = addresses_of(after, &placed.location.host);
-        new_row(placed.shard, PreferredRole::Mirror, &placed.location, addresses, 0)
-    });
+    let rows = after
+        .segments(Role::Mirror)
+        .into_iter()
+        .map(|placed| new_row(placed.shard, Role::Mirror, &placed.location, after));
     Ok(with_dbids(state, rows.collect::<Result<_, Error>>()?))
-}
-
-fn plan_row(row: &Instance) -> Row {
-    Row::new([
-        Cell::Signed(i64::from(row.shard.0)),
-        row.host.as_str().into(),
-        row.address().into(),
-        u64::from(row.port()).into(),
-        row.data_dir.as_str().into(),
-    ])
 }
 
 /// A line of the input file: the place for a mirror.
@@ -187,7 +165,7 @@ struct PlannedMove {
     shard: ShardId,
     old: Dbid,
     old_instance: InstanceId,
-    preferred: PreferredRole,
+    preferred: Role,
     from: InstanceLocation,
     to: InstanceLocation,
     /// The new mirror, if an earlier operation has already created it.
@@ -195,11 +173,7 @@ struct PlannedMove {
 }
 
 impl MoveMirrors {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.execute())
-    }
-
-    async fn execute(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let path = &self.input;
         let wrong = |line, cause| Error::config(path, line, cause);
@@ -230,8 +204,7 @@ impl MoveMirrors {
         move_mirrors(&layout, &moves).map_err(Error::refused)?;
         let (mut rows, mut changes) = (Vec::new(), ReplicaPlan::default());
         for one in &planned {
-            let row =
-                new_row(one.shard, one.preferred, &one.to, addresses_of(&layout, &one.to.host), 0)?;
+            let row = new_row(one.shard, one.preferred, &one.to, &layout)?;
             let new = one.replacement.unwrap_or(row.instance);
             changes.replaced.push(Replacement { old: one.old_instance, new });
             match one.replacement {
@@ -292,11 +265,7 @@ fn resolve_move(
         shard: line.shard,
         old: dbid,
         old_instance: old.id(),
-        preferred: if old.prefers_primary() {
-            PreferredRole::Primary
-        } else {
-            PreferredRole::Mirror
-        },
+        preferred: old.preferred_role(),
         from: place_of(old),
         to,
         replacement: there.map(|replica| replica.id()),

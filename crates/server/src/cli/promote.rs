@@ -4,7 +4,6 @@
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, InstanceState, LossPolicy, Request};
-use outrigger_node::process;
 use outrigger_wal::ShardId;
 use serde_json::json;
 
@@ -35,20 +34,19 @@ pub(super) struct Promote {
 }
 
 impl Promote {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let shard = ShardId(self.shard);
         let loss = match (self.accept_data_loss, self.old_primary_is_fenced) {
             (false, _) => LossPolicy::None,
             (true, false) => LossPolicy::Accepted,
             (true, true) => LossPolicy::AcceptedAndFenced,
         };
-        let runtime = process::runtime()?;
         if loss != LossPolicy::None {
             let mut plan = Page::default();
             plan.line(format!(
                 "content {shard}: a replica that may lack commits serves as the primary"
             ));
-            let state = runtime.block_on(self.client.state())?;
+            let state = self.client.state().await?;
             for pair in data_pairs(&state).iter().filter(|pair| pair.shard == shard) {
                 for replica in &pair.replicas {
                     let role = if replica.is_primary() { "primary" } else { "mirror" };
@@ -57,14 +55,10 @@ impl Promote {
                 }
             }
             plan.line("every commit after the end of that replica's log is lost");
-            runtime.block_on(self.confirm.plan(
-                &plan,
-                &self.client,
-                "Accept the loss of these commits?",
-            ))?;
+            self.confirm.plan(&plan, &self.client, "Accept the loss of these commits?").await?;
         }
         let request = Request::Promote { shard, loss };
-        match runtime.block_on(self.client.ask_until_ready(&request))? {
+        match self.client.ask_until_ready(&request).await? {
             Answer::Promoted { primary, epoch, version, .. } if self.client.json => {
                 print_json(&json!({
                     "content": shard.0,
@@ -74,7 +68,7 @@ impl Promote {
                 }))?;
             }
             Answer::Promoted { primary, epoch, .. } => {
-                let state = runtime.block_on(self.client.state()).ok();
+                let state = self.client.state().await.ok();
                 let row =
                     state.iter().flat_map(|it| &it.instances).find(|it| it.row.instance == primary);
                 let primary = row.map_or_else(|| primary.to_string(), InstanceState::label);

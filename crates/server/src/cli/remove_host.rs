@@ -2,7 +2,6 @@
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterState, Request};
-use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm};
 use super::page::Page;
@@ -20,20 +19,18 @@ pub(super) struct RemoveHost {
 }
 
 impl RemoveHost {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let Self { host, confirm, client } = self;
         let mut plan = Page::default();
         plan.line(format!(
             "the cluster forgets host {host}; empty its directories before the machine is used \
              again, and delete it from the cluster file"
         ));
-        process::runtime()?.block_on(async {
-            confirm.plan(&plan, &client, "Remove the host?").await?;
-            let text = client.execute(&Request::RemoveHost { host }).await?;
-            let state = wait_for_voters(&client, are_voters_hosts).await?;
-            client.print_done(&format!("{text}; {}", state.vote_count()))?;
-            Ok(Verdict::Good)
-        })
+        confirm.plan(&plan, &client, "Remove the host?").await?;
+        let text = client.execute(&Request::RemoveHost { host }).await?;
+        let state = wait_for_voters(&client, are_voters_hosts).await?;
+        client.print_done(&format!("{text}; {}", state.vote_count()))?;
+        Ok(Verdict::Good)
     }
 }
 

@@ -5,7 +5,6 @@
 use clap::Args;
 use outrigger_cluster::admin::{ClusterState, Request};
 use outrigger_cluster::settings;
-use outrigger_node::process;
 use outrigger_node::settings::Setting;
 
 use super::admin_client::{AdminClient, DryRun};
@@ -34,15 +33,13 @@ fn parse_assignment(text: &str) -> Result<(String, u64), String> {
 }
 
 impl Settings {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        let state = process::runtime()?.block_on(async {
-            let requests = self.set.into_iter().map(|(key, value)| Request::Set { key, value });
-            self.dry_run.stop(&self.client, requests.clone().filter_map(|it| it.change())).await?;
-            for request in requests {
-                self.client.execute(&request).await?;
-            }
-            self.client.state().await
-        })?;
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
+        let requests = self.set.into_iter().map(|(key, value)| Request::Set { key, value });
+        self.dry_run.stop(&self.client, requests.clone().filter_map(|it| it.change())).await?;
+        for request in requests {
+            self.client.execute(&request).await?;
+        }
+        let state = self.client.state().await?;
         page(&state).print(self.client.json)?;
         Ok(Verdict::Good)
     }

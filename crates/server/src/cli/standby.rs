@@ -8,16 +8,16 @@ use std::time::Duration;
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, ReplicaPlan, Request};
 use outrigger_cluster::admin_rpc::ask;
-use outrigger_cluster::catalog::tables::{DesiredState, Instance, PreferredRole};
+use outrigger_cluster::catalog::tables::{DesiredState, Instance};
 use outrigger_cluster::placement::InstanceLocation;
-use outrigger_node::process;
+use outrigger_cluster::placement::Role;
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::hosts::check_data_dirs;
-use super::layout::{new_row, place_of, with_dbids};
+use super::layout::{add_instances, existing_layout, new_row, place_of, with_dbids};
 use super::operations::Follow;
-use super::page::{Fact, Page};
+use super::page::Page;
 use super::state::replicas::{CATALOG, Pair, pairs};
 use crate::{Error, Verdict};
 
@@ -64,28 +64,14 @@ fn catalog_pair(state: &ClusterState) -> Option<Pair<'_>> {
     pairs(state).into_iter().find(|pair| pair.shard == CATALOG && !pair.replicas.is_empty())
 }
 
-fn refusal(text: impl Into<String>) -> Error {
-    Error::refused(text.into())
-}
-
 impl InitStandby {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.create())
-    }
-
-    async fn create(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let state = client.state().await?;
         let row = self.row(&state)?;
         let mut plan = Page::default();
-        let facts: Vec<Fact> = vec![
-            (("Standby host", "host"), row.host.as_str().into()),
-            (("Standby address", "address"), row.address().into()),
-            (("Standby port", "port"), u64::from(row.port()).into()),
-            (("Standby data directory", "datadir"), row.data_dir.as_str().into()),
-        ];
-        plan.facts("standby", "Standby coordinator", facts);
         let rows = with_dbids(&state, vec![row]);
+        add_instances(plan.line("plan: create a standby coordinator"), &rows);
         check_data_dirs(client, &state, &[], &rows).await?;
         self.confirm.plan(&plan, client, "Create this standby?").await?;
         let added = ClusterSpec { rows, ..ClusterSpec::default() };
@@ -98,32 +84,25 @@ impl InitStandby {
     /// # Errors
     /// The cluster cannot have this standby.
     fn row(&self, state: &ClusterState) -> Result<Instance, Error> {
-        let pair = catalog_pair(state).ok_or_else(|| {
-            refusal(
-                "this cluster was created without agents, so its coordinator cannot have a standby",
-            )
-        })?;
-        let coordinator = pair.primary().ok_or_else(|| {
-            refusal(
-                "the catalog has no row for the \
-                                                           coordinator",
-            )
-        })?;
+        let incomplete = || Error::refused("the cluster is not created yet; run `outrigger init`");
+        let pair = catalog_pair(state).ok_or_else(incomplete)?;
+        let coordinator = pair.primary().ok_or_else(incomplete)?;
         if let Some(standby) = pair.mirrors().find(|replica| !replica.is_being_removed()) {
-            return Err(refusal(format!(
+            return Err(Error::refused(format!(
                 "there is a standby on host {}; remove it first with `outrigger remove-standby`",
                 standby.host()
             )));
         }
         if coordinator.host() == self.host {
-            return Err(refusal(format!(
+            return Err(Error::refused(format!(
                 "host {} has the coordinator, and a standby there would be lost with it; choose \
                  another host",
                 self.host
             )));
         }
         let host = state.hosts.iter().find(|at| at.host.name == self.host);
-        let host = host.ok_or_else(|| refusal(format!("there is no host {:?}", self.host)))?;
+        let host =
+            host.ok_or_else(|| Error::refused(format!("there is no host {:?}", self.host)))?;
         let from = place_of(coordinator);
         let data_dir = self.data_dir.clone().unwrap_or_else(|| {
             let parts = from.data_dir.split('/');
@@ -146,7 +125,7 @@ impl InitStandby {
                 && (replica.port() == place.port || replica.data_dir() == place.data_dir)
         });
         if let Some(taken) = taken {
-            return Err(refusal(format!(
+            return Err(Error::refused(format!(
                 "{} on host {} already uses port {} or directory {}",
                 taken.name(),
                 taken.host(),
@@ -154,18 +133,14 @@ impl InitStandby {
                 taken.data_dir()
             )));
         }
-        let row = new_row(CATALOG, PreferredRole::Mirror, &place, &host.host.addresses, 0)?;
+        let row = new_row(CATALOG, Role::Mirror, &place, &existing_layout(state))?;
         // It starts empty and streams the whole log, because the catalog is small.
         Ok(Instance { desired_state: DesiredState::New, ..row })
     }
 }
 
 impl RemoveStandby {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.remove())
-    }
-
-    async fn remove(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let state = client.state().await?;
         let pair = catalog_pair(&state);
@@ -173,7 +148,7 @@ impl RemoveStandby {
             .as_ref()
             .and_then(|pair| pair.mirrors().find(|replica| !replica.is_being_removed()));
         let standby =
-            standby.ok_or_else(|| refusal("Standby coordinator instance not configured"))?;
+            standby.ok_or_else(|| Error::refused("Standby coordinator instance not configured"))?;
         let mut plan = Page::default();
         plan.line(format!(
             "plan: stop the standby on host {} and remove its files in {}; without a standby nothing fails \
@@ -188,11 +163,7 @@ impl RemoveStandby {
 }
 
 impl ActivateStandby {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.activate())
-    }
-
-    async fn activate(mut self) -> Result<Verdict, Error> {
+    pub(super) async fn run(mut self) -> Result<Verdict, Error> {
         if self.standby.is_empty() {
             // A file does not know who has which role by now, so nothing is forced on its word.
             let known = self.client.address.standby.clone().filter(|_| !self.force);
@@ -279,7 +250,7 @@ mod tests {
         let state = sample_clusters::without_standby();
         let made = row(&state, &["--host", "sdw2"]).unwrap();
         assert_eq!((made.port(), made.data_dir.as_str()), (7000, "/data/sdw2/coordinator"));
-        assert_eq!((made.shard, made.preferred_role), (CATALOG, PreferredRole::Mirror));
+        assert_eq!((made.shard, made.preferred_role), (CATALOG, Role::Mirror));
         let own = row(&state, &["--host", "sdw2", "--data-dir", "/d/standby"]).unwrap();
         assert_eq!(own.data_dir, "/d/standby");
     }
@@ -297,6 +268,6 @@ mod tests {
         let error = row(&sample_clusters::without_standby(), &["--host", "sdw9"]).unwrap_err();
         assert!(error.contains("there is no host"), "{error}");
         let error = row(&sample_clusters::without_agents(), &["--host", "sdw2"]).unwrap_err();
-        assert!(error.contains("without agents"), "{error}");
+        assert!(error.contains("not created yet"), "{error}");
     }
 }

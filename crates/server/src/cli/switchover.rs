@@ -2,7 +2,6 @@
 
 use clap::Args;
 use outrigger_cluster::admin::Task;
-use outrigger_node::process;
 use outrigger_wal::ShardId;
 
 use super::admin_client::{AdminClient, Confirm};
@@ -24,13 +23,11 @@ pub(super) struct Switchover {
 }
 
 impl Switchover {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let (shard, mut plan) = (ShardId(self.shard), Page::default());
         plan.line(format!("plan: the primary and the mirror of content {shard} swap their roles"));
-        process::runtime()?.block_on(async {
-            self.confirm.plan(&plan, &self.client, "Switch over?").await?;
-            let report = self.follow.run(&self.client, Task::Switchover(shard)).await?;
-            report.print(&self.client, &format!("content {shard} has switched over"))
-        })
+        self.confirm.plan(&plan, &self.client, "Switch over?").await?;
+        let report = self.follow.run(&self.client, Task::Switchover(shard)).await?;
+        report.print(&self.client, &format!("content {shard} has switched over"))
     }
 }

@@ -6,7 +6,6 @@ use clap::Args;
 use outrigger_net::message::Role;
 use outrigger_net::peer_identity::agent_id;
 use outrigger_net::rpc::{RpcError, RpcTarget};
-use outrigger_node::process;
 use outrigger_node::release::{Release, ReleaseRequest};
 
 use super::admin_client::AdminClient;
@@ -24,10 +23,10 @@ pub(super) struct Version {
 }
 
 impl Version {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let (mut page, mut rows) = (Page::default(), Vec::new());
         rows.push(row("-", "this command", Ok(Release::own())));
-        let asked = process::runtime()?.block_on(self.ask_processes(&mut rows));
+        let asked = self.ask_processes(&mut rows).await;
         let is_complete = rows.iter().all(|row| !row.bad);
         page.rows("processes", "", COLUMNS, rows).print(self.client.json)?;
         asked.map_err(|error| Error::Partial(error.to_string()))?;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request, VoteState, VoteStatus};
-use outrigger_node::process;
 use outrigger_replica::config::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
@@ -31,21 +30,19 @@ pub(super) struct Votes {
 }
 
 impl Votes {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
-        let state = process::runtime()?.block_on(async {
-            let given = self.give.iter().map(|host| (host, true));
-            let changes = given.chain(self.take.iter().map(|host| (host, false)));
-            let request = |host: &str, votes| Request::SetVote { host: host.to_owned(), votes };
-            let steps = changes.clone().filter_map(|(host, votes)| request(host, votes).change());
-            self.dry_run.stop(client, steps).await?;
-            for (host, votes) in changes {
-                client.execute(&request(host, votes)).await?;
-                let has_vote = |state: &ClusterState| state.votes.iter().any(|at| at.host == *host);
-                wait_for_voters(client, |state| has_vote(state) == votes).await?;
-            }
-            client.state().await
-        })?;
+        let given = self.give.iter().map(|host| (host, true));
+        let changes = given.chain(self.take.iter().map(|host| (host, false)));
+        let request = |host: &str, votes| Request::SetVote { host: host.to_owned(), votes };
+        let steps = changes.clone().filter_map(|(host, votes)| request(host, votes).change());
+        self.dry_run.stop(client, steps).await?;
+        for (host, votes) in changes {
+            client.execute(&request(host, votes)).await?;
+            let has_vote = |state: &ClusterState| state.votes.iter().any(|at| at.host == *host);
+            wait_for_voters(client, |state| has_vote(state) == votes).await?;
+        }
+        let state = client.state().await?;
         let count = state.vote_count();
         let mut page = Page::default();
         page.rows("votes", "", COLUMNS, state.votes.iter().map(row).collect());

@@ -15,16 +15,13 @@ use outrigger_cluster::agent::{AgentRequest, AgentResponse, InstanceSpec, Proces
 use outrigger_cluster::agent_rpc::{AgentTarget, ask_agent, read_voters};
 use outrigger_cluster::archive::{ArchiveSettings, FollowSettings};
 use outrigger_cluster::catalog::CatalogBackup;
-use outrigger_cluster::catalog::tables::{
-    ClusterRunState, DesiredState, Host, Instance, PreferredRole,
-};
+use outrigger_cluster::catalog::tables::{ClusterRunState, DesiredState, Host, Instance};
 use outrigger_cluster::config::{self, ClusterConfig};
-use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
+use outrigger_cluster::placement::{CATALOG, HostSpec, Layout, PlacedInstance, Role, plan};
 use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_net::shard_config::{
     ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
-use outrigger_net::transport::join_address;
 use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
@@ -54,6 +51,22 @@ pub(crate) fn plan_cluster(file: &Path) -> Result<(ClusterConfig, Layout), Error
     let layout = plan(&config.layout_request())
         .map_err(|refusal| Error::Plan { path: file.to_owned(), refusal: Box::new(refusal) })?;
     Ok((config, layout))
+}
+
+/// Returns each host of a cluster file with its row in the catalog.
+pub(crate) fn catalog_hosts(config: &ClusterConfig) -> impl Iterator<Item = (HostSpec, Host)> {
+    let hosts = config.layout_request().hosts.into_iter().zip(&config.hosts);
+    hosts.map(|(host, written)| {
+        let row = Host {
+            name: host.name.clone(),
+            addresses: host.addresses.clone(),
+            agent_addresses: written.agent.clone(),
+            rack: host.rack.clone(),
+            storage: host.storage.clone(),
+            program: config.program.clone(),
+        };
+        (host, row)
+    })
 }
 
 /// Creates a cluster, and returns the address of its coordinator. `timeout` limits each step.
@@ -109,15 +122,8 @@ async fn wait_in_sync(
                 missing = ended.join("; ");
                 if first_exit.is_none() && state.run_state.is_running() {
                     // The cause may be gone, and the agent's next attempt a minute away.
-                    drop(
-                        admin_rpc::ask(
-                            cluster,
-                            address,
-                            &Request::Submit(Task::Start),
-                            REQUEST_TIMEOUT,
-                        )
-                        .await,
-                    );
+                    let start = Request::Submit(Task::Start);
+                    drop(admin_rpc::ask(cluster, address, &start, REQUEST_TIMEOUT).await);
                 }
                 if first_exit.get_or_insert_with(Instant::now).elapsed() >= EXITED_PROCESS_TIMEOUT {
                     return Err(Error::Partial(format!("{missing}; {REPEAT}")));
@@ -283,18 +289,6 @@ impl<'a> ClusterCreation<'a> {
         InstanceId(self.derived_id(&format!("instance {}", placed.dbid)))
     }
 
-    /// Returns the addresses of an instance: its own first, then the others of its host.
-    fn addresses(&self, placed: &PlacedInstance) -> Vec<String> {
-        let place = &placed.location;
-        let host = self.layout.host(&place.host);
-        let others = host.into_iter().flat_map(|host| &host.addresses);
-        let others = others.filter(|address| **address != place.address);
-        std::iter::once(&place.address)
-            .chain(others)
-            .map(|address| join_address(address, place.port))
-            .collect()
-    }
-
     fn voters(&self) -> Vec<Vec<String>> {
         self.config.hosts.iter().map(|host| host.agent.clone()).collect()
     }
@@ -304,7 +298,7 @@ impl<'a> ClusterCreation<'a> {
         let coordinator = self.coordinator_instance(Role::Primary)?;
         let replica = |placed: &PlacedInstance, in_sync| ReplicaInfo {
             instance: self.instance(placed),
-            addresses: self.addresses(placed),
+            addresses: self.layout.addresses(&placed.location),
             in_sync,
             durable: DurableMark::NONE,
             excluded: false,
@@ -378,9 +372,10 @@ impl<'a> ClusterCreation<'a> {
     /// Creates and starts the coordinator, and returns its address.
     async fn start_coordinator(&self) -> Result<String, Error> {
         let placed = self.coordinator_instance(Role::Primary)?;
-        let addresses = self.addresses(placed);
+        let addresses = self.layout.addresses(&placed.location);
         let standby = self.layout.replica(CATALOG, Role::Mirror);
-        let standby = standby.into_iter().flat_map(|placed| self.addresses(placed));
+        let standby =
+            standby.into_iter().flat_map(|placed| self.layout.addresses(&placed.location));
         let coordinators: Vec<String> = addresses.iter().cloned().chain(standby).collect();
         let order = InstanceSpec {
             shard: CATALOG,
@@ -457,24 +452,13 @@ impl<'a> ClusterCreation<'a> {
         address: &str,
         more_settings: Vec<(String, u64)>,
     ) -> Result<(), Error> {
-        let hosts = self.layout.hosts.iter().zip(&self.config.hosts).map(|(host, file)| Host {
-            name: host.name.clone(),
-            addresses: host.addresses.clone(),
-            agent_addresses: file.agent.clone(),
-            rack: host.rack.clone(),
-            storage: host.storage.clone(),
-            program: self.config.program.clone(),
-        });
         let rows = self.layout.instances.iter().map(|placed| {
             let row = Instance {
                 shard: placed.shard,
                 instance: self.instance(placed),
-                preferred_role: match placed.role {
-                    Role::Primary => PreferredRole::Primary,
-                    Role::Mirror => PreferredRole::Mirror,
-                },
+                preferred_role: placed.role,
                 host: placed.location.host.clone(),
-                addresses: self.addresses(placed),
+                addresses: self.layout.addresses(&placed.location),
                 data_dir: placed.location.data_dir.clone(),
                 desired_state: DesiredState::New,
                 run: 1,
@@ -484,7 +468,7 @@ impl<'a> ClusterCreation<'a> {
         });
         let spec = ClusterSpec {
             name: self.config.name.clone(),
-            hosts: hosts.collect(),
+            hosts: catalog_hosts(self.config).map(|(_, row)| row).collect(),
             rows: rows.collect(),
             segment_bytes: self.config.segment_bytes,
             settings: [self.config.settings(), more_settings].concat(),

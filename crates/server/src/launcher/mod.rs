@@ -6,5 +6,5 @@ mod heartbeat_check;
 pub(crate) mod host_survey;
 mod restore;
 
-pub(crate) use bootstrap::{create_cluster, plan_cluster};
+pub(crate) use bootstrap::{catalog_hosts, create_cluster, plan_cluster};
 pub(crate) use restore::{ClusterRestore, EarlierRestore};

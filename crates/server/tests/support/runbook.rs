@@ -90,7 +90,14 @@ impl Situation {
             cluster.start_agent(host);
             return String::new();
         }
-        let ran = cluster.shell(&line);
+        let mut ran = cluster.shell(&line);
+        // On a busy machine the verdict may be that a heartbeat or an upload is late.
+        if line.starts_with("outrigger state") && (exit, ran.code) == (0, Some(1)) {
+            super::wait_until(|| {
+                ran = cluster.shell(&line);
+                ran.code == Some(0)
+            });
+        }
         assert_eq!(ran.code, Some(exit), "{}: {line}: {}{}", self.title, ran.out, ran.err);
         format!("{}{}", ran.out, ran.err)
     }

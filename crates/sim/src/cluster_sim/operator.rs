@@ -10,10 +10,9 @@ use outrigger_cluster::admin::{
     Answer, ClusterSpec, LossPolicy, RecoverMode, ReplicaPlan, Request, Task,
 };
 use outrigger_cluster::agent::AgentRequest;
-use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, Host, Instance, PreferredRole,
-};
+use outrigger_cluster::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
 use outrigger_cluster::coordinator::{self, CATALOG};
+use outrigger_cluster::placement;
 use outrigger_net::message::{Capabilities, Envelope, History, Message, Role, SessionId};
 use outrigger_net::rpc::{Call, Encoding};
 use outrigger_net::shard_config::ConfigVersion;
@@ -213,7 +212,11 @@ impl ClusterSim {
         Instance {
             shard: self.shard_of(node).id,
             instance: instance(node),
-            preferred_role: if is_first { PreferredRole::Primary } else { PreferredRole::Mirror },
+            preferred_role: if is_first {
+                placement::Role::Primary
+            } else {
+                placement::Role::Mirror
+            },
             host: host_name(self.nodes[node].host),
             addresses: vec![self.control.instances[node].address.clone()],
             data_dir: format!("/data/{}", dbid(node)),

@@ -4,10 +4,11 @@ use outrigger_wal::{InstanceId, ShardId};
 
 use crate::admin::{RecoverMode, ReplicaPlan, Task};
 use crate::catalog::operation::{OperationKind, Recovery, RecoveryStage, Step};
-use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance, PreferredRole};
+use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
 use crate::coordinator::commands::no_shard;
 use crate::coordinator::{CATALOG, Coordinator, expansion};
+use crate::placement::Role;
 
 pub(super) struct Plan {
     pub(super) kind: OperationKind,
@@ -192,7 +193,7 @@ impl Coordinator {
 
     /// Returns the switchovers to those of these replicas that should be primaries, and are not.
     fn preferred_roles<'a>(&self, rows: impl Iterator<Item = &'a Instance>) -> Vec<Step> {
-        rows.filter(|row| row.preferred_role == PreferredRole::Primary && !self.is_primary(row))
+        rows.filter(|row| row.preferred_role == Role::Primary && !self.is_primary(row))
             .map(|row| Step::Switchover { to: row.instance, is_optional: true })
             .collect()
     }

@@ -38,6 +38,10 @@ impl Shared {
         })
     }
 
+    pub(in crate::runtime) fn has_epoch(self: &Arc<Self>, epoch: Epoch) -> bool {
+        self.with_state(|state| state.core.log().epochs().iter().any(|entry| entry.epoch == epoch))
+    }
+
     pub(in crate::runtime) fn epoch_at(self: &Arc<Self>, end: Lsn) -> Option<Epoch> {
         self.with_state(|state| {
             let epochs = state.core.log().epochs();

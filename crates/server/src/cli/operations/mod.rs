@@ -5,7 +5,6 @@ mod streamed_bytes;
 
 use clap::{Args, Subcommand};
 use outrigger_cluster::admin::{OperationId, OperationState, Outcome, Request};
-use outrigger_node::process;
 
 pub(super) use self::follow::{Follow, submit};
 use super::admin_client::{AdminClient, Confirm};
@@ -49,30 +48,28 @@ enum Verb {
 }
 
 impl Operations {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(async {
-            let (client, mut page) = (&self.client, Page::default());
-            let all = follow::list(client).await?;
-            let find = |id| {
-                let unknown = || Error::refused(format!("the catalog has no operation {id}"));
-                all.iter().find(|it| it.id == OperationId(id)).ok_or_else(unknown)
-            };
-            match self.verb.unwrap_or(Verb::List) {
-                Verb::List => add_table(&mut page, "", &all).print(client.json)?,
-                Verb::Follow { id } => {
-                    let id = Some(find(id)?.id);
-                    return Follow::default().follow(client, id).await?.print(client, "done");
-                }
-                Verb::Cancel { id, confirm } => {
-                    let OperationState { id, title, .. } = find(id)?;
-                    page.line(format!("plan: cancel operation {id} ({title})"));
-                    page.line("replicas that it has created and not brought in sync are removed");
-                    confirm.plan(&page, client, "Cancel it?").await?;
-                    client.print_done(&client.execute(&Request::Cancel(*id)).await?)?;
-                }
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
+        let (client, mut page) = (&self.client, Page::default());
+        let all = follow::list(client).await?;
+        let find = |id| {
+            let unknown = || Error::refused(format!("the catalog has no operation {id}"));
+            all.iter().find(|it| it.id == OperationId(id)).ok_or_else(unknown)
+        };
+        match self.verb.unwrap_or(Verb::List) {
+            Verb::List => add_table(&mut page, "", &all).print(client.json)?,
+            Verb::Follow { id } => {
+                let id = Some(find(id)?.id);
+                return Follow::default().follow(client, id).await?.print(client, "done");
             }
-            Ok(Verdict::Good)
-        })
+            Verb::Cancel { id, confirm } => {
+                let OperationState { id, title, .. } = find(id)?;
+                page.line(format!("plan: cancel operation {id} ({title})"));
+                page.line("replicas that it has created and not brought in sync are removed");
+                confirm.plan(&page, client, "Cancel it?").await?;
+                client.print_done(&client.execute(&Request::Cancel(*id)).await?)?;
+            }
+        }
+        Ok(Verdict::Good)
     }
 }
 

@@ -25,7 +25,6 @@ use outrigger_cluster::catalog_recovery::{
     CatalogRecoveryPlan, Caveat, ClusterInventory, CoordinatorTarget, Force, QuorumState,
     newest_backup, plan as plan_of,
 };
-use outrigger_node::process;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{InstanceId, LogId};
 use tokio::time::{Instant, sleep};
@@ -70,11 +69,7 @@ struct UnfinishedRebuild {
 }
 
 impl RebuildCatalog {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.rebuild())
-    }
-
-    async fn rebuild(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let named = self.client.address.agents();
         if named.is_empty() {
             return Err(Error::Option {

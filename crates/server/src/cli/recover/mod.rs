@@ -10,7 +10,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 use outrigger_cluster::admin::{ClusterState, Task};
-use outrigger_node::process;
 
 use self::plan::Plan;
 use super::admin_client::{AdminClient, Confirm};
@@ -69,11 +68,7 @@ fn parse_rate(text: &str) -> Result<u64, String> {
 }
 
 impl Recover {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.recover())
-    }
-
-    async fn recover(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let state = self.client.state().await?;
         check_file_is_of_cluster(&self.client, &state, self.client.address.file.as_deref()).await?;
         if self.rebalance {

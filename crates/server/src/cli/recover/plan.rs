@@ -9,7 +9,8 @@ use outrigger_cluster::admin::{
     ClusterState, InstanceCondition, RecoverMode, Replacement, ReplicaPlan, Task,
 };
 use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{self, Dbid, Instance, PreferredRole};
+use outrigger_cluster::catalog::tables::{self, Dbid, Instance};
+use outrigger_cluster::placement::Role;
 use outrigger_cluster::placement::{
     HostSpec, InstanceLocation, MirrorMove, move_mirrors, recovery_target,
 };
@@ -19,7 +20,7 @@ use super::lost_commits::warn_of_lost_commits;
 use super::{Recover, file};
 use crate::Error;
 use crate::cli::hosts::{hosts_from_file, new_hosts};
-use crate::cli::layout::{addresses_of, existing_layout, new_row, place_of, with_dbids};
+use crate::cli::layout::{existing_layout, new_row, place_of, with_dbids};
 use crate::cli::page::{Fact, Page};
 use crate::cli::state::replicas::{CATALOG, Pair, ReplicaEntry, pairs};
 
@@ -30,7 +31,7 @@ struct Item {
     mode: RecoverMode,
     instance: InstanceId,
     dbid: Dbid,
-    preferred: PreferredRole,
+    preferred: Role,
     place: InstanceLocation,
     source: Option<InstanceLocation>,
     /// The new place, if the replica moves, and the instance there once it has a row.
@@ -235,15 +236,9 @@ impl Plan {
         let mut made = Vec::new();
         for item in &mut self.items {
             if let Some((place, instance @ None)) = &mut item.target {
-                let row = new_row(
-                    item.shard,
-                    item.preferred,
-                    place,
-                    addresses_of(&layout, &place.host),
-                    recover.max_rate.unwrap_or(0),
-                )?;
+                let row = new_row(item.shard, item.preferred, place, &layout)?;
                 *instance = Some(row.instance);
-                made.push(row);
+                made.push(Instance { max_rate_bytes: recover.max_rate.unwrap_or(0), ..row });
             }
         }
         self.rows = with_dbids(state, made);
@@ -357,14 +352,12 @@ fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Optio
         replaces && !other.is_being_removed() && !replica.is_recovering()
     });
     let newer = newer.max_by_key(|other| other.dbid());
-    let preferred =
-        if replica.prefers_primary() { PreferredRole::Primary } else { PreferredRole::Mirror };
     Some(Item {
         shard: pair.shard,
         mode: if newer.is_some() { RecoverMode::Full } else { mode },
         instance: replica.id(),
         dbid: replica.dbid()?,
-        preferred,
+        preferred: replica.preferred_role(),
         place: place_of(replica),
         source: pair.primary().filter(|_| !replica.is_primary()).map(place_of),
         target: newer.map(|other| (place_of(other), Some(other.id()))),

@@ -36,10 +36,6 @@ fn head(state: &ClusterState) -> Vec<Fact> {
     if let ClusterRunState::ShutDown { reason } = &state.run_state {
         facts.push((("Why", "why"), reason.as_str().into()));
     }
-    if let Some((moved, planned)) = state.expansion_progress {
-        let text = format!("expanding: {moved} of {planned} buckets of rows have moved");
-        facts.push((("Expansion", "expansion"), text.into()));
-    }
     let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);
     if let Some(pair) = catalog.filter(|pair| !pair.replicas.is_empty()) {
         if let Some(coordinator) = pair.primary() {

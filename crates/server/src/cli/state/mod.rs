@@ -1,6 +1,6 @@
 //! `outrigger state`: the state of the cluster, in tables that WarehousePG's administrators know.
 //!
-//! With `-e`, `-m`, `-Q` and `-s` the exit code is 1 if the table shows a problem.
+//! The exit code is 1 if the verdict in the first line, or the table of `-m` or `-Q`, is bad.
 
 pub(super) mod archive;
 mod corruption;
@@ -19,7 +19,6 @@ use std::time::SystemTime;
 use clap::Args;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::archive::ArchiveReport;
-use outrigger_node::process;
 use serde_json::{Map, Value, json};
 
 use self::findings::{Assessment, Level};
@@ -78,7 +77,7 @@ impl View {
             Self { map: true, .. } => (tables::map(state), false),
             Self { standby: true, .. } => (details::standby(state), false),
             Self { ports: true, .. } => (tables::ports(state), false),
-            _ => (details::brief(state), false),
+            _ => (details::brief(state), found.is_wrong()),
         }
     }
 
@@ -97,11 +96,7 @@ impl View {
 }
 
 impl State {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.show())
-    }
-
-    async fn show(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let Self { view, client } = self;
         let state = client.state().await;
         if state.is_err() {

@@ -1,25 +1,21 @@
 //! Shards and their replicas, combined from the coordinator's reports. All tables are made from
 //! them.
-//!
-//! A cluster without agents has no catalog rows and is shown by its configurations alone.
 
 use outrigger_cluster::admin::{
-    ClusterState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState, ShardCondition,
-    ShardState,
+    ClusterState, InstanceCondition, InstanceState, ReplicaState, ShardCondition, ShardState,
 };
 use outrigger_cluster::agent::ProcessState;
-use outrigger_cluster::catalog::tables::{Dbid, DesiredState, PreferredRole};
+use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
 use outrigger_cluster::daemon::instance::short_id;
+pub(in crate::cli) use outrigger_cluster::placement::CATALOG;
+use outrigger_cluster::placement::Role;
 use outrigger_wal::{InstanceId, Lsn, ShardId};
-
-/// The catalog's own shard.
-pub(in crate::cli) const CATALOG: ShardId = ShardId(-1);
 
 /// One replica of a shard.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli) struct ReplicaEntry<'a> {
     pub(in crate::cli) shard: ShardId,
-    /// Its catalog row; `None` in a cluster without agents.
+    /// Its catalog row; `None` before the catalog has one.
     pub(in crate::cli) instance: Option<&'a InstanceState>,
     /// Its entry in the configuration; `None` if it has none.
     pub(in crate::cli) status: Option<&'a ReplicaState>,
@@ -197,7 +193,7 @@ impl ReplicaEntry<'_> {
         port.unwrap_or(0)
     }
 
-    /// Returns the name of the host; in a cluster without agents, the address.
+    /// Returns the name of the host; without a catalog row, the address.
     pub(in crate::cli) fn host(&self) -> &str {
         self.instance.map_or_else(|| self.address(), |instance| instance.row.host.as_str())
     }
@@ -207,14 +203,18 @@ impl ReplicaEntry<'_> {
     }
 
     pub(in crate::cli) fn is_primary(&self) -> bool {
-        self.status.is_some_and(|status| status.role == ReplicaRole::Primary)
+        self.status.is_some_and(|status| status.role == Role::Primary)
     }
 
     pub(in crate::cli) fn prefers_primary(&self) -> bool {
         match self.instance {
-            Some(instance) => instance.row.preferred_role == PreferredRole::Primary,
+            Some(instance) => instance.row.preferred_role == Role::Primary,
             None => self.is_primary(),
         }
+    }
+
+    pub(in crate::cli) fn preferred_role(&self) -> Role {
+        if self.prefers_primary() { Role::Primary } else { Role::Mirror }
     }
 
     pub(in crate::cli) fn in_sync(&self) -> bool {

@@ -3,11 +3,10 @@
 use std::time::UNIX_EPOCH;
 
 use outrigger_archive::{Failure, Location, Time};
-use outrigger_cluster::admin::{
-    ClusterState, Diagnostics, ReplicaRole, ShardCondition, VoteState, VoteStatus,
-};
+use outrigger_cluster::admin::{ClusterState, Diagnostics, ShardCondition, VoteState, VoteStatus};
 use outrigger_cluster::archive::{ArchiveReport, FollowSettings};
 use outrigger_cluster::catalog::tables::DesiredState;
+use outrigger_cluster::placement::Role;
 
 use super::sample_clusters::{healthy, instance, with_replica};
 use super::{Assessment, View, assess, details};
@@ -17,10 +16,10 @@ fn after_reboot() -> ClusterState {
     let mut state = healthy();
     for dbid in [3, 4] {
         with_replica(&mut state, dbid, |it| {
-            (it.role, it.in_sync, it.excluded) = (ReplicaRole::Mirror, false, true);
+            (it.role, it.in_sync, it.excluded) = (Role::Mirror, false, true);
         });
     }
-    with_replica(&mut state, 5, |it| it.role = ReplicaRole::Primary);
+    with_replica(&mut state, 5, |it| it.role = Role::Primary);
     state
 }
 

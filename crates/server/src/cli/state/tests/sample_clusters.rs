@@ -2,14 +2,15 @@
 //! coordinator and a standby.
 
 use outrigger_cluster::admin::{
-    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaRole, ReplicaState,
-    ShardCondition, ShardState,
+    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
+    ShardState,
 };
 use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::state::SegmentStatus;
 use outrigger_cluster::catalog::tables::{
-    ClusterRunState, Dbid, DesiredState, Host, Instance, PreferredRole, Rebuild,
+    ClusterRunState, Dbid, DesiredState, Host, Instance, Rebuild,
 };
+use outrigger_cluster::placement::Role;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
@@ -17,7 +18,7 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 pub(in crate::cli) const END: u64 = 1 << 30;
 
 fn row(shard: i32, dbid: u16, host: &str, primary: bool) -> InstanceState {
-    let preferred = if primary { PreferredRole::Primary } else { PreferredRole::Mirror };
+    let preferred = if primary { Role::Primary } else { Role::Mirror };
     let kind = if primary { "primary" } else { "mirror" };
     let (port, dir) = match shard {
         -1 => (7000, format!("/data/{host}/coordinator")),
@@ -53,11 +54,11 @@ fn row(shard: i32, dbid: u16, host: &str, primary: bool) -> InstanceState {
 }
 
 fn replica(instance: &InstanceState) -> ReplicaState {
-    let primary = instance.row.preferred_role == PreferredRole::Primary;
+    let primary = instance.row.preferred_role == Role::Primary;
     ReplicaState {
         instance: instance.row.instance,
         addresses: instance.row.addresses.clone(),
-        role: if primary { ReplicaRole::Primary } else { ReplicaRole::Mirror },
+        role: if primary { Role::Primary } else { Role::Mirror },
         in_sync: true,
         excluded: false,
         is_reachable: true,
@@ -161,11 +162,11 @@ pub(in crate::cli) fn failed_over() -> ClusterState {
     instance(&mut state, 4).segment_status =
         Some(SegmentStatus { role: 'p', mode: 'n', status: 'u' });
     with_replica(&mut state, 2, |replica| {
-        replica.role = ReplicaRole::Mirror;
+        replica.role = Role::Mirror;
         replica.in_sync = false;
         replica.excluded = true;
     });
-    let shard = with_replica(&mut state, 4, |replica| replica.role = ReplicaRole::Primary);
+    let shard = with_replica(&mut state, 4, |replica| replica.role = Role::Primary);
     shard.primary = InstanceId(4);
     shard.epoch.number = 2;
     shard.note = "dbid 2 out".to_owned();
@@ -212,9 +213,7 @@ pub(in crate::cli) fn double_fault() -> ClusterState {
 
 pub(in crate::cli) fn without_mirrors() -> ClusterState {
     let mut state = healthy();
-    state
-        .instances
-        .retain(|at| at.row.preferred_role == PreferredRole::Primary || at.row.shard.0 < 0);
+    state.instances.retain(|at| at.row.preferred_role == Role::Primary || at.row.shard.0 < 0);
     for shard in state.shards.iter_mut().filter(|shard| shard.shard.0 >= 0) {
         shard.replicas.truncate(1);
     }
