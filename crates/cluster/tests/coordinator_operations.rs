@@ -6,6 +6,7 @@ use outrigger_cluster::admin::{
 };
 use outrigger_cluster::agent::ExitCause;
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance};
+use outrigger_net::message::Message;
 use outrigger_wal::{InstanceId, ShardId};
 
 use crate::support::fleet::{Fleet, dbid_of, host, instance_of, row};
@@ -101,6 +102,17 @@ fn a_host_is_maintained_whenever_the_coordinator_is_lost() {
         assert_eq!([fleet.note(0), fleet.note(1)], ["ok", "ok"]);
         assert_eq!(fleet.primary(0), instance_of(0, false));
     });
+}
+
+#[test]
+fn a_restarted_mirror_is_not_excluded_by_a_late_request_of_its_primary() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let (before, primary) = (fleet.config(0), fleet.fake(0, false).clone());
+    assert_eq!(fleet.failures_of(Task::RollingRestart(vec![instance_of(0, true)])), "");
+    let new = crate::support::next(&before, |new| new.replicas[1].in_sync = false);
+    fleet.send_message(&primary, Message::CompareAndSwap { op: 1, expected: before.version, new });
+    fleet.settle();
+    assert_eq!(fleet.note(0), "ok");
 }
 
 #[test]

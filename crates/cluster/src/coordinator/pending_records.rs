@@ -89,12 +89,6 @@ impl PendingRecords {
             .any(|record| matches!(record, PendingRecord::FailOver { shard: of } if *of == shard))
     }
 
-    pub(super) fn has_swap(&self, shard: ShardId) -> bool {
-        let mut records = self.records.values();
-        records
-            .any(|record| matches!(record, PendingRecord::Swap { shard: of, .. } if *of == shard))
-    }
-
     pub(super) fn has_shutdown(&self) -> bool {
         self.records.values().any(|record| matches!(record, PendingRecord::ShutDown))
     }

@@ -57,7 +57,7 @@ pub(super) struct AddMirrors {
 
 #[derive(Debug, Args)]
 pub(super) struct MoveMirrors {
-    /// File with one move per line: `SHARD|HOST|PORT|DATADIR`; `#` begins a comment
+    /// File with one move per line: `CONTENT|HOST|PORT|DATADIR`; `#` begins a comment
     #[arg(short = 'i', long = "input", value_name = "FILE")]
     input: PathBuf,
     #[command(flatten)]

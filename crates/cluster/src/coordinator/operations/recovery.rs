@@ -9,6 +9,7 @@ use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::CatalogState;
 use crate::catalog::operation::{Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
+use crate::coordinator::replica_changes::set_replicas;
 use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
 
@@ -60,6 +61,14 @@ impl Coordinator {
             }
             RecoveryStage::Started if !in_sync => self.readmit(recovery, dbid, row, turn),
             _ if is_excluded => return Err("it has failed again; see `outrigger state -e`"),
+            // Its primary may still be asking to remove it for its earlier absence. A new version
+            // of the configuration makes that request fail, and the primary decides anew.
+            RecoveryStage::Started if row.shard != CATALOG && self.is_verified(row.shard) => {
+                if let Some(config) = config.filter(|_| self.has_joined(row, turn)) {
+                    turn.changes.push(set_replicas(row.shard, config, config.replicas.clone()));
+                    recovery.stage = RecoveryStage::Readmitted;
+                }
+            }
             _ if self.has_joined(row, turn) && self.objection(state, dbid).is_none() => {
                 turn.operation.replicas.push(ReplicaResult { instance, mode: recovery.mode });
                 self.retire(recovery.replaces, turn);
@@ -178,10 +187,7 @@ impl Coordinator {
             let has_stream = seen.last_heartbeat.is_some_and(|it| it.stream_age_micros.is_some());
             seen.last_heard >= Some(turn.since) && (has_stream || self.is_primary(row))
         });
-        let may_leave = self.records.has_swap(row.shard) || self.awaits_answer(row.shard);
-        self.is_in_sync(turn.state, row)
-            && self.is_alive(row)
-            && (row.shard == CATALOG || (is_heard && !may_leave))
+        self.is_in_sync(turn.state, row) && self.is_alive(row) && (row.shard == CATALOG || is_heard)
     }
 
     /// Returns why a replica cannot be trusted, even if it counts as in sync.
