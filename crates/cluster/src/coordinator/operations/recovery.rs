@@ -62,7 +62,7 @@ impl Coordinator {
             RecoveryStage::Started if !in_sync => self.readmit(recovery, dbid, row, turn),
             _ if is_excluded => return Err("it has failed again; see `outrigger state -e`"),
             // Its primary may still be asking to remove it for its earlier absence. A new version
-            // of the configuration makes that request fail, and the primary decides anew.
+            // of the configuration makes that request fail, and the primary decides again.
             RecoveryStage::Started if row.shard != CATALOG && self.is_verified(row.shard) => {
                 if let Some(config) = config.filter(|_| self.has_joined(row, turn)) {
                     turn.changes.push(set_replicas(row.shard, config, config.replicas.clone()));

@@ -331,7 +331,7 @@ impl ChildProcesses {
             let mut event = exit_event(dbid, status, report);
             if let Input::Exited { text, .. } = &mut event
                 && has_aborted
-                && let Some(reason) = obstacles::last_words(&log_path)
+                && let Some(reason) = obstacles::abort_message(&log_path)
             {
                 *text = format!("it aborted: {reason}");
             }

@@ -39,7 +39,7 @@ pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
 
 /// Returns the last message in a log that did not come from the logger. The standard library aborts
 /// at once after a failed allocation or a stack overflow, so this stands in for an exit report.
-pub(super) fn last_words(log: &Path) -> Option<String> {
+pub(super) fn abort_message(log: &Path) -> Option<String> {
     let (mut file, mut tail) = (File::open(log).ok()?, Vec::new());
     file.seek(SeekFrom::Start(file.metadata().ok()?.len().saturating_sub(TAIL_BYTES))).ok()?;
     file.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
@@ -78,9 +78,9 @@ mod tests {
         let log = tempfile::NamedTempFile::new().unwrap();
         let (logged, reason) = ("2026 INFO a\n".repeat(999), "memory allocation of 8 bytes failed");
         fs::write(&log, format!("{logged}{reason}\nnote: a backtrace\n2026 INFO b\n")).unwrap();
-        assert_eq!(last_words(log.path()).as_deref(), Some(reason));
+        assert_eq!(abort_message(log.path()).as_deref(), Some(reason));
         fs::write(&log, format!("{logged}{reason}\n{logged}")).unwrap();
-        assert_eq!(last_words(log.path()), None);
+        assert_eq!(abort_message(log.path()), None);
     }
 
     #[test]
