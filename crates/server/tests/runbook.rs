@@ -131,7 +131,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
         ("state -Q", "= 8"),
         ("state -p", "7000"),
         ("state --json", "coordinator_epoch"),
-        ("top", "The cluster is healthy"),
+        ("top", "Cluster runbook is healthy"),
         ("catalog gp_segment_configuration", "preferred_role"),
         ("catalog gp_configuration_history", "description"),
         ("catalog gp_stat_replication", "streaming"),
