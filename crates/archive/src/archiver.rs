@@ -12,7 +12,7 @@ use outrigger_replica::runtime::Replica;
 use outrigger_replica::store::StateStore;
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
@@ -52,6 +52,8 @@ pub struct ArchiveStatus {
     pub restorable_until: Option<Time>,
     /// The last error since the archiver started.
     pub failure: Option<Failure>,
+    /// Whether the replica is closed, and the archive was then seen to restore its last commit.
+    pub is_complete: bool,
 }
 
 #[derive(Default)]
@@ -64,6 +66,8 @@ struct State {
     is_urgent: bool,
     /// When a replica that is closed now was last confirmed as primary.
     closed_as_primary: Option<Time>,
+    is_closed: bool,
+    is_complete: bool,
     is_stopping: bool,
     has_stopped: bool,
 }
@@ -170,14 +174,12 @@ impl Archiver {
             shared.source.reopened.get_or_init(|| files);
         }
         close();
+        shared.notify(|state| (state.is_closed, state.closed_as_primary) = (true, confirmed));
         let began = Instant::now();
-        while shared.status().lag_bytes > 0 && began.elapsed() < max_wait {
+        while !shared.status().is_complete && began.elapsed() < max_wait {
             self.flush();
-            std::thread::sleep(TICK);
+            drop(shared.wait_until(TICK, |state| state.is_complete));
         }
-        shared.notify(|state| (state.closed_as_primary, state.is_stopping) = (confirmed, true));
-        let left = max_wait.saturating_sub(began.elapsed());
-        shared.changed.wait_while_for(&mut shared.state.lock(), |it| !it.has_stopped, left);
         drop(self);
         shared.status()
     }
@@ -187,12 +189,12 @@ impl Archiver {
     /// # Errors
     /// This replica is not the primary, the name is taken, or the archive lags after `max_wait`.
     pub fn create_restore_point(&self, name: &str, max_wait: Duration) -> Result<()> {
-        let Shared { source, archive, state, changed, .. } = &*self.shared;
+        let Shared { source, archive, .. } = &*self.shared;
         // A first snapshot that is taken later could not restore the point.
-        let is_empty = |state: &mut State| {
-            state.manifest.as_ref().is_none_or(|it| it.current.snapshots.is_empty())
-        };
-        changed.wait_while_for(&mut state.lock(), is_empty, max_wait);
+        let has_snapshot = |it: &Manifest| !it.current.snapshots.is_empty();
+        drop(
+            self.shared.wait_until(max_wait, |it| it.manifest.as_deref().is_some_and(has_snapshot)),
+        );
         let (identity, began) = (source.identity(), Time::now());
         let position = source
             .confirm()
@@ -213,11 +215,7 @@ impl Drop for Archiver {
     fn drop(&mut self) {
         let shared = &self.shared;
         shared.notify(|state| state.is_stopping = true);
-        shared.changed.wait_while_for(
-            &mut shared.state.lock(),
-            |state| !state.has_stopped,
-            STOP_TIMEOUT,
-        );
+        drop(shared.wait_until(STOP_TIMEOUT, |state| state.has_stopped));
         shared.archive.interrupt();
         // A panic has already been reported.
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
@@ -230,17 +228,22 @@ impl Shared {
         self.changed.notify_all();
     }
 
+    fn wait_until(&self, limit: Duration, holds: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        self.changed.wait_while_for(&mut state, |it| !holds(it), limit);
+        state
+    }
+
     fn status(&self) -> ArchiveStatus {
         let view = self.source.view();
         let state = self.state.lock();
         let manifest = state.manifest.as_deref();
+        let failures = state.log_failure.iter().chain(&state.maintenance_failure);
         ArchiveStatus {
             lag_bytes: view.commit.since(manifest.map_or(view.start, |it| Lsn(it.current.tip.lsn))),
             restorable_until: manifest.and_then(Manifest::restorable_until),
-            failure: Failure::most_relevant(
-                state.log_failure.iter().chain(&state.maintenance_failure),
-            )
-            .cloned(),
+            failure: Failure::most_relevant(failures).cloned(),
+            is_complete: state.is_complete,
         }
     }
 
@@ -250,22 +253,14 @@ impl Shared {
         let (mut due_at, mut due_lsn) = (started, Lsn(u64::MAX));
         let mut served = None;
         loop {
-            let (is_urgent, is_stopping) = {
-                let pause = due_at.saturating_duration_since(Instant::now());
-                let pause = if pause.is_zero() && self.source.view().commit == Lsn::ZERO {
-                    TICK
-                } else {
-                    pause.min(TICK)
-                };
-                // ORDER: a query of the replica may call a listener that asks for the status.
-                let mut state = self.state.lock();
-                self.changed.wait_while_for(
-                    &mut state,
-                    |it| !it.is_urgent && !it.is_stopping,
-                    pause,
-                );
-                (std::mem::take(&mut state.is_urgent) || state.is_stopping, state.is_stopping)
-            };
+            let pause = due_at.saturating_duration_since(Instant::now()).min(TICK);
+            let is_idle = pause.is_zero() && self.source.view().commit == Lsn::ZERO;
+            let pause = if is_idle { TICK } else { pause };
+            let mut state = self.wait_until(pause, |it| it.is_urgent || it.is_stopping);
+            let State { is_stopping, is_closed, closed_as_primary, .. } = *state;
+            let is_urgent = std::mem::take(&mut state.is_urgent) || is_stopping;
+            // ORDER: a query of the replica may call a listener that asks for the status.
+            drop(state);
             let (began, commit) = (Instant::now(), self.source.view().commit);
             // A new primary shows at once that the log is no longer closed.
             let serves = self.source.replica.serving_epoch();
@@ -280,7 +275,13 @@ impl Shared {
                     Ok(())
                 };
                 claims = claimed.is_err();
-                let result = claimed.and_then(|()| uploader.round(&self.source, is_urgent));
+                let result = claimed.and_then(|()| {
+                    let has_more = uploader.round(&self.source, is_urgent)?;
+                    if is_closed && uploader.record_close(&self.source, closed_as_primary)? {
+                        self.state.lock().is_complete = true;
+                    }
+                    Ok(has_more)
+                });
                 self.publish(&uploader, result.as_ref().err());
                 let is_new =
                     uploader.restorable_until().is_none() && started.elapsed() < START_TIME;
@@ -306,9 +307,6 @@ impl Shared {
                 }
             }
             if is_stopping {
-                let confirmed = self.state.lock().closed_as_primary;
-                // Without this record, a second site merely cannot prove that it has everything.
-                drop(confirmed.map(|time| uploader.record_close(&self.source, time)));
                 return self.notify(|state| state.has_stopped = true);
             }
         }
@@ -345,9 +343,7 @@ impl Shared {
             let labels = self.source.replica.metric_labels().iter();
             metrics::gauge!("outrigger_archive_lag_bytes", labels)
                 .set(self.status().lag_bytes as f64);
-            let mut state = self.state.lock();
-            self.changed.wait_while_for(&mut state, |it| !it.is_stopping, GAUGE_INTERVAL);
-            if state.is_stopping {
+            if self.wait_until(GAUGE_INTERVAL, |it| it.is_stopping).is_stopping {
                 return;
             }
         }

@@ -11,7 +11,7 @@ use crate::cluster_manifest::Layout;
 use crate::error::{ArchiveError, Result};
 use crate::inventory::{Inventory, Plan, ShardPlan};
 use crate::manifest::{Manifest, not_archived};
-use crate::target::Target;
+use crate::target::{Target, Time};
 use crate::timeline::Timeline;
 
 /// The time that a live source may need beyond its interval, for a slow upload or a failover.
@@ -54,8 +54,8 @@ pub struct SourceActivity {
     uptimes: Vec<Uptime>,
     /// The time without a change after which the source counts as down.
     pub silence_limit: Duration,
-    /// Whether all primaries were stopped in order, and a follower can reach their last commits.
-    pub is_stopped: bool,
+    /// When all primaries were stopped in order, if a follower can reach their last commits.
+    pub stopped_at: Option<Time>,
 }
 
 impl FollowSource {
@@ -116,12 +116,13 @@ impl FollowSource {
         }
         let manifests = || inventory.shards.values();
         let interval = manifests().map(|it| it.interval).max().unwrap_or_default();
+        let is_stopped = manifests().all(|it| it.closed_at == Some(it.current.end()))
+            && inventory.missing_shards().next().is_none()
+            && inventory.cluster.periods.last().is_some_and(|it| it.is_open);
         Ok(SourceActivity {
             uptimes: manifests().map(|it| it.uptime).collect(),
             silence_limit: interval.saturating_add(SILENCE_MARGIN),
-            is_stopped: manifests().all(|it| it.closed_at == Some(it.current.end()))
-                && inventory.missing_shards().next().is_none()
-                && inventory.cluster.periods.last().is_some_and(|it| it.is_open),
+            stopped_at: manifests().map(|it| it.current.complete).max().filter(|_| is_stopped),
         })
     }
 }

@@ -22,6 +22,8 @@ const NAME: &str = "health";
 pub(crate) struct HealthRecord {
     /// The place in its store at which the archive is written.
     pub(crate) home: Option<u64>,
+    /// The shards that have had a manifest. A new one would hide the loss of their history.
+    pub(crate) shards: BTreeSet<i32>,
     /// When all objects were last read, and when that last found no new loss.
     read_at: Option<Time>,
     read_sound_at: Option<Time>,
@@ -85,8 +87,9 @@ impl Archive {
         let mut found = check(self, depth, &mut BTreeSet::new(), &mut |_| {})?;
         let lost: BTreeSet<_> = found.lost().collect();
         // A store that takes no writes must not hide a loss. The next check repeats them.
-        if lost != before.lost {
+        if lost != before.lost || found.sound.shards.keys().any(|it| !before.shards.contains(it)) {
             drop(self.change_health(|record| {
+                record.shards.extend(found.sound.shards.keys());
                 record.lost = &(&record.lost - &before.lost) | &lost;
                 record.accepted = &record.accepted & &record.lost;
             }));

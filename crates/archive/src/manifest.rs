@@ -124,6 +124,10 @@ impl Manifest {
         self.timelines().flat_map(Timeline::windows).rev()
     }
 
+    pub(crate) fn restores(&self, position: Position) -> bool {
+        self.windows().any(|it| it.contains(position))
+    }
+
     /// Returns the newest restorable moment.
     pub(crate) fn restorable_until(&self) -> Option<Time> {
         self.windows().find(|it| !it.times.is_empty()).map(|it| *it.times.end())

@@ -35,18 +35,13 @@ impl Archive {
         };
         // A pin that no point follows would keep its log for ever.
         for (shard, position) in &point.cut.positions {
-            self.manifest(*shard)?
-                .windows()
-                .find(|it| it.contains(*position))
-                .ok_or_else(|| lags(shard))?;
+            self.manifest(*shard)?.restores(*position).then_some(()).ok_or_else(|| lags(shard))?;
         }
         for (shard, position) in &point.cut.positions {
             let pin =
                 Pin { name: point.name.clone(), position: *position, deletions: before.deletions };
             let manifest = self.change(*shard, |manifest| {
-                if !manifest.pins.contains(&pin)
-                    && manifest.windows().any(|it| it.contains(*position))
-                {
+                if !manifest.pins.contains(&pin) && manifest.restores(*position) {
                     manifest.pins.push(pin.clone());
                 }
             })?;

@@ -104,7 +104,8 @@ impl Uploader {
         let proofs = [earlier, confirmed];
         let view = source.view();
         let Some(seen) = found else {
-            if self.manifest.is_some() {
+            if self.manifest.is_some() || self.archive.health()?.shards.contains(&identity.shard.0)
+            {
                 return Err(ArchiveError::Vanished);
             }
             self.archive.check_owner(identity.cluster)?;
@@ -120,17 +121,14 @@ impl Uploader {
         self.stalled = (view.commit.0 > end || seen.uploader == 0).then_some((end, rounds));
         let takes_over = rounds >= PATIENCE_ROUNDS || seen.uploader == identity.instance.0;
         let has_turn = view.is_preferred || (confirmed.is_some() && takes_over);
-        let wants_upload = match (relation, confirmed) {
-            (Relation::Continues, Some((_, at))) if seen.current.was_clock_ahead(now) => {
-                return self.begin_timeline(source, Some(&seen), at);
-            }
-            (Relation::Continues, _) => has_turn || is_urgent,
-            (Relation::Gap, Some((_, at))) if has_turn => {
-                return self.begin_timeline(source, Some(&seen), at);
-            }
-            (Relation::Forked, Some((_, at))) => {
-                return self.begin_timeline(source, Some(&seen), at);
-            }
+        let needs_timeline = match relation {
+            Relation::Continues => seen.current.was_clock_ahead(now),
+            Relation::Gap => has_turn,
+            other => other == Relation::Forked,
+        };
+        let wants_upload = match confirmed {
+            Some((_, at)) if needs_timeline => return self.begin_timeline(source, Some(&seen), at),
+            _ if relation == Relation::Continues => has_turn || is_urgent,
             _ => return Ok(false),
         };
         // A store that is too full for log may still take the uptime, which its retention needs.
@@ -175,15 +173,23 @@ impl Uploader {
     }
 
     /// Records that the log of a closed replica ends where the archive does, if that is so. The
-    /// replica was confirmed as primary at the time `confirmed`.
-    pub(crate) fn record_close(&self, source: &dyn Source, confirmed: Time) -> Result<Manifest> {
-        let end = source.position(source.view().commit);
-        self.archive.change(source.identity().shard.0, |manifest| {
-            if end == Some(manifest.current.end()) {
-                manifest.closed_at = end;
-                manifest.current.raise_complete(confirmed);
-            }
-        })
+    /// replica was confirmed as primary at the time `confirmed`; without one, nothing is recorded.
+    /// Returns whether the archive restores that end.
+    pub(crate) fn record_close(
+        &self,
+        source: &dyn Source,
+        confirmed: Option<Time>,
+    ) -> Result<bool> {
+        let Some(end) = source.position(source.view().commit) else { return Ok(false) };
+        let Manifest { current, wants_snapshot, .. } =
+            self.archive.change(source.identity().shard.0, |manifest| {
+                if let Some(time) = confirmed.filter(|_| end == manifest.current.end()) {
+                    manifest.closed_at = Some(end);
+                    manifest.current.raise_complete(time);
+                }
+            })?;
+        // A verification that finds the latest state lost asks for a snapshot.
+        Ok(current.contains(end) && current.restores_its_end() && !wants_snapshot)
     }
 
     fn keep(&mut self, source: &dyn Source, manifest: Manifest) {

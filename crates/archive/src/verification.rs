@@ -13,6 +13,7 @@ use outrigger_replica::store::KeyRange;
 use outrigger_wal::disk::plain::remove_all;
 
 use crate::archive::{Archive, name_hash};
+use crate::cluster_manifest::RestorePoint;
 use crate::error::{ArchiveError, Result};
 use crate::inventory::{Inventory, ShardPlan};
 use crate::log_reader::for_each_block;
@@ -22,6 +23,7 @@ use crate::timeline::{Extent, Snapshot, Timeline, Tip};
 
 /// Limits the passes over the manifests. Each one reads only what the earlier ones have not seen.
 const MAX_PASSES: usize = 5;
+const WRONG_STATE: &str = "has another state than the snapshot before it with the log between them";
 
 /// The result of [`verify`].
 #[derive(Debug)]
@@ -68,10 +70,21 @@ pub(crate) fn check(
         let mut sound = Inventory::check(archive, &mut findings)?;
         let (mut found, mut broken, mut listed) = (BTreeMap::new(), Vec::new(), 0);
         for manifest in sound.shards.values_mut() {
-            let trusted = match depth {
-                Depth::Existence { suspects } => &archive.listing(manifest.shard)? - suspects,
-                Depth::Contents => BTreeSet::new(),
-            };
+            for RestorePoint { name, cut, .. } in &sound.cluster.points {
+                if cut.positions.get(&manifest.shard).is_some_and(|at| !manifest.restores(*at)) {
+                    let name = format!("the restore point {name}");
+                    found.insert(name.clone(), ArchiveError::corrupt(&name, "has lost its state"));
+                }
+            }
+            let mut trusted = BTreeSet::new();
+            if let Depth::Existence { suspects } = depth {
+                trusted = &archive.listing(manifest.shard)? - suspects;
+                // No checksum refutes what a replay has found, so that lasts until it expires.
+                let states = manifest.windows().map(|it| state_name(it.snapshot));
+                for name in states.filter(|it| suspects.contains(&name_hash(it))) {
+                    found.insert(name.clone(), ArchiveError::corrupt(&name, WRONG_STATE));
+                }
+            }
             listed = trusted.len().max(listed);
             let (log, found, indexes) = (manifest.log, &mut found, BTreeMap::new());
             let mut check = ShardCheck { archive, log, progress, trusted, read, found, indexes };
@@ -91,6 +104,11 @@ pub(crate) fn check(
         }
         earlier = found;
     }
+}
+
+/// Names the state of a snapshot in a finding, as opposed to the bytes of its index.
+fn state_name(snapshot: &Snapshot) -> String {
+    format!("{}@{:x}", snapshot.index.name, snapshot.at)
 }
 
 struct ShardCheck<'a> {
@@ -194,17 +212,15 @@ impl Verification {
             let mut replayed = None;
             for (index, window) in timeline.windows().enumerate() {
                 let plan = |lsn| ShardPlan::new(manifest, &window, timeline.tip.position(lsn));
-                let Snapshot { at, index: object, .. } = window.snapshot;
+                let (at, name) = (window.snapshot.at, state_name(window.snapshot));
                 let next = timeline.snapshots.get(index + 1);
                 let end = plan(next.map_or(window.end, |it| it.at.min(window.end)));
                 let (dir, before) = (scratch.join("restore"), replayed.take());
-                let store = restore::into_directory(archive, &plan(*at), &dir, open, &mut |_| {});
+                let store = restore::into_directory(archive, &plan(at), &dir, open, &mut |_| {});
                 let result = store.and_then(|store| {
                     let found = store.hash(&KeyRange::all())?;
                     if before.is_some_and(|(at, hash)| at == found.at && hash != found.hash) {
-                        let cause = "has another state than the snapshot before it with the log \
-                                     between them";
-                        self.findings.push(ArchiveError::corrupt(&object.name, cause));
+                        self.findings.push(ArchiveError::corrupt(&name, WRONG_STATE));
                     }
                     restore::replay(archive, &end, &*store, &mut |_| {})?;
                     replayed = Some(store.hash(&KeyRange::all()).map(|it| (it.at, it.hash))?);

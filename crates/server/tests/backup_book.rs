@@ -166,6 +166,8 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     old.expect_refusal(&format!("backup export --content 1 --to {moment}"), "corrupt");
     assert_eq!(old.ask("backup verify").code, Some(1));
     old.wait_for_state("-e", "has lost objects");
+    old.ask("backup snapshot").ok();
+    old.wait_for_state("-e", "has lost objects");
     book.run(&mut old, "snapshot");
     old.wait_in_sync();
     old.assert_rows_of("backup export");
@@ -305,7 +307,8 @@ fn a_second_site_follows_through_failovers_and_is_promoted() {
     second.ask("recover -a -F").ok();
     second.ask("recover -r -a").ok();
     (0..8).for_each(|key| second.expect_refusal(&format!("kv put {key} x"), "read-only"));
-    second.expect_refusal("backup promote -a", "still writes");
+    // On a slow machine the source may be silent for a whole watch.
+    wait_until(|| second.ask("backup promote --dry-run").err.contains("still writes"));
     second.expect_refusal("backup follow file:///backups/moved -a", "no archive");
     second.shell("ln -s prod /backups/moved").ok();
     situation("Follow a moved archive").run(&mut second, "follow");

@@ -33,6 +33,7 @@ fn a_cluster_is_named_once_and_only_real_changes_reach_it() {
     let last = requests(&cluster).pop().unwrap();
     assert!(last.ends_with(&format!(" {user:.64} asked to set recovery_stall to 9s")), "{last}");
 
+    init_keeps_the_context_of_a_namesake(&cluster);
     contexts_follow_the_cluster(&cluster);
 }
 
@@ -63,6 +64,19 @@ fn dry_runs_name_the_cluster_and_change_nothing(cluster: &Hosts) {
     cluster.ask("cert tls --client app --dry-run").ok();
     assert!(!cluster.path("tls").exists() && !cluster.path("data/archive").exists());
     assert_eq!(requests(cluster), before);
+}
+
+fn init_keeps_the_context_of_a_namesake(cluster: &Hosts) {
+    let [other, own] =
+        ["runbook", "runbook-2"].map(|it| cluster.path(&format!("config/outrigger/{it}.toml")));
+    let saved = std::fs::read_to_string(&other).unwrap();
+    let namesake = saved.replace(&cluster.localize("sdw1:7000"), "127.0.0.1:1");
+    std::fs::write(&other, &namesake).unwrap();
+    assert!(bare(cluster, "init cluster.toml -a").ok().contains("context is runbook-2"));
+    assert_eq!(std::fs::read_to_string(&other).unwrap(), namesake);
+    std::fs::write(&own, "corrupt").unwrap();
+    assert!(bare(cluster, "state").err.contains("runbook-2.toml"));
+    std::fs::remove_file(own).unwrap();
 }
 
 fn contexts_follow_the_cluster(cluster: &Hosts) {

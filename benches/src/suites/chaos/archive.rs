@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use outrigger_archive::detached;
 use outrigger_archive::{Archive, Location, Target, restore, verify};
-use outrigger_cluster::admin::Request;
 use outrigger_cluster::archive::ArchiveSettings;
 use outrigger_cluster::placement::Role;
 use outrigger_kv::open_store;
@@ -20,7 +19,7 @@ pub(super) async fn start(cluster: &Cluster) -> Result<Location, Error> {
     (settings.options.interval, settings.options.keep) =
         (Duration::from_millis(500), Duration::from_secs(20));
     settings.options.index_entries = 8;
-    cluster.ask(&Request::SetArchiveSettings(settings.encode())).await.map(|_| location)
+    cluster.ask(&settings.replacing(None)).await.map(|_| location)
 }
 
 /// Restores every shard of the stopped cluster. Returns how many have the rows of their primary.

@@ -105,3 +105,58 @@ fn without_the_right_to_delete_only_retention_fails() {
     assert!(matches!(last, Err(ArchiveError::Undeletable(_))), "{last:?}");
     assert_eq!((site.latest(), site.bucket.names("probe").len()), (site.replica.end(), 1));
 }
+
+#[test]
+fn a_closed_log_is_complete_only_while_the_archive_restores_its_end() {
+    let mut site = Site::new();
+    let is_complete = |site: &Site| site.uploader.record_close(&site.replica, None);
+    assert!(is_complete(&site).unwrap());
+    site.replica.commit(1, 1010);
+    assert!(!is_complete(&site).unwrap(), "a commit is not uploaded");
+    site.round(1010).unwrap();
+    site.bucket.delete(site.bucket.names("/state/")).unwrap();
+    site.archive.check_health().unwrap();
+    assert!(!is_complete(&site).unwrap(), "the snapshot is lost");
+    site.round(1015).unwrap();
+    assert!(is_complete(&site).unwrap());
+
+    let mut fork = site.copy();
+    site.write([1020]);
+    fork.replica.commit(2, 1021);
+    fork.replica.accepted_loss_epoch = 2;
+    fork.bucket.refuse("/index/");
+    fork.round(1021).unwrap_err();
+    assert!(!is_complete(&fork).unwrap(), "the new timeline has no snapshot");
+    fork.bucket.objects.lock().clear();
+    is_complete(&fork).unwrap_err();
+}
+
+#[test]
+fn a_shard_that_is_removed_during_a_stop_does_not_begin_again_unnoticed() {
+    let mut site = Site::new();
+    site.archive.try_create_point(super::CLUSTER, &site.point("kept")).unwrap();
+    let mut restart_without_shard = |at| {
+        site.bucket.delete(site.bucket.names("shards/0/")).unwrap();
+        site = site.copy();
+        site.replica.commit(1, at);
+        site.round(at).map(|()| losses(&site))
+    };
+    assert_eq!(restart_without_shard(1010).unwrap(), 1, "before any check, only the point tells");
+    assert!(matches!(restart_without_shard(1020), Err(ArchiveError::Vanished)));
+}
+
+#[test]
+fn a_wrong_state_with_valid_checksums_is_reported_until_it_expires() {
+    let (mut site, scratch) = (Site::brief(), tempfile::tempdir().unwrap());
+    site.write([1050]);
+    let falsify = |it: &mut manifest::Manifest| {
+        it.current.snapshots[1].index = it.current.snapshots[0].index.clone();
+    };
+    site.archive.change(0, falsify).unwrap();
+    let mut found = verify(&site.archive, &mut |_| {}).unwrap();
+    found.replay_all(scratch.path(), &|_| Ok(Arc::new(PairStore::default()))).unwrap();
+    site.archive.suspect(&Vec::from_iter(found.lost())).unwrap();
+    assert_eq!([losses(&site), losses(&site)], [1, 1]);
+    site.write((1100..2500).step_by(50));
+    assert_eq!(losses(&site), 0);
+}

@@ -318,17 +318,17 @@ fn an_idle_source_shows_life_and_is_stopped_only_at_its_last_commit() {
     let activity = |site: &Site| source.activity(&site.inventory()).unwrap();
     let close = |site: &Site| {
         let uploader = Uploader::new(site.archive.clone(), ArchiveOptions::default());
-        uploader.record_close(&site.replica, time(1011)).unwrap();
+        uploader.record_close(&site.replica, Some(time(1011))).unwrap();
     };
     let before = activity(&site);
     site.round(1010).unwrap();
     assert_ne!(activity(&site), before);
     site.replica.commit(1, 1011);
     close(&site);
-    assert!(!activity(&site).is_stopped, "a commit is not archived");
+    assert!(activity(&site).stopped_at.is_none(), "a commit is not archived");
     site.round(1012).unwrap();
     close(&site);
-    assert!(activity(&site).is_stopped);
+    assert!(activity(&site).stopped_at.is_some());
     site.round(1020).unwrap();
-    assert!(!activity(&site).is_stopped, "a primary serves again");
+    assert!(activity(&site).stopped_at.is_none(), "a primary serves again");
 }

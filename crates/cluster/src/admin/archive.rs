@@ -35,7 +35,8 @@ impl ArchiveRequest {
         match change {
             ArchiveChange::DeletePoint(name) => Some(format!("delete the restore point {name}")),
             ArchiveChange::RequestSnapshots => Some("take new snapshots".to_owned()),
-            ArchiveChange::Suspect(_) | ArchiveChange::AcceptLosses => None,
+            ArchiveChange::AcceptLosses => Some("accept the losses of the archive".to_owned()),
+            ArchiveChange::Suspect(_) => None,
         }
     }
 }

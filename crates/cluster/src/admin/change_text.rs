@@ -38,7 +38,7 @@ impl Request {
             }
             Self::Activate { .. } => "activate the standby".to_owned(),
             Self::Restore { .. } => "rebuild the catalog".to_owned(),
-            Self::SetArchiveSettings(value) => super::archive::describe_settings(value),
+            Self::SetArchiveSettings { value, .. } => super::archive::describe_settings(value),
             Self::Archive(request) => return request.change(),
             Self::CreateRestorePoint(name) => format!("create the restore point {name}"),
             Self::RestorePartitionMap(_) => "assign the restored rows to contents".to_owned(),

@@ -102,8 +102,8 @@ pub enum Request {
         /// The body of [`Change::Restore`](crate::catalog::Change::Restore).
         body: Bytes,
     },
-    /// Replace the settings of the archive, in the encoding of the processes.
-    SetArchiveSettings(Bytes),
+    /// Replace the encoded settings of the archive, if they are as expected.
+    SetArchiveSettings { expected: Bytes, value: Bytes },
     /// Name the present state in the archive. The answer comes when it can be restored.
     CreateRestorePoint(String),
     /// Read or change the archive for a command that cannot reach it.

@@ -64,6 +64,8 @@ struct Term {
     reader: OnceLock<Archive>,
     verifier: Verifier,
     relay: RelayServer,
+    /// Has a receiver for each restore point that waits for its cut.
+    cuts: watch::Sender<()>,
 }
 
 impl ClusterArchive {
@@ -116,6 +118,7 @@ impl ClusterArchive {
             reader: OnceLock::new(),
             verifier: Verifier::default(),
             relay: RelayServer::default(),
+            cuts: watch::Sender::default(),
         });
         self.running = Some((Arc::clone(&term), tokio::spawn(term.run()).abort_handle()));
     }
@@ -132,6 +135,11 @@ impl ClusterArchive {
         let term = self.term().filter(|term| term.encoded == state.archive_settings);
         state.archive_settings.is_empty()
             || term.is_some_and(|term| *term.recorded_shards.lock() == Some(state.shards.len()))
+    }
+
+    /// Returns whether further moves of rows should wait. They may change the map in every survey.
+    pub(crate) fn awaits_cut(&self) -> bool {
+        self.term().is_some_and(|term| term.cuts.receiver_count() > 0)
     }
 
     pub(crate) fn is_following(&self) -> bool {
@@ -287,17 +295,13 @@ impl Term {
             let is_current = is_settled
                 && open.is_some_and(|(at, of)| of == map && at.elapsed() < REFRESH_INTERVAL);
             // A second site follows a new shard from an archived position before its first row.
-            let ready = shards
-                .iter()
-                .filter(|it| {
-                    self.settings.location.is_none()
-                        || layout.shards.contains(&it.shard)
-                        || (it.archive.restorable_until.is_some()
-                            && cut
-                                .as_ref()
-                                .is_some_and(|cut| cut.positions.contains_key(&it.shard)))
-                })
-                .count();
+            let is_cut = |shard| cut.as_ref().is_some_and(|cut| cut.positions.contains_key(shard));
+            let ready = shards.iter().filter(|it| {
+                self.settings.location.is_none()
+                    || layout.shards.contains(&it.shard)
+                    || (it.archive.restorable_until.is_some() && is_cut(&it.shard))
+            });
+            let ready = ready.count();
             if let Some(location) = self.settings.location.clone().filter(|_| !is_current) {
                 let until =
                     cut.as_ref().map(|cut| if is_settled { Time(u64::MAX) } else { cut.began });
@@ -331,6 +335,7 @@ impl Term {
     async fn cut(&self, name: String) -> RestorePoint {
         let order = Order { coordinator_epoch: self.epoch, settings: None, is_claimed: false };
         let mut surveyor = Surveyor::new(&self.client);
+        let _waiting = self.cuts.subscribe();
         loop {
             // A first snapshot that is taken later could not restore the point.
             let report = self.report();

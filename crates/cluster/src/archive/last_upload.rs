@@ -26,11 +26,13 @@ pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> V
             _ => None,
         });
         let lack = match last_status(&replicas.collect::<Vec<_>>()) {
-            Some(ArchiveStatus { lag_bytes: 0, restorable_until: Some(_), .. }) => continue,
-            Some(ArchiveStatus { lag_bytes, restorable_until: Some(time), .. }) => {
+            Some(ArchiveStatus { is_complete: true, .. }) => continue,
+            Some(ArchiveStatus { lag_bytes, restorable_until: Some(time), .. })
+                if *lag_bytes > 0 =>
+            {
                 format!("lacks the commits after {time} ({lag_bytes} bytes of log)")
             }
-            Some(_) => "cannot be read, or has no snapshot".to_owned(),
+            Some(_) => "cannot be reached, or waits for a snapshot".to_owned(),
             None => "may lack commits, because no primary has reported its last upload".to_owned(),
         };
         lines.push(format!("the archive of content {shard} {lack}"));

@@ -79,8 +79,8 @@ impl FollowSettings {
             next.mode = FollowMode::Promote;
         }
         Ok((next != *self).then(|| {
-            let settings = ArchiveSettings { follow: Some(next), ..settings.clone() };
-            Change::SetArchiveSettings(settings.encode())
+            let value = ArchiveSettings { follow: Some(next), ..settings.clone() }.encode();
+            Change::SetArchiveSettings { expected: settings.encode(), value }
         }))
     }
 }
@@ -91,6 +91,19 @@ mod tests {
     use outrigger_wal::ClusterId;
 
     use super::*;
+
+    #[test]
+    fn of_two_writers_that_replace_the_same_settings_the_first_wins() {
+        let mut state = crate::catalog::CatalogState::default();
+        let mut set = |expected: &'static str, value: &'static str| {
+            let change =
+                Change::SetArchiveSettings { expected: expected.into(), value: value.into() };
+            state.apply(1, &change, outrigger_replica::rules::Rules::all()).is_ok()
+        };
+        assert!(set("", "old") && set("old", "first") && set("old", "first"));
+        assert!(!set("old", "second"));
+        assert_eq!(state.archive_settings, "first");
+    }
 
     #[test]
     fn a_site_in_transit_gets_neither_map_nor_promotion_before_all_shards_have_arrived() {

@@ -9,7 +9,7 @@ use outrigger_archive::{
 use outrigger_net::rpc;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::Diagnostics;
+use crate::admin::{Diagnostics, Request};
 use crate::catalog::CatalogState;
 
 /// Where a cluster writes its archive, and which one it follows.
@@ -42,6 +42,13 @@ impl ArchiveSettings {
     #[must_use]
     pub fn of(state: &CatalogState) -> Self {
         rpc::decode(&state.archive_settings).unwrap_or_default()
+    }
+
+    /// Returns the request to store these settings, if the catalog still has the `old` ones.
+    #[must_use]
+    pub fn replacing(&self, old: Option<&Self>) -> Request {
+        let expected = old.map(Self::encode).unwrap_or_default();
+        Request::SetArchiveSettings { expected, value: self.encode() }
     }
 
     /// Returns the value for the catalog.

@@ -48,28 +48,25 @@ impl Surveyor {
             for (shard, entry) in &state.shards {
                 shards.insert(shard.0, Vec::new());
                 for replica in entry.register.config().iter().flat_map(|config| &config.replicas) {
-                    let (instance, addresses, is_in_sync) =
-                        (replica.instance, replica.addresses.clone(), replica.in_sync);
-                    let cluster = state.cluster.unwrap_or_default();
                     let target = RpcTarget {
-                        addresses,
-                        cluster,
+                        addresses: replica.addresses.clone(),
+                        cluster: state.cluster.unwrap_or_default(),
                         shard: *shard,
-                        instance,
+                        instance: replica.instance,
                         role: Role::Operator,
                     };
-                    let request = timeout(
-                        REQUEST_TIMEOUT,
-                        exchange(
-                            self.client.clone(),
-                            known.remove(&instance),
-                            target.clone(),
-                            order.clone(),
-                        ),
-                    );
+                    let open = known.remove(&replica.instance).filter(|it| !it.is_closed());
+                    let (client, order) = (self.client.clone(), order.clone());
+                    let request = timeout(REQUEST_TIMEOUT, async move {
+                        let connection = match open {
+                            Some(connection) => connection,
+                            None => client.connect(&target).await.ok()?,
+                        };
+                        Some((target, connection.call(&order).await.ok()?, connection))
+                    });
                     // A replica that is out gets its orders, but a lost host may delay no round.
-                    if is_in_sync {
-                        asked.spawn(async move { Some((target, request.await.ok()??)) });
+                    if replica.in_sync {
+                        asked.spawn(async move { request.await.ok()? });
                     } else {
                         tokio::spawn(request);
                     }
@@ -78,7 +75,7 @@ impl Surveyor {
             layout(state)
         });
         let (mut positions, mut failures, mut any_archive) = (BTreeMap::new(), 0, None);
-        for (target, (connection, Outcome { position, mut report, has_archive })) in
+        for (target, Outcome { position, mut report, has_archive }, connection) in
             asked.join_all().await.into_iter().flatten()
         {
             let (shard, address) =
@@ -110,20 +107,6 @@ impl Surveyor {
             layout,
         }
     }
-}
-
-async fn exchange(
-    client: RpcClient,
-    known: Option<RpcConnection>,
-    target: RpcTarget,
-    order: Order,
-) -> Option<(RpcConnection, Outcome)> {
-    let connection = match known.filter(|it| !it.is_closed()) {
-        Some(connection) => connection,
-        None => client.connect(&target).await.ok()?,
-    };
-    let reply = connection.call(&order).await.ok()?;
-    Some((connection, reply))
 }
 
 pub(super) fn layout(state: &CatalogState) -> Layout {

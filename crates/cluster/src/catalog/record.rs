@@ -110,8 +110,8 @@ pub enum Change {
         expected: u64,
         map: Arc<PartitionMap>,
     },
-    /// Replaces the settings of the archive.
-    SetArchiveSettings(Bytes),
+    /// Compare-and-swap of the settings of the archive.
+    SetArchiveSettings { expected: Bytes, value: Bytes },
     /// Adds a row to the history.
     Note {
         /// The instance; 0 for the cluster.

@@ -78,6 +78,8 @@ pub enum CatalogError {
     /// The cluster has reached its maximum number of hosts or instances.
     #[error("a cluster has at most {MAX_HOSTS} hosts and {MAX_INSTANCES} instances")]
     TooManyRows,
+    #[error("the settings of the archive were changed meanwhile: repeat the command")]
+    ArchiveSettingsChanged,
     /// The instance's host is unknown.
     #[error("the instance's host is not in the catalog: add the host first")]
     NoHost,
@@ -270,13 +272,13 @@ impl CatalogState {
                 }
                 Ok(())
             }
-            Change::SetArchiveSettings(value) => {
+            Change::SetArchiveSettings { expected, value } => {
+                // A repeated request finds its own value.
+                if ![expected, value].contains(&&self.archive_settings) {
+                    return Err(CatalogError::ArchiveSettingsChanged);
+                }
                 self.archive_settings = value.clone();
-                self.add_history(
-                    at,
-                    Dbid(0),
-                    "the settings of the archive were changed".to_owned(),
-                );
+                self.add_history(at, Dbid(0), "the settings of the archive were changed".into());
                 Ok(())
             }
             Change::PutOperations(operations) => {

@@ -127,14 +127,10 @@ impl Coordinator {
                 let text = "the catalog is restored".to_owned();
                 self.submit_changes(vec![Change::Restore { body }], Some(requester), text, out);
             }
-            Request::SetArchiveSettings(value) => {
+            Request::SetArchiveSettings { expected, value } => {
                 let text = "the settings of the archive are recorded".to_owned();
-                self.submit_changes(
-                    vec![Change::SetArchiveSettings(value)],
-                    Some(requester),
-                    text,
-                    out,
-                );
+                let change = Change::SetArchiveSettings { expected, value };
+                self.submit_changes(vec![change], Some(requester), text, out);
             }
             // The driver answers this itself, if it has an archive.
             Request::CreateRestorePoint(_) | Request::Archive(_) => {

@@ -74,17 +74,16 @@ impl ClusterOptions {
             Some(named) => {
                 let context = Context::named(&named)?;
                 // During a drill the variable may still name production.
-                let is_known = |address| context.coordinator.split(',').any(|it| it == address);
-                if !inherited.iter().flat_map(|list| list.split(',')).any(is_known) {
-                    inherited = None;
-                }
+                inherited = inherited.filter(|list| context.has_any(list));
                 context
             }
             None if self.coordinator.is_some() || inherited.is_some() => Context::default(),
-            None => current().and_then(|name| Context::if_usable(&name)).unwrap_or(Context {
-                coordinator: "127.0.0.1:7000".to_owned(),
-                ..Context::default()
-            }),
+            None => {
+                let name = current().filter(|name| path_of(name).exists());
+                let saved = name.map(|name| Context::load(&name)).transpose()?;
+                let local = Context { coordinator: "127.0.0.1:7000".into(), ..Context::default() };
+                saved.filter(Context::is_usable).unwrap_or(local)
+            }
         };
         if let Some(addresses) = self.coordinator.or(inherited) {
             (context.coordinator, context.saved_as) = (addresses, None);
@@ -104,7 +103,20 @@ impl Context {
         }
         let context = Self::from_file(named)?;
         // All administrators share the file, so it names no certificate.
-        Ok(Self { tls: Self::if_usable(&context.name).and_then(|saved| saved.tls), ..context })
+        let saved = Self::load(&context.free_name()).or_else(|_| Self::load(&context.name));
+        Ok(Self { tls: saved.ok().filter(Self::is_usable).and_then(|it| it.tls), ..context })
+    }
+
+    fn has_any(&self, addresses: &str) -> bool {
+        addresses.split(',').any(|address| self.coordinator.split(',').any(|it| it == address))
+    }
+
+    /// Returns the first of NAME, NAME-2 and so on that is not another cluster's context.
+    pub(super) fn free_name(&self) -> String {
+        let is_own = |name: &str| Self::load(name).is_ok_and(|it| it.has_any(&self.coordinator));
+        let numbered = (2..u32::MAX).map(|number| format!("{}-{number}", self.name));
+        let mut names = std::iter::once(self.name.clone()).chain(numbered);
+        names.find(|name| !path_of(name).exists() || is_own(name)).unwrap_or_default()
     }
 
     pub(super) fn from_file(path: &Path) -> Result<Self, Error> {
@@ -176,19 +188,17 @@ impl Context {
             let cause = format!("is neither a cluster file nor a saved context: {cause}");
             Error::path(name, cause, "see `outrigger context list`")
         })?;
-        let context = toml::from_str(&text).map_err(|it| Error::config(path, 0, it.message()))?;
+        let context = toml::from_str(&text)
+            .map_err(|it| Error::path(path, it.message(), "correct or remove this context"))?;
         Ok(Self { saved_as: Some(name.to_owned()), ..context })
     }
 
-    /// Loads a context that nobody has asked for, and that therefore must not fail a command.
-    fn if_usable(name: &str) -> Option<Self> {
-        let context = Self::load(name).ok()?;
-        if let Some(dir) = context.tls.as_ref().filter(|dir| !dir.exists()) {
-            let dir = dir.display();
-            print_error(format_args!("warning: context {name} is ignored, because {dir} is gone"));
-            return None;
-        }
-        Some(context)
+    /// Checks a context that nobody has asked for, and whose certificate must not fail a command.
+    fn is_usable(&self) -> bool {
+        let Some(dir) = self.tls.as_ref().filter(|dir| !dir.exists()) else { return true };
+        let (name, dir) = (self.saved_as.as_ref().unwrap_or(&self.name), dir.display());
+        print_error(format_args!("warning: context {name} is ignored, because {dir} is gone"));
+        false
     }
 
     fn save(mut self, name: &str) -> Result<(), Error> {
@@ -284,11 +294,8 @@ impl Contexts {
                 .map_err(|cause| Error::file("cannot be removed", &path, cause))?;
             client.print_done(&format!("context {name} is deleted"))?;
         } else {
-            dry_run.stop_for(
-                &context.name,
-                &format!("make context {name} current"),
-                client.json,
-            )?;
+            let plan = format!("make context {name} current");
+            dry_run.stop_for(&context.name, &plan, client.json)?;
             client.print_done(&context.make_current(name)?)?;
         }
         Ok(Verdict::Good)

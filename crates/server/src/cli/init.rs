@@ -157,7 +157,11 @@ impl Init {
             ))?,
         };
         context.tls = self.tls;
-        let saved = context.make_current(&config.name).unwrap_or_else(|error| {
+        let name = context.free_name();
+        if name != config.name && !self.json {
+            print_line(format_args!("context {} has other addresses, and is kept", config.name))?;
+        }
+        let saved = context.make_current(&name).unwrap_or_else(|error| {
             format!("name it with --cluster, because no context was saved: {error}")
         });
         if !self.json {

@@ -238,7 +238,7 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
              agent there, and end it with SIGTERM"
         ),
     })?;
-    Ok(archive::check_complete(&client.cluster, &before).await)
+    Ok(archive::check_complete(&client.cluster, &before, client.timeouts.response()).await)
 }
 
 /// Waits until no coordinator answers, and no agent that can be reached runs one. Returns whether

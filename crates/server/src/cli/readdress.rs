@@ -220,8 +220,7 @@ fn still_answers(address: &str) -> Error {
 /// Checks that every machine is a copy. Returns the id for the copies: that of an interrupted
 /// command, or else a new one.
 fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, Error> {
-    let settings = serde_json::from_slice::<ArchiveSettings>(&old.archive_settings);
-    if settings.is_ok_and(|settings| settings.follow.is_some()) {
+    if ArchiveSettings::of(old).follow.is_some() {
         return Err(denied("a second site cannot be copied; restore its archive instead"));
     }
     let mut renamed = None;

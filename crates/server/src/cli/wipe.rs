@@ -39,7 +39,9 @@ impl Wipe {
         for host in &hosts {
             ask_host(client, host, &AgentRequest::Inspect).await?;
         }
-        let survey = HostSurvey::ask(&client.cluster, hosts.clone()).await;
+        let survey =
+            HostSurvey::ask_within(&client.cluster, hosts.clone(), client.timeouts.response())
+                .await;
         let plan = plan(&config.name, &hosts, &survey)?;
         self.confirm.plan_for(&config.name, &plan, client.json, "Delete all rows?")?;
         let mut page = Page::default();
@@ -59,6 +61,12 @@ impl Wipe {
 
 fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error> {
     let (mut plan, catalog) = (Page::default(), &survey.backup.rows);
+    let answered = || survey.hosts.iter().filter(|it| it.1.is_some()).map(|it| &it.0);
+    // An agent may know its host under another name than the file does.
+    let is_same = |one: &Host, other: &Host| one.agent_addresses == other.agent_addresses;
+    if let Some(host) = listed.iter().find(|host| !answered().any(|it| is_same(it, host))) {
+        return Err(Error::refused(format!("the agent of {} is silent; try again", host.name)));
+    }
     if !catalog.name.is_empty() && catalog.name != name {
         return Err(Error::refused(format!(
             "these hosts belong to {}, not to {name}",
@@ -66,12 +74,9 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
         )));
     }
     plan.line("plan: delete the cluster with all its rows, for good");
-    for (Host { name: host, .. }, instances) in &survey.hosts {
-        let action = if listed.iter().any(|it| it.name == *host) {
-            "delete"
-        } else {
-            "not in the file: keep"
-        };
+    for (row @ Host { name: host, .. }, instances) in &survey.hosts {
+        let is_listed = listed.iter().any(|it| is_same(it, row));
+        let action = if is_listed { "delete" } else { "not in the file: keep" };
         for instance in instances.iter().flatten().filter(|it| it.process != ProcessState::Removed)
         {
             if !matches!(instance.process, ProcessState::Stopped | ProcessState::Exited { .. }) {
@@ -82,6 +87,7 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
     }
     plan.line(match ArchiveSettings::of(catalog).location {
         Some(location) => format!("the archive at {} stays", location.url),
+        None if catalog.name.is_empty() => format!("warning: these hosts may not be {name}'s"),
         None => "warning: the cluster has no archive".to_owned(),
     });
     for lack in survey.unarchived() {

@@ -83,11 +83,15 @@ pub(crate) async fn wait_restorable(
 }
 
 /// Says what the archive lacks of a cluster that had this state, and is stopped now.
-pub(crate) async fn check_complete(client: &RpcClient, before: &ClusterState) -> Verdict {
+pub(crate) async fn check_complete(
+    client: &RpcClient,
+    before: &ClusterState,
+    max_wait: Duration,
+) -> Verdict {
     let hosts = before.hosts.iter().map(|at| at.host.clone()).collect();
-    let lacks = HostSurvey::ask(client, hosts).await.unarchived();
+    let lacks = HostSurvey::ask_within(client, hosts, max_wait).await.unarchived();
     for lack in &lacks {
-        print_error(format_args!("warning: {lack}; it catches up after `outrigger start`"));
+        print_error(format_args!("warning: {lack}; see `state -e` after `outrigger start`"));
     }
     Verdict::good_if(lacks.is_empty())
 }

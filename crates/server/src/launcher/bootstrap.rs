@@ -25,7 +25,7 @@ use outrigger_net::shard_config::{
     ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 use outrigger_net::transport::join_address;
-use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+use outrigger_replica::config::voters::{Acceptor, RegisterValue, VoterList};
 use outrigger_replica::config::{Denial, DenialReason};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::recover::DurableMark;
@@ -78,19 +78,17 @@ pub(crate) async fn create_cluster(
 /// # Errors
 /// The replicas that are missing after the time limit.
 async fn wait_in_sync(
-    cluster: &RpcClient,
+    creation: &ClusterCreation<'_>,
     address: &str,
-    timeout: Duration,
-    show_progress: bool,
 ) -> Result<ClusterState, Error> {
+    let ClusterCreation { ref client, show_progress, timeout, .. } = *creation;
+    let ask = async |request| admin_rpc::ask(client, address, &request, REQUEST_TIMEOUT).await;
     let progress = WaitProgress::new("waiting for the instances", show_progress);
     let mut first_exit = None;
     let until = Instant::now() + timeout;
     loop {
         let mut missing = "the coordinator does not answer".to_owned();
-        if let Ok(Answer::State(state)) =
-            admin_rpc::ask(cluster, address, &Request::State, REQUEST_TIMEOUT).await
-        {
+        if let Ok(Answer::State(state)) = ask(Request::State).await {
             let waiting = |replica: &&outrigger_cluster::admin::ReplicaState| !replica.in_sync;
             let late: Vec<_> = state
                 .shards
@@ -109,15 +107,7 @@ async fn wait_in_sync(
                 missing = ended.join("; ");
                 if first_exit.is_none() && state.run_state.is_running() {
                     // The cause may be gone, and the agent's next attempt a minute away.
-                    drop(
-                        admin_rpc::ask(
-                            cluster,
-                            address,
-                            &Request::Submit(Task::Start),
-                            REQUEST_TIMEOUT,
-                        )
-                        .await,
-                    );
+                    drop(ask(Request::Submit(Task::Start)).await);
                 }
                 if first_exit.get_or_insert_with(Instant::now).elapsed() >= EXITED_PROCESS_TIMEOUT {
                     return Err(Error::Partial(format!("{missing}; {REPEAT}")));
@@ -192,8 +182,8 @@ pub(super) struct ClusterCreation<'a> {
     layout: &'a Layout,
     pub(super) cluster: ClusterId,
     pub(super) client: RpcClient,
-    show_progress: bool,
-    timeout: Duration,
+    pub(super) show_progress: bool,
+    pub(super) timeout: Duration,
 }
 
 impl<'a> ClusterCreation<'a> {
@@ -207,14 +197,8 @@ impl<'a> ClusterCreation<'a> {
     ) -> Result<Self, Error> {
         let cluster = existing_or_new_cluster(client, config, timeout.min(REQUEST_TIMEOUT)).await?;
         archive::check_free(config.archive(), cluster).await?;
-        let creation = Self {
-            config,
-            layout,
-            cluster,
-            client: client.for_cluster(cluster),
-            show_progress,
-            timeout,
-        };
+        let client = client.for_cluster(cluster);
+        let creation = Self { config, layout, cluster, client, show_progress, timeout };
         creation.check_data_dirs().await?;
         creation.claim_agents().await?;
         creation.report(&format!(
@@ -240,7 +224,7 @@ impl<'a> ClusterCreation<'a> {
         drop(progress);
         self.report(&format!("the coordinator runs at {address}"))?;
         self.submit_plan(&address, settings).await?;
-        let state = wait_in_sync(&self.client, &address, self.timeout, self.show_progress).await?;
+        let state = wait_in_sync(self, &address).await?;
         let wanted = ArchiveSettings {
             location: self.config.archive(),
             options: self.config.archive_options(),
@@ -251,7 +235,7 @@ impl<'a> ClusterCreation<'a> {
         if wanted != ArchiveSettings::default()
             && archive::report(&self.client, &address, self.timeout).await?.is_none()
         {
-            self.execute(&address, &Request::SetArchiveSettings(wanted.encode())).await?;
+            self.execute(&address, &wanted.replacing(None)).await?;
         }
         super::heartbeat_check::wait_for_heartbeats(&self.client, &address, self.timeout).await?;
         self.report(&format!(
@@ -359,20 +343,13 @@ impl<'a> ClusterCreation<'a> {
             if has_voted {
                 continue;
             }
-            let voter = self.create_voter_request(&first, voter_id)?;
+            let body = Acceptor::create(self.cluster, voter_id, first.clone())
+                .and_then(|voter| voter.encode())
+                .map_err(|error| Error::Partial(error.to_string()))?;
+            let voter = AgentRequest::CreateVoter { body };
             expect_accepted(&host.agent, ask_agent(&agent, &voter, REQUEST_TIMEOUT).await?)?;
         }
         Ok(())
-    }
-
-    fn create_voter_request(
-        &self,
-        first: &RegisterValue,
-        voter_id: VoterId,
-    ) -> Result<AgentRequest, Error> {
-        let wrong = |error: outrigger_net::codec::CodecError| Error::Partial(error.to_string());
-        let voter = Acceptor::create(self.cluster, voter_id, first.clone()).map_err(wrong)?;
-        Ok(AgentRequest::CreateVoter { body: voter.encode().map_err(wrong)? })
     }
 
     /// Creates and starts the coordinator, and returns its address.
@@ -403,15 +380,12 @@ impl<'a> ClusterCreation<'a> {
         let target = AgentTarget::of_host(&self.client, &placed.location.host, &agent);
         let failed_before =
             coordinator_status(&target, placed).await.map(|(generation, _)| generation);
-        let orders = vec![(placed.dbid, order)];
-        let kept = bytes::Bytes::new();
-        let cluster = self.cluster;
         let ask = AgentRequest::SetDesiredStates {
-            cluster,
+            cluster: self.cluster,
             coordinator_epoch: 0,
             number: 0,
-            specs: orders,
-            catalog_backup: kept,
+            specs: vec![(placed.dbid, order)],
+            catalog_backup: bytes::Bytes::new(),
         };
         let has_served = match ask_agent(&target, &ask, REQUEST_TIMEOUT).await? {
             // The coordinator has already contacted this agent: an earlier attempt got this far.

@@ -29,30 +29,35 @@ pub(crate) struct HostSurvey {
 impl HostSurvey {
     /// Asks these agents, and then the others that they know.
     pub(crate) async fn ask(client: &RpcClient, hosts: Vec<Host>) -> Self {
+        Self::ask_within(client, hosts, AGENT_TIMEOUT).await
+    }
+
+    /// As [`Self::ask`], for a decision that should wait for a slow agent.
+    pub(crate) async fn ask_within(client: &RpcClient, hosts: Vec<Host>, limit: Duration) -> Self {
         let mut survey = Self {
             hosts: Vec::new(),
             backup: CatalogBackup::default(),
             backup_age: (0, 0),
             cluster: client.for_cluster(outrigger_wal::ClusterId::default()),
         };
-        survey.add(hosts).await;
+        survey.add(hosts, limit).await;
         let known: Vec<_> = survey.backup.rows.hosts.values().cloned().collect();
         if !known.is_empty() {
             // A silent agent may have been named by an address alone.
             survey.hosts.retain(|(host, answer)| answer.is_some() || known.contains(host));
             let is_new = |host: &Host| survey.hosts.iter().all(|(at, _)| at.name != host.name);
             let others = known.into_iter().filter(is_new).collect();
-            survey.add(others).await;
+            survey.add(others, limit).await;
         }
         survey.hosts.sort_by(|a, b| a.0.name.cmp(&b.0.name));
         survey.hosts.dedup_by(|a, b| a.0.name == b.0.name);
         survey
     }
 
-    async fn add(&mut self, hosts: Vec<Host>) {
+    async fn add(&mut self, hosts: Vec<Host>, limit: Duration) {
         let ask = |host: Host| {
             let agent = AgentTarget::at(&self.cluster, &host.agent_addresses);
-            async move { (ask_agent(&agent, &AgentRequest::Inspect, AGENT_TIMEOUT).await, host) }
+            async move { (ask_agent(&agent, &AgentRequest::Inspect, limit).await, host) }
         };
         let asked: tokio::task::JoinSet<_> = hosts.into_iter().map(ask).collect();
         for (answer, host) in asked.join_all().await {
@@ -74,6 +79,11 @@ impl HostSurvey {
 
     /// Describes what the archive lacks of a stopped cluster.
     pub(crate) fn unarchived(&self) -> Vec<String> {
+        if !self.hosts.is_empty() && self.backup.rows.hosts.is_empty() {
+            return vec![
+                "no agent has sent the catalog, so an archive may lack commits".to_owned(),
+            ];
+        }
         let instances: Vec<_> = self.hosts.iter().flat_map(|(_, found)| found).flatten().collect();
         outrigger_cluster::archive::unarchived(&self.backup.rows, &instances)
     }

@@ -144,7 +144,7 @@ impl<'a> ClusterRestore<'a> {
             ClusterCreation::begin(client, &self.config, self.layout, show_progress, timeout)
                 .await?;
         if !self.is_staged {
-            self.stage(&creation, show_progress, timeout).await?;
+            self.stage(&creation).await?;
         }
         let epoch =
             self.plan.epoch.saturating_add(if self.request.follows { SOURCE_EPOCHS } else { 0 });
@@ -179,55 +179,32 @@ impl<'a> ClusterRestore<'a> {
     }
 
     /// Has all hosts restore their instances, and waits for them.
-    async fn stage(
-        &self,
-        creation: &ClusterCreation<'_>,
-        show_progress: bool,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        let jobs: Vec<_> = self
-            .config
-            .hosts
-            .iter()
-            .map(|host| (host, self.job(creation.cluster, host.name())))
-            .collect();
-        let cluster = creation.client.clone();
-        for (host, job) in &jobs {
-            restore::ask_agent(
-                &AgentTarget::of_host(&cluster, host.name(), &host.agent),
-                Some(job),
-                timeout,
-            )
-            .await?;
+    async fn stage(&self, creation: &ClusterCreation<'_>) -> Result<(), Error> {
+        let ClusterCreation { show_progress, timeout, .. } = *creation;
+        let mut jobs = Vec::new();
+        for host in &self.config.hosts {
+            let agent = AgentTarget::of_host(&creation.client, host.name(), &host.agent);
+            let job = self.job(creation.cluster, host.name());
+            restore::ask_agent(&agent, Some(&job), timeout).await?;
+            jobs.push((host.name(), agent, job));
         }
         let (bar, mut reported) = (WaitProgress::new("restoring", show_progress), Instant::now());
         loop {
             let (mut done, mut total, mut is_complete) = (0_u64, 0_u64, true);
-            for (host, job) in &jobs {
-                let found = restore::ask_agent(
-                    &AgentTarget::of_host(&cluster, host.name(), &host.agent),
-                    None,
-                    timeout,
-                )
-                .await?;
+            for (host, agent, job) in &jobs {
+                let found = restore::ask_agent(agent, None, timeout).await?;
                 if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
-                    let host = host.name();
                     return Err(Error::Partial(format!(
                         "the agent of {host} has restarted, or has another job; repeat the command"
                     )));
                 }
                 for ((shard, _), progress) in job.instances.iter().zip(found.instances) {
-                    let bytes = self
-                        .plan
-                        .shards
-                        .iter()
-                        .find(|it| it.shard == *shard)
-                        .map_or(0, |it| it.bytes());
+                    let plan = self.plan.shards.iter().find(|it| it.shard == *shard);
+                    let bytes = plan.map_or(0, |it| it.bytes());
                     let outcome = progress.outcome.transpose().map_err(|cause| {
                         Error::refused(format!(
-                            "content {shard} on {} is not restored: {cause}. Repeat the command to \
-                             continue; with a corrupt archive, add --nearest",
-                            host.name()
+                            "content {shard} on {host} is not restored: {cause}. Repeat the command \
+                             to continue; with a corrupt archive, add --nearest"
                         ))
                     })?;
                     is_complete &= outcome.is_some();

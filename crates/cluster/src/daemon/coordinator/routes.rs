@@ -46,7 +46,7 @@ pub(super) fn from_catalog(
                 epoch: ClusterArchive::move_epoch(state, epoch.number),
                 ready_shards: state
                     .data_shards()
-                    .filter(|shard| state.is_fully_in_sync(*shard))
+                    .filter(|shard| state.is_fully_in_sync(*shard) && !archive.awaits_cut())
                     .collect(),
                 is_layout_complete: is_layout_complete && archive.permits_new_map(state),
                 max_rate_bytes: settings::of::<settings::ClusterSettings>(state).expand_rate_bytes,

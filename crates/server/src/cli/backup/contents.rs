@@ -126,6 +126,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     describe(&mut page, &found.sound);
     if !found.findings.is_empty() && found.sound.missing_shards().next().is_none() {
         page.line("If the cluster runs, `outrigger backup snapshot` makes later moments restorable again.");
+        page.line("With --accept-losses, `outrigger state` then stops reporting these findings.");
         page.line("`outrigger restore --nearest` uses only the sound objects.");
     }
     page.print(source.client.json)?;
@@ -136,7 +137,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     Ok(Verdict::good_if(found.findings.is_empty() && !found.sound.restorable().is_empty()))
 }
 
-pub(super) fn snapshot(source: &Source) -> Result<(), Error> {
+pub(super) fn snapshot(source: &Source, accepts_losses: bool) -> Result<(), Error> {
     let (archive, began) = (source.open()?, Instant::now());
     let inventory = Inventory::read(&archive)?;
     if let Some(shard) = inventory.missing_shards().next() {
@@ -150,6 +151,8 @@ pub(super) fn snapshot(source: &Source) -> Result<(), Error> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    source.change(ArchiveChange::AcceptLosses)?;
+    if accepts_losses {
+        source.change(ArchiveChange::AcceptLosses)?;
+    }
     source.client.print_done("every content has a new snapshot")
 }

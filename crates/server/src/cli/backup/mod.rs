@@ -52,9 +52,11 @@ pub(super) enum Backup {
         #[command(flatten)]
         source: Source,
     },
-    /// Upload the whole state again, so that later moments need no older object, and accept the
-    /// losses that `state` reports
+    /// Upload the whole state again, so that later moments need no older object
     Snapshot {
+        /// Then stop reporting the objects and moments that are known to be lost
+        #[arg(long)]
+        accept_losses: bool,
         #[command(flatten)]
         dry_run: DryRun,
         #[command(flatten)]
@@ -191,13 +193,11 @@ impl Backup {
             }
             Self::List(source) => contents::list(&source)?,
             Self::Verify { deep, source } => return contents::verify(&source, deep),
-            Self::Snapshot { dry_run, source } => {
-                dry_run.stop_for(
-                    &source.cluster()?,
-                    "upload the whole state",
-                    source.client.json,
-                )?;
-                contents::snapshot(&source)?;
+            Self::Snapshot { accept_losses, dry_run, source } => {
+                let more = if accept_losses { ", and accept the known losses" } else { "" };
+                let plan = format!("upload the whole state{more}");
+                dry_run.stop_for(&source.cluster()?, &plan, source.client.json)?;
+                contents::snapshot(&source, accept_losses)?;
             }
             Self::Restore(restore) => return restore.run(),
             Self::Get { key, state } => state.print_row(&key)?,

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use clap::Args;
 use outrigger_archive::{FollowMode, Location, SourceActivity};
 use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::archive::FollowSettings;
+use outrigger_cluster::archive::{ArchiveSettings, FollowSettings};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::settings::{report, set};
+use super::settings::report;
 use crate::Error;
 use crate::cli::admin_client::{AdminClient, Confirm, answer_error};
 use crate::cli::page::Page;
 use crate::launcher::archive::POLL_INTERVAL;
-use crate::output::print_json;
+use crate::output::print_answer;
 use crate::wait_progress::WaitProgress;
 
 #[derive(Debug, Args)]
@@ -35,7 +35,7 @@ impl Follow {
         let (client, location) =
             (&self.client, Location { url: self.url, key_file: self.key_file });
         location.check()?;
-        read_source(client, &location).await?.map_err(Error::refused)?;
+        read_source(client, &location).await?;
         let plan = format!("plan: follow the same source at {}", location.url);
         self.confirm.plan(Page::default().line(plan), client, "Follow it there?").await?;
         change(client, |follow| Some(FollowSettings { location, ..follow })).await?;
@@ -62,15 +62,15 @@ impl Promote {
             return Err(Error::refused("this cluster follows no archive"));
         };
         let failure = before.follow_failure().filter(|it| !it.is_over);
-        let is_lossless = match failure {
-            _ if self.force => false,
+        let seen = match failure {
+            _ if self.force => None,
             Some(failure) => return Err(needs_force(&failure.cause)),
-            None => watch_source(client, location).await?,
+            None => Some(watch_source(client, location).await.map_err(needs_force)?),
         };
         let skips_rest = self.force
             && (failure.is_some()
                 || *mode != FollowMode::Follow
-                || !matches!(read_source(client, location).await, Ok(Ok(_))));
+                || read_source(client, location).await.is_err());
         let mut plan = Page::default();
         plan.line(format!("plan: stop following {} for good", location.url));
         if skips_rest {
@@ -79,12 +79,13 @@ impl Promote {
                 "the rest of the archive is not read; the last moment here is {until}"
             ));
         }
-        plan.line(if is_lossless {
-            "the source was stopped, and its last commit is archived: nothing is lost"
-        } else {
-            "the last commits of the source may be lost, and later ones never arrive here"
-        });
+        let stopped_at = seen.as_ref().and_then(|it| it.stopped_at);
+        plan.line(stopped_at.map_or(
+            "the last commits of the source may be lost, and later ones never arrive here".into(),
+            |at| format!("the source stopped at {at}; nothing is lost unless it was started since"),
+        ));
         self.confirm.plan(&plan, client, "Promote this site?").await?;
+        check_silent(client, location, seen.as_ref()).await.map_err(needs_force)?;
         change(client, |follow| {
             let mode = match follow.mode {
                 _ if skips_rest => FollowMode::PromoteNow,
@@ -111,15 +112,15 @@ impl Promote {
             }
             sleep(POLL_INTERVAL).await;
         };
+        let silence = check_silent(client, location, seen.as_ref()).await;
         change(client, |_| None).await?;
         let done = format!(
             "this cluster is independent, and has every commit of its source before {time}"
         );
-        if !client.json {
-            return client.print_done(&done);
-        }
-        let time = time.to_string();
-        print_json(&json!({ "done": done, "complete_until": time, "lossless": is_lossless }))
+        silence.map_err(|it| Error::Partial(format!("{done}. Later ones may be lost: {it}")))?;
+        let (time, is_lossless) = (time.to_string(), stopped_at.is_some());
+        let json = json!({ "done": done, "complete_until": time, "lossless": is_lossless });
+        print_answer(client.json, &json, &done)
     }
 }
 
@@ -128,9 +129,9 @@ async fn change(
     client: &AdminClient,
     change: impl FnOnce(FollowSettings) -> Option<FollowSettings>,
 ) -> Result<(), Error> {
-    let mut settings = report(client).await?.settings;
-    settings.follow = settings.follow.and_then(change);
-    set(client, &settings).await
+    let old = report(client).await?.settings;
+    let new = ArchiveSettings { follow: old.follow.clone().and_then(change), ..old.clone() };
+    client.execute(&new.replacing(Some(&old))).await.map(drop)
 }
 
 fn needs_force(cause: impl std::fmt::Display) -> Error {
@@ -138,27 +139,32 @@ fn needs_force(cause: impl std::fmt::Display) -> Error {
 }
 
 /// Returns the source's signs of life, or why the coordinator cannot read them.
-async fn read_source(
-    client: &AdminClient,
-    location: &Location,
-) -> Result<Result<SourceActivity, String>, Error> {
+async fn read_source(client: &AdminClient, location: &Location) -> Result<SourceActivity, Error> {
     match client.ask(&Request::ReadSource(location.clone())).await? {
-        Answer::Source(activity) => Ok(Ok(activity)),
-        Answer::Denied(denial) => Ok(Err(denial.text)),
+        Answer::Source(activity) => Ok(activity),
         answer => Err(answer_error(answer)),
     }
 }
 
-/// Fails if the source is seen to run. Returns whether it was stopped with all commits archived.
-async fn watch_source(client: &AdminClient, location: &Location) -> Result<bool, Error> {
-    let _progress = WaitProgress::new("watching whether the source still runs", !client.json);
-    let (first, began) =
-        (read_source(client, location).await?.map_err(needs_force)?, Instant::now());
-    while !first.is_stopped && began.elapsed() < first.silence_limit {
-        sleep(5 * POLL_INTERVAL).await;
-        if read_source(client, location).await?.map_err(needs_force)? != first {
-            return Err(needs_force("the source still writes to its archive; stop it first"));
-        }
+/// Fails if the source has written since it was `seen`, if it was.
+async fn check_silent(
+    client: &AdminClient,
+    location: &Location,
+    seen: Option<&SourceActivity>,
+) -> Result<(), Error> {
+    if seen.is_some() && seen != Some(&read_source(client, location).await?) {
+        return Err(Error::refused("the source still writes to its archive; stop it first"));
     }
-    Ok(first.is_stopped)
+    Ok(())
+}
+
+/// Fails if the source is seen to run.
+async fn watch_source(client: &AdminClient, location: &Location) -> Result<SourceActivity, Error> {
+    let _progress = WaitProgress::new("watching whether the source still runs", !client.json);
+    let (first, began) = (read_source(client, location).await?, Instant::now());
+    while first.stopped_at.is_none() && began.elapsed() < first.silence_limit {
+        sleep(5 * POLL_INTERVAL).await;
+        check_silent(client, location, Some(&first)).await?;
+    }
+    Ok(first)
 }

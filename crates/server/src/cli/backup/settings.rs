@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_archive::Location;
-use outrigger_cluster::admin::Request;
 use outrigger_cluster::archive::{ArchiveReport, ArchiveSettings};
 use outrigger_node::settings::archive::parse_retention;
 
@@ -49,19 +48,11 @@ pub(super) async fn report(client: &AdminClient) -> Result<ArchiveReport, Error>
         .unwrap_or_default())
 }
 
-pub(super) async fn set(client: &AdminClient, settings: &ArchiveSettings) -> Result<(), Error> {
-    client.execute(&Request::SetArchiveSettings(settings.encode())).await.map(drop)
-}
-
 impl Configure {
     pub(super) async fn run(self) -> Result<(), Error> {
         let client = &self.client;
-        let before = archive::report(
-            &client.cluster,
-            &client.address.coordinator,
-            client.timeouts.response(),
-        )
-        .await?;
+        let (address, max_wait) = (&client.address.coordinator, client.timeouts.stall());
+        let before = archive::report(&client.cluster, address, client.timeouts.response()).await?;
         let before = before.map(|report| report.settings);
         let ArchiveSettings { location, mut options, follow, was_shortened } =
             before.clone().unwrap_or_default();
@@ -91,8 +82,7 @@ impl Configure {
         let plan =
             |to: &Location| format!("archive to {}; keep {}", to.url, wanted.options.retention());
         self.confirm.dry_run.stop(client, wanted.location.as_ref().map(plan)).await?;
-        set(client, &wanted).await?;
-        let (address, max_wait) = (&client.address.coordinator, client.timeouts.stall());
+        client.execute(&wanted.replacing(before.as_ref())).await?;
         let mut done =
             archive::wait_restorable(&client.cluster, address, max_wait, !client.json).await?;
         if wanted.location.is_some() {
