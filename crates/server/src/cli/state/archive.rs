@@ -120,7 +120,7 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
     };
     let loss = verified.loss.clone().and_then(|loss| {
         let next = "put back the objects that `outrigger backup verify` names, or accept their \
-                    loss with `outrigger backup snapshot`";
+                    loss with `outrigger backup snapshot --accept-losses`";
         problem("the archive has lost objects, and moments with them", loss, next)
     });
     // A store that fails stops the uploads too, and those report it sooner.
