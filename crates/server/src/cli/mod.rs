@@ -209,7 +209,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Recover(recover) => block_on(recover.run()),
         Verb::Start(start) => block_on(start.run()),
         Verb::Stop(stop) => block_on(stop.run()),
-        Verb::Wipe(wipe) => wipe.run(),
+        Verb::Wipe(wipe) => block_on(wipe.run()),
         Verb::Restart(restart) => block_on(restart.run()),
         Verb::Switchover(switchover) => block_on(switchover.run()),
         Verb::Version(version) => block_on(version.run()),

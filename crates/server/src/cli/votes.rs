@@ -46,10 +46,7 @@ impl Votes {
         let count = state.vote_count();
         let mut page = Page::default();
         page.rows("votes", "", COLUMNS, state.votes.iter().map(row).collect());
-        match count.voters {
-            0 => page.remark("notes", "this coordinator runs without voters"),
-            _ => page.remark("notes", count.to_string()),
-        };
+        page.remark("notes", count.to_string());
         page.print(client.json)?;
         Ok(Verdict::good_if(count.voting == count.voters))
     }

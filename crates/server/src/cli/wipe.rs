@@ -8,7 +8,6 @@ use clap::Args;
 use outrigger_cluster::agent::{AgentRequest, AgentResponse, ProcessState};
 use outrigger_cluster::archive::ArchiveSettings;
 use outrigger_cluster::catalog::tables::Host;
-use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{ask_host, hosts_from_file};
@@ -28,11 +27,7 @@ pub(super) struct Wipe {
 }
 
 impl Wipe {
-    pub(super) fn run(self) -> Result<Verdict, Error> {
-        process::runtime()?.block_on(self.wipe())
-    }
-
-    async fn wipe(self) -> Result<Verdict, Error> {
+    pub(super) async fn run(self) -> Result<Verdict, Error> {
         let (client, (config, hosts)) = (&self.client, hosts_from_file(&self.file)?);
         let hosts: Vec<_> = hosts.into_iter().map(|(_, host)| host).collect();
         // All must answer before one is wiped. The client keeps to the cluster of the first.
