@@ -153,7 +153,8 @@ impl Cluster {
         let mut command = Command::new(&self.spec.program);
         command.args(arguments).env("OUTRIGGER_COORDINATOR", self.coordinators.join(","));
         // The contexts of the user are neither used nor changed.
-        command.env_remove("OUTRIGGER_CLUSTER").env("XDG_CONFIG_HOME", &self.spec.dir);
+        command.env_remove("OUTRIGGER_CLUSTER");
+        command.env("XDG_CONFIG_HOME", self.spec.dir.join("contexts"));
         match self.certificate() {
             Some(dir) => command.env("OUTRIGGER_TLS", dir),
             None => command.env_remove("OUTRIGGER_TLS"),

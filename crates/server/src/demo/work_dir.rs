@@ -65,7 +65,7 @@ impl WorkDir {
 /// Returns whether the demo gives this name. Its user may add other files while it runs.
 fn is_demo_entry(name: &str) -> bool {
     name.strip_prefix('h').is_some_and(|number| number.parse::<u32>().is_ok())
-        || [super::ACK_LOG, "cluster.toml", "tls", "archive", "new"].contains(&name)
+        || [super::ACK_LOG, "cluster.toml", "contexts", "tls", "archive", "new"].contains(&name)
 }
 
 impl Drop for WorkDir {
