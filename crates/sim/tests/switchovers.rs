@@ -391,3 +391,43 @@ fn serving_after_a_step_down_is_detected() {
     let found = cluster.violation().is_some_and(|text| text.contains("stepped down"));
     assert!(found, "{:?}", cluster.violation());
 }
+
+/// A mirror measures the silence of its primary, so no other event may put off a keepalive.
+#[test]
+fn an_idle_primary_wakes_up_when_its_keepalive_is_due() {
+    let mut cluster = in_sync_pair(1);
+    append_records(&mut cluster, 0, 5);
+    cluster.run_millis(30);
+    let mut deadlines = std::collections::BTreeSet::new();
+    for _ in 0..10 {
+        cluster.deliver_config(0, cluster.config().clone());
+        cluster.run_millis(10);
+        deadlines.extend(cluster.core(0).and_then(|core| core.deadline()));
+    }
+    assert!((1..=3).contains(&deadlines.len()), "{deadlines:?}");
+}
+
+/// Nothing is written during a switchover, so the old primary owes only keepalives. One that is
+/// late by less than the grace period must not cost the shard its second copy.
+#[test]
+fn a_late_keepalive_during_a_switchover_leaves_the_old_primary_in_sync() {
+    for seed in 0..20 {
+        let mut cluster = in_sync_pair(seed);
+        append_records(&mut cluster, 0, 5);
+        cluster.block(0, CONFIG_STORE);
+        let asked = cluster.request_switchover(0, 1, 500);
+        assert!(cluster.run_while(400, |c| c.stats().step_downs == 0));
+        cluster.block(0, 1);
+        cluster.run_millis(220);
+        cluster.unblock(0, CONFIG_STORE);
+        cluster.deliver_switchover(0, asked);
+        let is_mirror = |c: &ShardSim| c.core(1).is_some_and(|it| it.primary_heard_at().is_some());
+        assert!(cluster.run_while(400, is_mirror));
+        cluster.run_millis(30);
+        cluster.unblock(0, 1);
+        wait_serving(&mut cluster, 1, 400);
+        cluster.run_millis(100);
+        let mut later = cluster.config_history().filter(|it| it.version > asked.version);
+        assert!(later.all(|config| config.copies() == 2), "seed {seed}");
+    }
+}

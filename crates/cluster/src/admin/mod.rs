@@ -118,7 +118,7 @@ pub enum Request {
         /// A random key, for this process of the coordinator only.
         key: u128,
     },
-    /// Name the administrator behind the next requests of a connection that has no certificate.
+    /// Name the administrator who makes the next requests of a connection that has no certificate.
     Introduce { administrator: String },
 }
 

@@ -187,8 +187,8 @@ impl ReplicaCore {
             self.report(None, out);
             return;
         }
-        let grace = self.options.replica_grace_millis.saturating_mul(1000);
-        let was_silent = self.primary_heard_at().is_some_and(|at| self.now.since(at) >= grace);
+        let limit = self.options.keepalive_millis.saturating_add(self.options.replica_grace_millis);
+        let was_silent = self.primary_heard_at().map(|at| self.now.since(at) / 1000) >= Some(limit);
         self.drop_stream(out);
         self.primary_marks.commit = self.commit;
         self.control.truncation = None;

@@ -168,8 +168,8 @@ impl Peers {
         peers
     }
 
-    /// Marks the replica whose primary role this one takes over. `was_silent`: it had been silent
-    /// for the whole grace period.
+    /// Marks the replica whose primary role this one takes over. `was_silent`: its keepalive had
+    /// been overdue for the whole grace period.
     pub(super) fn set_deposed(&mut self, primary: InstanceId, was_silent: bool) {
         if let Some(peer) = self.by_instance.get_mut(&primary) {
             (peer.is_deposed, peer.was_silent) = (true, was_silent);

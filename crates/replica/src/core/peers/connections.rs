@@ -203,13 +203,14 @@ impl Peers {
                 PeerConnection::Dialling(_) => None,
                 PeerConnection::Connected(up) => {
                     let silent = millis(up.sender.last_received_at(), options.silence_millis);
-                    let quiet = millis(now, options.keepalive_millis);
+                    let quiet = millis(up.last_sent_at(), options.keepalive_millis);
+                    let quiet = Some(quiet).filter(|at| *at > now);
                     let commit_notice = up
                         .sender
                         .commit_due_since()
                         .map(|at| at.plus(options.commit_notice_micros));
                     let path = up.path_deadline(now, options);
-                    [Some(silent), Some(quiet), commit_notice, path].into_iter().flatten().min()
+                    [Some(silent), quiet, commit_notice, path].into_iter().flatten().min()
                 }
             };
             let blocks_commits =
