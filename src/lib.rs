@@ -38,6 +38,12 @@ pub mod wal {
     };
 }
 
+/// Certificates for nodes and their clients. Needs the feature `tls`.
+#[cfg(feature = "tls")]
+pub mod tls {
+    pub use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+}
+
 /// The archive of a group, and the restore of a new group from it. Needs the feature `archive`.
 #[cfg(feature = "archive")]
 pub mod archive {

@@ -119,7 +119,7 @@ fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
 fn nodes_with_certificates_replace_a_killed_primary() {
     let mut group = Group::start(|group, at| {
         let authority = CertificateAuthority::open(&group.dir.path().join("authority")).unwrap();
-        let host = Subject { kind: "host", name: format!("db{at}") };
+        let host = Subject::Host(format!("db{at}"));
         let mut command = group.example("accounts", at);
         command.arg("--tls").arg(authority.sign(&host, 365).unwrap());
         command

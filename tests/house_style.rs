@@ -10,13 +10,14 @@ use std::{fs, io};
 const MAX_LINES: usize = 800;
 
 /// Which of our crates each may build on: the arrows of ARCHITECTURE.md.
-const ARROWS: [(&str, &[&str]); 12] = [
+const ARROWS: [(&str, &[&str]); 13] = [
     ("crates/wal", &[]),
     ("crates/net", &["wal"]),
     ("crates/replica", &["net", "wal"]),
     ("crates/archive", &["replica", "wal"]),
     ("crates/node", &["archive", "replica", "net", "wal"]),
     (".", &["node", "archive", "replica", "net", "wal"]),
+    ("crates/postgres", &["outrigger"]),
     ("crates/cluster", &["node", "archive", "replica", "net", "wal"]),
     ("crates/kv", &["cluster", "node", "archive", "replica", "net", "wal"]),
     ("crates/testkit", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
@@ -37,13 +38,14 @@ const SLEEPS: [(&str, &str); 4] = [
 ];
 
 /// Where files may get names, because nothing else syncs the directory after that, and why.
-const RENAMES: [(&str, &str); 4] = [
+const RENAMES: [(&str, &str); 5] = [
     ("crates/wal/src/disk/", "the helper, and the disks below it"),
     (
         "crates/wal/src/log/segments/",
         "steps that cannot wait: the next one is the directory's sync",
     ),
     ("crates/replica/src/config/dual_slot_file.rs", "files that lie in no instance's directories"),
+    ("crates/postgres/src/store.rs", "the storage of an embedder, which has only the facade"),
     ("crates/sim/", "a disk, and its tests"),
 ];
 

@@ -47,7 +47,7 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     };
     let authority = CertificateAuthority::open(&dir.path().join("authority")).unwrap();
     let single = config(0, &addresses[..1])
-        .with_tls(authority.sign(&Subject { kind: "host", name: "db".into() }, 365).unwrap())
+        .with_tls(authority.sign(&Subject::Host("db".into()), 365).unwrap())
         .with_archive(format!("file://{}/archive", dir.path().display()));
     let [single, _primary, mirror] =
         [single, config(1, &addresses[1..]), config(2, &addresses[1..])]

@@ -32,7 +32,7 @@ pub(super) struct MirrorCredentials {
 
 /// Creates the credentials of the primary, and those of the mirror.
 pub(super) fn create(dir: &Path) -> Result<(Tls, MirrorCredentials), Error> {
-    let party = Subject { kind: "host", name: "bench".to_owned() };
+    let party = Subject::Host("bench".to_owned());
     let host = CertificateAuthority::open(&dir.join("tls"))?.sign(&party, VALID_DAYS)?;
     let of = |instance: InstanceId| credentials(&host, ProcessKind::Instance(instance));
     let ours = Tls::new(of(PRIMARY)?)?;

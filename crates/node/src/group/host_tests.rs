@@ -126,9 +126,10 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
 
     let group = Group::new(2);
     let authority = CertificateAuthority::open(&group.dir.path().join("tls")).unwrap();
-    let sign =
-        |kind, name: &str| authority.sign(&Subject { kind, name: name.to_owned() }, 2).unwrap();
-    let host = sign("host", "h1@orders");
+    let sign = |kind: fn(String) -> Subject, name: &str| {
+        authority.sign(&kind(name.to_owned()), 2).unwrap()
+    };
+    let host = sign(Subject::Host, "h1@orders");
     let open = async |at: usize| {
         let dir = group.dir.path().join(at.to_string());
         let config = founding_config(dir, &group.peers[at], &group.peers).with_tls(&host);
@@ -143,7 +144,7 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
         GroupState::read(&group.peers, certificates.tls()).await
     };
     let as_node = ProcessKind::Instance(outrigger_wal::InstanceId(7));
-    let strangers = [sign("operator", "eve@billing"), sign("host", "h2@billing")];
+    let strangers = [sign(Subject::Operator, "eve@billing"), sign(Subject::Host, "h2@billing")];
     assert!(read(&strangers[0], ProcessKind::Command).await.is_err());
     assert!(read(&strangers[1], as_node).await.is_err());
 
@@ -152,7 +153,7 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
     let by_host = async { read(&host, as_node).await?.switch_over(&group.peers[1], limit).await };
     assert!(by_host.await.is_err());
     assert_eq!(first.status().borrow().epoch, epoch);
-    let administrators = [sign("operator", "ann@orders"), sign("operator", "root")];
+    let administrators = [sign(Subject::Operator, "ann@orders"), sign(Subject::Operator, "root")];
     for (administrator, (address, node)) in
         administrators.iter().zip([(&group.peers[1], &second), (&group.peers[0], &first)])
     {

@@ -16,7 +16,7 @@ use crate::state_machine::ReplicatedState;
 const CHANGE_MARGIN: Duration = Duration::from_secs(2);
 
 /// One member of a group, as [`Node::members`] finds it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct MemberStatus {
     /// The address by which its group knows it.

@@ -24,6 +24,8 @@ mod archive_tests;
 #[cfg(feature = "clap")]
 mod arguments;
 mod blocking;
+#[cfg(feature = "tls")]
+mod client_tls;
 mod clock;
 mod command_parts;
 mod config;

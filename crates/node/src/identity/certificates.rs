@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_certificate_is_renewed_after_half_of_its_life() -> Result<(), Error> {
         let dir = tempfile::tempdir().unwrap();
-        let host = Subject { kind: "host", name: "h1".to_owned() };
+        let host = Subject::Host("h1".to_owned());
         let path = CertificateAuthority::open(dir.path())?.sign(&host, 365)?;
         let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
         renewer.created -= CERTIFICATE_LIFETIME / 2;
@@ -193,7 +193,7 @@ mod tests {
     fn unusable_files_are_reported_once_and_used_once_fixed() -> Result<(), Error> {
         let dir = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::open(dir.path())?;
-        let host = Subject { kind: "host", name: "h1".to_owned() };
+        let host = Subject::Host("h1".to_owned());
         let path = authority.sign(&host, 365)?;
         let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
         assert!(renewer.renew_if_due(&loaded).is_none(), "nothing has changed");

@@ -29,23 +29,46 @@ const ISSUED_FILE: &str = "signed";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_DAYS: u32 = 3650;
 
-/// The subject of a certificate.
+/// The subject of a certificate, with its name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Subject {
-    /// `host`, `operator`, `client` or `reader`.
-    pub kind: &'static str,
-    /// The name in the certificate: of a host, an operator or a client.
-    pub name: String,
+#[non_exhaustive]
+pub enum Subject {
+    /// The nodes or instances of one host.
+    Host(String),
+    /// An administrator.
+    Operator(String),
+    /// A client that reads and writes.
+    Client(String),
+    /// A client that only reads.
+    Reader(String),
 }
 
 impl Subject {
     /// Returns the name of its directory.
     pub fn directory(&self) -> String {
-        format!("{}-{}", self.kind, self.name)
+        let (kind, name) = self.kind_and_name();
+        format!("{kind}-{name}")
+    }
+
+    fn kind_and_name(&self) -> (&'static str, &str) {
+        match self {
+            Self::Host(name) => ("host", name),
+            Self::Operator(name) => ("operator", name),
+            Self::Client(name) => ("client", name),
+            Self::Reader(name) => ("reader", name),
+        }
     }
 }
 
-/// A certificate authority.
+/// A certificate authority in a directory, which should not be on the hosts of the group.
+///
+/// ```
+/// # use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+/// # let dir = tempfile::tempdir()?;
+/// let host = Subject::Host("db1".to_owned());
+/// let for_node_config = CertificateAuthority::open(dir.path())?.sign(&host, 365)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct CertificateAuthority {
     dir: PathBuf,
     signer: Signer,
@@ -79,17 +102,17 @@ impl CertificateAuthority {
     /// # Errors
     /// The name is invalid, or a file cannot be written.
     pub fn sign(&self, subject: &Subject, days: u32) -> Result<PathBuf, Error> {
-        if !is_valid_name(&subject.name) {
+        let (kind, name) = subject.kind_and_name();
+        if !is_valid_name(name) {
             return Err(Error::path(
-                subject.name.clone(),
+                name,
                 "is not a valid certificate name",
                 "use up to 64 letters, digits, dots, dashes and underscores",
             ));
         }
         let directory = self.dir.join(subject.directory());
-        let what =
-            if subject.kind == "host" { CertificateUse::Host } else { CertificateUse::Client };
-        let name = format!("outrigger:{}:{}", subject.kind, subject.name);
+        let what = if kind == "host" { CertificateUse::Host } else { CertificateUse::Client };
+        let name = format!("outrigger:{kind}:{name}");
         let signed = self.signer.sign(&name, what, DAY * days);
         let signed = signed.map_err(|error| ca_error(&directory, error.to_string()))?;
         // ORDER: the list is written before the certificate. A certificate that is not in the list
@@ -206,8 +229,8 @@ mod tests {
     use outrigger_net::transport::tls::Tls;
     use outrigger_wal::InstanceId;
 
-    fn subject(kind: &'static str, name: &str) -> Subject {
-        Subject { kind, name: name.to_owned() }
+    fn subject(kind: fn(String) -> Subject, name: &str) -> Subject {
+        kind(name.to_owned())
     }
 
     fn identity_in(directory: &Path, part: ProcessKind) -> Result<PeerIdentity, Error> {
@@ -221,10 +244,11 @@ mod tests {
     {
         let dir = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::open(dir.path())?;
-        let host = authority.sign(&subject("host", "h1"), 365)?;
-        let ann = authority.sign(&subject("operator", "ann"), 365)?;
+        let host = authority.sign(&subject(Subject::Host, "h1"), 365)?;
+        let ann = authority.sign(&subject(Subject::Operator, "ann"), 365)?;
         // The existing authority is opened again.
-        let app = CertificateAuthority::open(dir.path())?.sign(&subject("client", "app"), 365)?;
+        let app =
+            CertificateAuthority::open(dir.path())?.sign(&subject(Subject::Client, "app"), 365)?;
         let id = InstanceId(0xA);
         assert_eq!(identity_in(&host, ProcessKind::Agent)?, PeerIdentity::Host("h1".into()));
         assert_eq!(
@@ -238,7 +262,7 @@ mod tests {
         {
             assert!(identity_in(directory, part).is_err(), "{directory:?} as {part:?}");
         }
-        assert!(authority.sign(&subject("host", "../h1"), 365).is_err());
+        assert!(authority.sign(&subject(Subject::Host, "../h1"), 365).is_err());
         Ok(())
     }
 
@@ -246,14 +270,14 @@ mod tests {
     fn revoked_certificates_are_rejected_and_replacements_accepted() -> Result<(), Error> {
         let dir = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::open(dir.path())?;
-        let host = authority.sign(&subject("host", "h1"), 365)?;
-        let ann = authority.sign(&subject("operator", "ann"), 365)?;
+        let host = authority.sign(&subject(Subject::Host, "h1"), 365)?;
+        let ann = authority.sign(&subject(Subject::Operator, "ann"), 365)?;
         assert!(authority.revoke("host-h1")?);
         assert!(!authority.revoke("host-h2")?);
         let error = identity_in(&host, ProcessKind::Agent).unwrap_err();
         assert!(error.to_string().contains("was revoked"), "{error:?}");
         assert_eq!(identity_in(&ann, ProcessKind::Command)?, PeerIdentity::Operator("ann".into()));
-        authority.sign(&subject("host", "h1"), 365)?;
+        authority.sign(&subject(Subject::Host, "h1"), 365)?;
         assert_eq!(identity_in(&host, ProcessKind::Agent)?, PeerIdentity::Host("h1".into()));
         Ok(())
     }
@@ -262,7 +286,8 @@ mod tests {
     fn a_key_that_everybody_can_read_is_refused() -> Result<(), Error> {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
-        let ann = CertificateAuthority::open(dir.path())?.sign(&subject("operator", "ann"), 365)?;
+        let ann = CertificateAuthority::open(dir.path())?
+            .sign(&subject(Subject::Operator, "ann"), 365)?;
         let key = ann.join(IDENTITY_FILE);
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();

@@ -83,7 +83,7 @@ mod tests {
     fn an_identity_ends_with_its_certificate_or_its_authority() {
         let dir = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::open(dir.path()).unwrap();
-        let sign = |days| authority.sign(&Subject { kind: "host", name: "h1".into() }, days);
+        let sign = |days| authority.sign(&Subject::Host("h1".into()), days);
         let expiry =
             |days| IdentityDirectory::new(&sign(days).unwrap()).read().unwrap().expiry().unwrap();
         let now = SystemTime::now();

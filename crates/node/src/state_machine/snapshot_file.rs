@@ -90,12 +90,7 @@ impl SnapshotFile {
     }
 
     fn error(&self, operation: &'static str, cause: &io::Error) -> StoreError {
-        let (path, text) = (self.dir.clone(), cause.to_string());
-        if matches!(cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
-            StoreError::DiskFull { path, operation, cause: text }
-        } else {
-            StoreError::Io { path, operation, cause: text }
-        }
+        StoreError::io(&self.dir, operation, cause)
     }
 }
 

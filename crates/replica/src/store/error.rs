@@ -3,7 +3,7 @@
 //! An error says what failed, where, and what to do. It can be cloned, so a failed store returns
 //! the same error again.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use outrigger_wal::Lsn;
 
@@ -128,6 +128,20 @@ impl StoreError {
     /// Wraps the error of a storage that the engine does not know.
     pub fn other(error: impl std::fmt::Display) -> Self {
         Self::Other { cause: error.to_string() }
+    }
+
+    /// Wraps the error of a file, as [`Self::DiskFull`] if there was no space and as
+    /// [`Self::Corrupt`] if its data was invalid or too short.
+    pub fn io(path: &Path, operation: &'static str, error: &std::io::Error) -> Self {
+        use std::io::ErrorKind::{InvalidData, QuotaExceeded, StorageFull, UnexpectedEof};
+        let (path, cause) = (path.to_owned(), error.to_string());
+        match error.kind() {
+            StorageFull | QuotaExceeded => Self::DiskFull { path, operation, cause },
+            InvalidData | UnexpectedEof => {
+                Self::Corrupt { place: path.display().to_string(), what: cause }
+            }
+            _ => Self::Io { path, operation, cause },
+        }
     }
 
     /// Returns whether the caller's run was invalid. The store is unchanged in that case.

@@ -57,13 +57,13 @@ impl Cert {
             hosts.extend(cluster.hosts.iter().map(|host| host.name().to_owned()));
         }
         let suffix = &self.group.map_or_else(String::new, |group| format!("@{group}"));
-        let named = |kind, names: Vec<String>| {
-            names.into_iter().map(move |name| Subject { kind, name: name + suffix })
+        let named = |kind: fn(String) -> Subject, names: Vec<String>| {
+            names.into_iter().map(move |name| kind(name + suffix))
         };
-        let all = named("host", hosts)
-            .chain(named("operator", self.operator))
-            .chain(named("client", self.client))
-            .chain(named("reader", self.reader));
+        let all = named(Subject::Host, hosts)
+            .chain(named(Subject::Operator, self.operator))
+            .chain(named(Subject::Client, self.client))
+            .chain(named(Subject::Reader, self.reader));
         let revoked = self.revoke.iter().map(|party| format!("revoke {party}"));
         let steps = revoked.chain(all.clone().map(|party| format!("sign {}", party.directory())));
         self.dry_run.stop_for("", &Vec::from_iter(steps).join("; "), self.json)?;
@@ -84,8 +84,11 @@ impl Cert {
         }
         for party in all {
             let directory = authority.sign(&party, self.days)?;
-            let use_it =
-                if party.kind == "host" { "tls = \"...\" of its agent or node" } else { "--tls" };
+            let use_it = if matches!(party, Subject::Host(_)) {
+                "tls = \"...\" of its agent or node"
+            } else {
+                "--tls"
+            };
             let directory = directory.display().to_string();
             let text = format!("{directory}: for {use_it}");
             print_answer(self.json, &json!({ "signed": directory }), &text)?;

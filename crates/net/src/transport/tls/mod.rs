@@ -66,6 +66,7 @@ pub struct Tls {
 
 struct ActiveIdentity {
     identity: PeerIdentity,
+    verifier: Arc<Verifier>,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
@@ -139,12 +140,13 @@ impl Tls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let connector = TlsConnector::from(Arc::clone(&self.current().client));
+        let own = self.current();
+        let connector = TlsConnector::from(Arc::clone(&own.client));
         // Neither sent nor checked: a certificate names a party, not a machine.
         let server_name = ServerName::try_from("outrigger")
             .map_err(|error| Error::Credentials { text: error.to_string() })?;
         let stream = connector.connect(server_name, ReadLimited::new(io)).await.map_err(failed)?;
-        finish_handshake(stream.into(), &self.current().identity)
+        finish_handshake(stream.into(), &own)
     }
 
     /// Performs the TLS handshake with a peer that connected, and returns the peer's identity.
@@ -158,25 +160,43 @@ impl Tls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.current().server));
+        self.accept_protocol(io, PROTOCOL).await
+    }
+
+    /// As [`Tls::accept`], for another protocol with this ALPN name.
+    ///
+    /// # Errors
+    /// As for [`Tls::connect`].
+    pub async fn accept_protocol<S>(
+        &self,
+        io: S,
+        protocol: &[u8],
+    ) -> Result<(SecureStream<S>, PeerIdentity), Error>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let own = self.current();
+        let mut config = ServerConfig::clone(&own.server);
+        config.alpn_protocols = vec![protocol.to_vec()];
+        let acceptor = TlsAcceptor::from(Arc::new(config));
         let stream = acceptor.accept(ReadLimited::new(io)).await.map_err(failed)?;
-        finish_handshake(stream.into(), &self.current().identity)
+        finish_handshake(stream.into(), &own)
     }
 }
 
 /// Completes the handshake: removes the read limit, and returns the peer's identity.
 fn finish_handshake<S>(
     mut stream: SecureStream<S>,
-    own: &PeerIdentity,
+    own: &ActiveIdentity,
 ) -> Result<(SecureStream<S>, PeerIdentity), Error> {
     let (io, session) = stream.get_mut();
     io.lift_limit();
     let chain = session.peer_certificates().unwrap_or_default();
     let identity = match chain.split_first() {
-        Some((leaf, others)) => identity_of(leaf, others.first()),
+        Some((leaf, others)) => identity_of(leaf, own.verifier.without_root(others).first()),
         None => Err("it shows no certificate".to_owned()),
     };
-    let identity = identity.and_then(|peer| own.check_same_group(&peer).map(|()| peer));
+    let identity = identity.and_then(|peer| own.identity.check_same_group(&peer).map(|()| peer));
     let identity = identity.map_err(|text| Error::TlsHandshake { text })?;
     Ok((stream, identity))
 }
@@ -210,20 +230,19 @@ fn configure(credentials: Credentials) -> Result<ActiveIdentity, Error> {
         .with_client_cert_verifier(Arc::clone(&verifier) as _)
         .with_single_cert(chain.clone(), key.clone_key())
         .map_err(invalid)?;
-    server.alpn_protocols = vec![PROTOCOL.to_vec()];
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(invalid)?
         .dangerous()
-        .with_custom_certificate_verifier(verifier)
+        .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
         .with_client_auth_cert(chain, key)
         .map_err(invalid)?;
     client.alpn_protocols = vec![PROTOCOL.to_vec()];
     client.resumption = Resumption::disabled();
     client.enable_sni = false;
-    Ok(ActiveIdentity { identity, server: Arc::new(server), client: Arc::new(client) })
+    Ok(ActiveIdentity { identity, verifier, server: Arc::new(server), client: Arc::new(client) })
 }
 
 /// Converts the error of a failed handshake; the TLS library's errors are inside those of the

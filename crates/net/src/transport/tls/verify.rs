@@ -73,6 +73,16 @@ impl Verifier {
         })
     }
 
+    /// Leaves out the authority's own certificate, which OpenSSL adds to the end of a chain.
+    pub(super) fn without_root<'a, 'b>(
+        &self,
+        chain: &'a [CertificateDer<'b>],
+    ) -> &'a [CertificateDer<'b>] {
+        let is_root =
+            |it| anchor_from_trusted_cert(it).is_ok_and(|it| self.trusted_roots.contains(&it));
+        chain.split_last().filter(|(last, _)| is_root(*last)).map_or(chain, |(_, others)| others)
+    }
+
     /// Verifies a certificate and the ones after it, and returns the party that it names.
     pub(super) fn check(
         &self,
@@ -82,6 +92,7 @@ impl Verifier {
         usage: KeyUsage,
     ) -> Result<PeerIdentity, rustls::Error> {
         let parsed = EndEntityCert::try_from(leaf).map_err(refusal)?;
+        let intermediates = self.without_root(intermediates);
         let lists: Vec<_> = self.revocation_lists.iter().collect();
         // Only the certificate authority has revocation lists; certificates that a host signs are
         // short-lived.

@@ -1,0 +1,44 @@
+//! TLS for the embedder's own port, with the certificates of the group.
+
+use outrigger_net::peer_identity::PeerIdentity;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::Node;
+use crate::identity::dev_ca::Subject;
+use crate::state_machine::ReplicatedState;
+use crate::{Error, ErrorKind};
+
+impl<S: ReplicatedState> Node<S> {
+    /// Performs a TLS 1.3 handshake with a client of your own protocol, whose ALPN name is
+    /// `protocol`, and returns the stream and the subject of the client's certificate. Needs the
+    /// feature `tls`.
+    ///
+    /// The node's certificate names no host, so clients verify only its authority. Renewed and
+    /// revoked certificates take effect as they do between nodes.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Config`] without [`NodeConfig::tls`](super::NodeConfig::tls), and
+    /// [`ErrorKind::Refused`] if the client shows no valid certificate for this group.
+    ///
+    /// # Cancel safety
+    /// Dropping the future closes the connection. It has no time limit of its own.
+    pub async fn accept_tls<Io: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: Io,
+        protocol: &str,
+    ) -> Result<(impl AsyncRead + AsyncWrite + Unpin + use<S, Io>, Subject), Error> {
+        let tls = self.shared.local.tls();
+        let tls =
+            tls.ok_or_else(|| Error::new(ErrorKind::Config, "this node has no certificate"))?;
+        let (stream, peer) =
+            tls.accept_protocol(io, protocol.as_bytes()).await.map_err(Error::refused)?;
+        let subject = match peer {
+            PeerIdentity::Host(host) | PeerIdentity::Instance { host, .. } => Subject::Host(host),
+            PeerIdentity::Operator(name) => Subject::Operator(name),
+            PeerIdentity::Client(name) => Subject::Client(name),
+            PeerIdentity::Reader(name) => Subject::Reader(name),
+            other => return Err(Error::refused(format_args!("{other} is of an unknown kind"))),
+        };
+        Ok((stream, subject))
+    }
+}

@@ -1,0 +1,20 @@
+//! `outrigger-pg`: a group of nodes that PostgreSQL takes for a synchronous standby, and that keeps
+//! only its log. It is built on the crate `outrigger` alone.
+//!
+//! docs/postgresql.md is the guide, and docs/postgresql-design.md has the safety rules and a map of
+//! the modules.
+#![forbid(unsafe_code)]
+
+mod cli;
+mod config;
+mod log;
+mod protocol;
+mod rules;
+mod service;
+mod store;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use cli::main;

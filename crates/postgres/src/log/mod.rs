@@ -1,0 +1,15 @@
+//! What the group knows and decides about PostgreSQL's log, without I/O.
+//!
+//! A position is a plain `u64` here, which keeps it apart from the LSNs of the group's own log.
+
+mod history;
+mod promise;
+mod refusal;
+mod scanner;
+mod state;
+
+pub(crate) use history::{Branch, History, parse_position};
+pub(crate) use promise::Promise;
+pub(crate) use refusal::Refusal;
+pub(crate) use scanner::{Digest, Scanner, System, take};
+pub(crate) use state::{Command, Fence, Log, Mode, Order, Receipt, Server, State};

@@ -1,0 +1,5 @@
+//! The program `outrigger-pg`.
+
+fn main() -> std::process::ExitCode {
+    outrigger_postgres::main()
+}

@@ -1,0 +1,134 @@
+//! A running node: the tasks around the replicated state, which move bytes and decide nothing.
+
+mod admin;
+mod archiver;
+mod monitoring;
+mod receiver;
+mod report;
+pub(crate) mod requests;
+pub(crate) mod sender;
+mod survey;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use metrics_exporter_prometheus::PrometheusBuilder;
+use outrigger::{Node, OnDisk, PrimaryGuard, ReadLevel};
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+pub(crate) use self::admin::Request;
+pub(crate) use self::report::{Kind, Report};
+use crate::config::{Config, client_address};
+use crate::log::{Mode, State};
+use crate::protocol::Endpoint;
+use crate::store::Store;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const ARCHIVE: &str = "archive";
+const MAX_GREETINGS: usize = 64;
+const GREETING_TIMEOUT: Duration = Duration::from_secs(20);
+
+type Primary = PrimaryGuard<OnDisk<Store>>;
+
+struct Service {
+    node: Node<OnDisk<Store>>,
+    config: Config,
+    servers: Vec<Endpoint>,
+    /// Why the stream from each server, and the archive, have failed last.
+    failures: Mutex<BTreeMap<String, String>>,
+}
+
+/// Runs a node until it fails or `stop` completes.
+pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Result<()> {
+    let servers = Endpoint::parse(&config.postgresql).context("`postgresql` is invalid")?;
+    let own = &config.node;
+    let (host, port) = client_address(own.listen.as_ref().unwrap_or(&own.address))?;
+    let clients = listen(&format!("{host}:{port}")).await?;
+    // ORDER: the node registers its metrics when it opens.
+    let recorder = config.metrics.as_ref().map(|_| PrometheusBuilder::new().install_recorder());
+    let (node, failures) = (Node::open(own.clone()).await?, Mutex::default());
+    let service = Arc::new(Service { node: node.clone(), config, servers, failures });
+    // The receiver has a thread of its own, so that no client can delay a commit.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let shared = Arc::clone(&service);
+    let receiver = spawn_blocking(move || runtime.block_on(shared.as_primary(receiver::run)));
+    tokio::select! {
+        biased;
+        () = stop => return Ok(node.shutdown().await?),
+        reason = node.failed() => bail!(reason),
+        failure = monitoring::serve(&service, recorder.transpose()?) => failure?,
+        _ = receiver => {}
+        () = service.as_primary(archiver::run) => {}
+        () = service.as_primary(survey::watch) => {}
+        () = archiver::remove_trimmed(&service) => {}
+        () = accept(clients, |socket| sender::greet(Arc::clone(&service), socket)) => {}
+    }
+    bail!("a task of the node has stopped")
+}
+
+impl Service {
+    /// Repeats `work` whenever this node is the group's primary.
+    async fn as_primary(&self, work: impl AsyncFn(&Self, &Primary) -> Result<()>) {
+        while let Ok(primary) = self.node.primary().await {
+            tokio::select! {
+                () = primary.ended() => self.failures.lock().clear(),
+                outcome = work(self, &primary) => if outcome.is_err() { sleep(RETRY_PAUSE).await },
+            }
+        }
+    }
+
+    /// Returns the latest state of the group, which fails on a node that is cut off from it.
+    async fn state(&self) -> Result<State> {
+        let read = self.node.read(ReadLevel::Linearizable, Store::state);
+        let read = timeout(self.config.node.takeover * 2, read).await.ok();
+        Ok(read.context("this node cannot confirm the group's state with enough other nodes")??)
+    }
+
+    /// Remembers how something has ended, and logs a failure that is new.
+    fn note(&self, subject: impl ToString, failure: Option<&anyhow::Error>) {
+        let (subject, mut failures) = (subject.to_string(), self.failures.lock());
+        let (previous, reason) = (failures.remove(&subject), failure.map(|it| format!("{it:#}")));
+        if let Some(reason) = reason.as_ref().filter(|_| reason != previous) {
+            tracing::warn!("{subject}: {reason}");
+        }
+        failures.extend(reason.map(|reason| (subject, reason)));
+    }
+
+    fn stream_name(&self, state: &State) -> String {
+        self.config.name.clone() + if state.mode == Some(Mode::Observe) { "_observer" } else { "" }
+    }
+
+    fn free_bytes(&self) -> u64 {
+        let disk = rustix::fs::statvfs(&self.config.node.data_dir);
+        disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+}
+
+async fn listen(address: &str) -> Result<TcpListener> {
+    TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))
+}
+
+/// Runs `greet` for each connection. A further one replaces the oldest, so that strangers neither
+/// use up the node's memory nor lock anybody out by staying silent.
+async fn accept<F>(listener: TcpListener, greet: impl Fn(TcpStream) -> F)
+where
+    F: Future<Output = Result<()>> + Send + 'static,
+{
+    let mut greetings = Vec::new();
+    loop {
+        let Ok((socket, _)) = listener.accept().await else {
+            sleep(RETRY_PAUSE).await;
+            continue;
+        };
+        greetings.push(tokio::spawn(timeout(GREETING_TIMEOUT, greet(socket))));
+        greetings.retain(|task| !task.is_finished());
+        if greetings.len() > MAX_GREETINGS {
+            greetings.remove(0).abort();
+        }
+    }
+}

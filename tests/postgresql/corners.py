@@ -1,0 +1,349 @@
+"""Rarer situations of servers, nodes and connections. .ci/soak runs these."""
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import threading
+import urllib.request
+from pathlib import Path
+
+from failovers import assert_complete, assert_refused, protected
+from lab import PORT, USER, Group, Node, Party, Server, Writers, main, run, until
+
+ARCHIVE = "cmp -s %p archive/%f || { test ! -e archive/%f && cp %p archive/new && mv archive/new archive/%f; }"
+
+
+def of_two_standbys_on_the_same_timeline_only_one_commits():
+    group, a, b, c = protected(3)
+    writers = Writers(a).commit()
+    a.kill()
+    group.take_over(c.follow(), "")
+    group.take_over(b.follow())
+    assert_complete(b, writers)
+    b.kill()
+    c.promote().write_alone(1_000_000)
+    assert run("cat b/pg_wal/00000002.history") == run("cat c/pg_wal/00000002.history")
+    assert_refused(group, c, "differs from the group's")
+
+
+def the_group_follows_over_several_timelines_and_past_an_abandoned_one():
+    group, a, b, c = protected(3)
+    writers = Writers(a).commit().stop()
+    group.kill()
+    run(r"printf '1\t0/100000\tabandoned\n' >a/pg_wal/00000002.history")
+    for size in [2_000_000, 10, 2_000_000]:
+        a.write_alone(size)
+        a.stop()
+        a.configure(recovery_target_timeline="current").follow().promote()
+    group.restart()
+    later = assert_complete(a, writers)
+    for timeline in "2345":
+        until(lambda: not run(f"cmp {{a/pg_wal,node0/store/wal-0}}/0000000{timeline}.history"))
+    c.follow(group.ask("conninfo")).replays(a.position())
+    a.kill()
+    group.take_over(b.follow())
+    assert_complete(b, writers, later)
+    c.replays(b.position())
+
+
+def a_timeline_can_begin_directly_after_a_switch():
+    group, a, b, c = protected(3)
+    writers = Writers(a).commit().stop()
+
+    def crash_at_the_border():
+        a.start().sql("select pg_switch_wal()")
+        group.holds(a.position())
+        a.kill()
+        return group.state()["log"]["end"] % 2**20 == 0
+    until(crash_at_the_border)
+    group.take_over(b.follow())
+    later = assert_complete(b, writers)
+    group.take_over(c.follow())
+    assert_complete(c, writers, later)
+
+
+def a_segment_that_was_acknowledged_to_its_end_may_be_removed():
+    group, a = protected(1, size=1)
+    name = a.configure(wal_keep_size="0").sql("select pg_walfile_name(pg_switch_wal())")
+    until(lambda: a.sql("select restart_lsn = pg_current_wal_flush_lsn() from pg_replication_slots"))
+    group.kill()
+    until(lambda: a.sql("checkpoint") or not Path(f"a/pg_wal/{name}").exists())
+    group.restart()
+    Writers(a).commit()
+
+
+def another_database_is_refused_until_a_reset_that_keeps_the_files():
+    group, a = protected(1)
+    a.stop()
+    files = run(f"md5sum {group.primary().name}/store/wal-0/*")
+    a.create().configure(synchronous_standby_names="outrigger")
+    waiting = assert_refused(group, a, "it is another database")
+    assert "--accept-data-loss" in group.ask("reset", 2)
+    group.ask("reset --accept-data-loss")
+    waiting.commit()
+    run(f"md5sum -c <<<'{files.strip()}'")
+
+
+def a_recovery_to_an_earlier_time_needs_a_reset():
+    run("mkdir archive")
+    group, a, b = protected(archive_command=ARCHIVE)
+    before = Writers(a).commit().stop()
+    a.sql("select pg_create_restore_point('before')")
+    after = Writers(a).commit().stop()
+    until(Path("archive", a.sql("select pg_walfile_name(pg_switch_wal())")).exists)
+    a.kill()
+    b.configure(restore_command="cp ../archive/%f %p", recovery_target_name="before",
+                recovery_target_action="promote").follow()
+    until(lambda: not b.sql("select pg_is_in_recovery()"))
+    assert after.lost(b)
+    assert_refused(group, b, "promoted without all acknowledged commits")
+    group.ask("reset --accept-data-loss")
+    assert_complete(b, before)
+    until(Path("archive/00000002.history").exists)
+
+
+def a_lost_slot_is_replaced_and_missing_log_is_named():
+    group, a = protected(1, size=1)
+    group.kill()
+    until(lambda: a.sql("select pg_drop_replication_slot('outrigger')") == "")
+    group.restart()
+    Writers(a).commit().stop()
+    group.kill()
+    a.write_alone(9_000_000)
+    run("cp -a a/pg_wal saved")
+    a.configure(wal_keep_size="0", max_slot_wal_keep_size="1MB").sql("checkpoint")
+    assert a.sql("select wal_status from pg_replication_slots") == "lost"
+    group.restart()
+    waiting = assert_refused(group, a, "it has removed its log")
+    a.kill()
+    assert not waiting.rows
+    a.configure(wal_keep_size="1GB")
+    run("cp -u saved/0* a/pg_wal")
+    Writers(a.start()).commit()
+
+
+def segments_of_a_gigabyte_and_compressed_pages_work():
+    a, b = Server("a"), Server("b")
+    a.create("--wal-segsize 1024", wal_compression="pglz", wal_init_zero="off")
+    group = Group([a, b], size=1).protect(a)
+    a.stop()
+    run("cp -a --sparse=always a b")
+    writers = Writers(a.start()).commit()
+    a.sql("update pg_class set relname = relname")
+    a.kill()
+    group.take_over(b.follow())
+    assert_complete(b, writers)
+
+
+def a_first_start_inside_a_record_works():
+    a = Server("a").create()
+    a.write_alone(2_500_000)
+    group = Group([a], size=1).protect(a)
+    assert group.nodes[0].segments()[0].read_bytes()[2] & 1, "the first page continues no record"
+    Writers(a).commit()
+    group.restart()
+    Writers(a).commit()
+
+
+def a_flipped_bit_in_the_stream_is_refused_and_fails_no_node():
+    a, proxy, is_flipping = Server("a").create(), Party("proxy"), True
+    listener = socket.create_server((proxy.host, PORT))
+
+    def relay(source, target):
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                target.sendall(data.replace(b"xxxxxxxx", b"xxxxxxxy") if is_flipping else data)
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
+
+    def accept():
+        with contextlib.suppress(OSError):
+            while ends := [listener.accept()[0], socket.create_connection((a.host, PORT))]:
+                for pair in [ends, ends[::-1]]:
+                    threading.Thread(target=relay, args=pair, daemon=True).start()
+
+    threading.Thread(target=accept, daemon=True).start()
+    group = Group([proxy]).protect(a)
+    a.write_alone(1000)
+    waiting = assert_refused(group, a, "the checksum of a record is wrong")
+    is_flipping = False
+    waiting.commit()
+    group.shows("protected", 0)
+    listener.shutdown(socket.SHUT_RDWR)
+
+
+def nodes_are_rebuilt_and_replaced_while_the_log_is_trimmed():
+    run("mkdir archive")
+    group, a, b = protected(archive_command=ARCHIVE, keep_bytes=2 << 20, checkpoint_bytes=1 << 20)
+    writers, first = Writers(a), group.nodes[0].segments()[0]
+    Path("bulk.sql").write_text("select pg_logical_emit_message(true, 'x', repeat('x', 300000))")
+    bulk = Party("bulk").spawn(f"pgbench -h {a.host} -n -f bulk.sql -R 5 -T 600")
+    until(lambda: len(os.listdir("archive")) > 12 and not first.exists())
+    for node in group.nodes[1:]:
+        node.kill()
+        run(f"rm -r {node.name}")
+        node.start()
+        until(node.segments)
+        group.protect(a)
+    group.nodes.append(new := Node("new"))
+    group.configure()
+    new.start()
+    until(lambda: group.administer(f"add-node {new.address}"))
+    group.protect(a).administer(f"remove-node {group.nodes[0].address}")
+    group.nodes.pop(0).kill()
+    group.configure()
+    writers.commit()
+    bulk.kill()
+    a.kill()
+    assert "older segments from the archive" in group.take_over(b.follow(), "--timeout 2", 1)
+    group.take_over(b.configure(restore_command="cp ../archive/%f %p"))
+    assert_complete(b, writers)
+
+
+def a_mirror_with_a_corrupt_segment_is_rebuilt():
+    group, a = protected(1)
+    a.write_alone(3_000_000)
+    Writers(a).commit()
+    node = group.mirror()
+    node.stop()
+    file = node.segments()[1]
+    good = file.read_bytes()
+    file.write_bytes(good.replace(b"xxx", b"xyx", 1))
+    until(lambda: (node.is_running() or node.start()) and file.read_bytes() == good)
+    group.shows("protected", 0)
+
+
+def a_failing_archive_and_a_full_disk_are_reported_and_pass():
+    if not USER:
+        return print("SKIPPED: only root can mount a small disk")
+    subprocess.run(f"mkdir node0; mount -t tmpfs -o size=200M,uid={USER},mode=700 none node0", shell=True, check=True)
+    try:
+        group, a, b = protected(size=1, archive_command=ARCHIVE, keep_bytes=0, min_free_bytes=90 << 20,
+                                checkpoint_bytes=4 << 20)
+        writers = Writers(a)
+        group.shows("archive_command fails")
+        group.shows("MiB left")
+        until(lambda: a.write_alone(5_000_000) or "min_free_bytes" in group.ask("state", 1))
+        run("mkdir archive")
+        writers.commit()
+        until(lambda: len(group.nodes[0].segments()) < 3)
+        group.restart(min_free_bytes=0)
+        writers.commit()
+        run("cat /dev/zero >node0/filler", 1)
+        a.write_alone(5_000_000)
+        until(lambda: "full" in group.nodes[0].log())
+        run("rm node0/filler")
+        writers.commit()
+        group.take_over(b.configure(restore_command="cp ../archive/%f %p").follow())
+        assert_complete(b, writers)
+    finally:
+        subprocess.run(["umount", "-l", "node0"], check=True)
+
+
+def the_group_logs_in_as_libpq_does():
+    a = Server("a").create()
+    new = "openssl req -x509 -nodes -newkey rsa:2048 -sha384"
+    run(f"""{new} -subj /CN=root -keyout root.key -out root.crt
+        {new} -subj /CN=other -keyout other.key -out other.crt
+        {new} -subj /CN=a -keyout a/server.key -out a/server.crt -CA root.crt -CAkey root.key \
+            -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:db.example
+        sed -i s/^host/hostssl/ a/pg_hba.conf
+        umask 77; echo '*:*:*:outrigger:secret' >.pgpass""")
+    group = Group([a.configure(ssl="on")], size=1).protect(a)
+    base = f"hostaddr={a.host} user=outrigger sslrootcert=root.crt"
+    for conninfo, words in [
+        (f"{base} host=db.example sslmode=verify-full channel_binding=require", None),
+        (f"postgresql://outrigger@{a.host}:{PORT}?sslmode=verify-ca&sslrootcert=root.crt", None),
+        (f"{base} sslmode=allow", None),
+        (f"{base} host=other.example sslmode=verify-full", "invalid peer certificate"),
+        (f"{base} sslmode=require sslrootcert=other.crt", "invalid peer certificate"),
+        (f"{base} sslmode=disable", "no pg_hba.conf entry"),
+        (f"{base} password=wrong", "password authentication failed"),
+    ]:
+        del os.environ["PGPASSWORD"]
+        group.restart(postgresql=conninfo)
+        os.environ["PGPASSWORD"] = "secret"
+        group.shows(words or "protected", int(bool(words)))
+
+
+def a_client_needs_a_certificate_and_only_an_operator_may_fence():
+    group, a = protected(1, size=1)
+    run("outrigger cert foreign --operator eve; cp tls/reader-bob/authority.pem foreign/operator-eve")
+
+    def identify(tls, more, code):
+        return run(f"psql -c IDENTIFY_SYSTEM '{group.ask(f'conninfo --tls {tls}')} replication=1 {more}'", code)
+    assert "systemid" in identify("tls/reader-bob", "", 0)
+    assert "needs TLS" in identify("tls/reader-bob", "sslmode=disable", 2)
+    identify("tls/reader-bob", "sslcert=none", 2)
+    identify("foreign/operator-eve", "", 2)
+    group.ask("state --tls tls/reader-bob")
+    for verb in ["fence", "reset --accept-data-loss"]:
+        assert "operator's certificate" in group.ask(f"{verb} --tls tls/reader-bob", 2)
+    run("outrigger cert tls --revoke reader-bob")
+    until(lambda: identify("tls/reader-bob", "", 2))
+    Writers(a).commit()
+
+
+def a_standby_that_reads_nothing_delays_no_commit():
+    group, a, b = protected(size=1)
+    b.follow(group.ask("conninfo")).replays(a.position())
+    b.signal(signal.SIGSTOP)
+    a.write_alone(50_000_000)
+    Writers(a).commit()
+    b.signal(signal.SIGCONT)
+    b.replays(a.position())
+
+
+def a_mirror_that_lags_is_not_taken_for_the_end_of_the_log():
+    group, a, b = protected()
+    writers, late = Writers(a), group.mirror()
+    late.kill()
+    writers.commit()
+    a.kill()
+    group.kill()
+    late.start()
+    assert "nothing was changed" in group.take_over(b.follow(), code=2)
+    group.restart()
+    group.take_over(b, f"--promote --peers {late.address} --tls tls/operator-ann")
+    assert_complete(b, writers)
+
+
+def a_failover_can_be_given_up_after_the_fence():
+    group, a, b = protected()
+    writers = Writers(a).commit()
+    b.follow().sql("alter system set primary_conninfo = 'host=''/no where'''")
+    b.sql("select pg_reload_conf(), pg_wal_replay_pause()")
+    assert "do not promote" in group.take_over(b, "--promote --timeout 1", 1)
+    until(lambda: b.sql("show primary_conninfo") == "host='/no where'")
+    assert b.sql("select pg_is_in_recovery()")
+    assert_refused(group, a, "it is fenced")
+    pages = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    for node in group.nodes:
+        for line in [b"outrigger_pg_fenced 1", b"outrigger_pg_healthy 0"]:
+            until(lambda: line in pages.open(f"http://{node.host}:27402/metrics").read())
+    group.ask("unfence")
+    writers.commit()
+    until(lambda: [pages.open(f"http://{node.host}:27402/health") for node in group.nodes])
+
+
+def a_standby_of_another_primary_cannot_take_over():
+    group, a, b = protected(size=1)
+    b.start().write_alone(3_000_000)
+    b.stop()
+    Writers(a).commit()
+    assert "differs from the group's" in group.take_over(b.follow(), code=1)
+
+
+def one_copy_beside_a_witness_acknowledges_nothing():
+    group, a = protected(1, replicas=2)
+    group.shows("protected", 0)
+    group.nodes[1].kill()
+    waiting = assert_refused(group, a, "not streaming")
+    group.nodes[1].start()
+    waiting.commit()
+
+
+if __name__ == "__main__":
+    main([case for name, case in list(globals().items()) if name.count("_") > 4])
