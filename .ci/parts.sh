@@ -106,6 +106,13 @@ limit() {
   if [[ ${CI:-} == true ]]; then timeout -k 10 "$@"; else timeout --foreground -k 10 "$@"; fi
 }
 
+# have_packages NAME...: installs the Debian packages that are missing; false if that is impossible.
+have_packages() {
+  dpkg -s "$@" >/dev/null 2>&1 && return
+  [[ $(id -u) -eq 0 ]] && apt-get update -qq &&
+    DEBIAN_FRONTEND=noninteractive limit 600 apt-get install -y -qq --no-install-recommends "$@" >/dev/null
+}
+
 # Installs what a fresh machine lacks. Rust itself comes with rustup.
 need_tools() {
   command -v cargo >/dev/null || die "no cargo: install Rust 1.90 or newer with rustup"

@@ -38,10 +38,10 @@ pub mod wal {
     };
 }
 
-/// Certificates for nodes and their clients. Needs the feature `tls`.
+/// The clients of [`Node::accept_tls`]. Needs the feature `tls`.
 #[cfg(feature = "tls")]
 pub mod tls {
-    pub use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+    pub use outrigger_node::identity::dev_ca::Subject;
 }
 
 /// The archive of a group, and the restore of a new group from it. Needs the feature `archive`.

@@ -16,7 +16,7 @@ import time
 import urllib.request
 from pathlib import Path
 
-REPOSITORY, PROGRAM = Path(__file__).resolve().parents[1], sys.argv[1]
+REPOSITORY = Path(__file__).resolve().parents[1]
 NAMES = ["desk", "sdw1", "sdw2", "sdw3"]
 USERS = {"root": 0, "ann": 1000, "outrigger": 7070}
 # The only addition to the printed file: a busy machine causes no failover, and logs are small.
@@ -126,7 +126,7 @@ def main():
     shell(f"""mount -t tmpfs none /run; ip link set lo up
         ip link add switch address 02:00:00:00:00:01 up type bridge
         ip addr add 10.77.0.254/24 dev switch
-        install -d -o 7070 -g 7070 backups; install -D '{PROGRAM}' bin/outrigger""")
+        install -d -o 7070 -g 7070 backups; install -D '{sys.argv[1]}' bin/outrigger""")
     Path("bin/scp").write_text(SCP)
     Path("bin/scp").chmod(0o755)
     desk, *hosts = map(Machine, NAMES)
@@ -148,4 +148,5 @@ def main():
     assert hosts[0].run("outrigger", "ls /backups") == "prod\nsecret\n"
 
 
-main()
+if __name__ == "__main__":
+    main()

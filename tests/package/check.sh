@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tries the Debian package and its unit under systemd, in a new Debian system with its own network:
 #   bash tests/package/check.sh PROGRAM [SYSTEM]        (as root)
+# PROGRAM is `outrigger`, with `outrigger-pg` beside it.
 # SYSTEM is a directory that keeps the result of debootstrap for the next run.
 # Needs Debian's packages debootstrap, systemd-container and dpkg-dev.
 set -euo pipefail
@@ -17,6 +18,7 @@ fi
 guest=$work/guest
 cp -a "$system" "$guest"
 cp "$(bash "$here/../../deploy/debian/build.sh" "$1" "$work")" "$guest/root/outrigger.deb"
+cp "$(bash "$here/../../deploy/debian/build.sh" "$1-pg" "$work")" "$guest/root/outrigger-pg.deb"
 cp "$here/guest.sh" "$guest/root/"
 cat >"$guest/etc/systemd/system/check@.service" <<'END'
 [Unit]

@@ -92,10 +92,25 @@ END
   eventually has_row
 }
 
+log_service() {
+  dpkg -i outrigger-pg.deb >/dev/null
+  outrigger cert pg-tls --host one --operator dba >/dev/null
+  install -D -o outrigger -m 600 -t /etc/outrigger-pg/node pg-tls/host-one/*
+  sed -i 's/HOST/127.0.0.1/; s/^peers.*/peers = ["127.0.0.1:7400"]/' /etc/outrigger-pg/node.toml
+  systemctl enable --quiet --now outrigger-pg
+  eventually outrigger group --peers 127.0.0.1:7400 --tls pg-tls/operator-dba init
+  systemctl kill --signal=KILL outrigger-pg
+  eventually outrigger group --peers 127.0.0.1:7400 --tls pg-tls/operator-dba state
+  dpkg --purge outrigger-pg >/dev/null 2>&1
+  [[ -z $(pgrep -x outrigger-pg) && -d /var/lib/outrigger-pg/data/store ]]
+  echo "ok: outrigger-pg starts, is restarted, and keeps its data when it is purged"
+}
+
 second_boot() {
   eventually has_row
   eventually outrigger kv put another value
   echo "ok: after a reboot the cluster serves without a command"
+  log_service
   dpkg --purge outrigger >/dev/null 2>&1
   [[ -z $(children) && -d /var/lib/outrigger/coordinator && ! -e /usr/bin/outrigger ]]
   echo "ok: a purge stops the processes and keeps the data"

@@ -202,6 +202,18 @@ def nodes_are_rebuilt_and_replaced_while_the_log_is_trimmed():
     assert_complete(b, writers)
 
 
+def pgbackrest_takes_the_segments_even_twice():
+    a = Server("a").create()
+    a.stop()
+    tool = "pgbackrest --no-config --stanza db --repo1-path $HOME/repo --lock-path $HOME --log-level-file off"
+    run(f"{tool} --pg1-path $HOME/a --no-online stanza-create")
+    Group([a.start()], size=1, archive_command=f"{tool} archive-push %p").protect(a)
+    Writers(a).commit().stop()
+    name = a.sql("select pg_walfile_name(pg_switch_wal())")
+    until(lambda: not run(f"zcmp repo/archive/db/*/*/{name}*.gz a/pg_wal/{name}"))
+    run(f"{tool} archive-push $HOME/node0/store/wal-0/{name}")
+
+
 def a_mirror_with_a_corrupt_segment_is_rebuilt():
     group, a = protected(1)
     a.write_alone(3_000_000)

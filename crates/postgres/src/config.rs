@@ -1,4 +1,4 @@
-//! The file of a node. deploy/outrigger-pg.toml explains its keys.
+//! The file of a node. docs/postgresql.md explains its keys.
 
 use std::path::{Path, PathBuf};
 
@@ -10,13 +10,11 @@ use crate::rules::Rule;
 
 /// The last two are the library's. Its log repeats what the segments hold, so little of it is
 /// retained, and a mirror that has been away for long fetches the segments instead.
-const DEFAULTS: &str = r#"
-name = "outrigger"
-keep_bytes = 1_073_741_824
-min_free_bytes = 536_870_912
-retain_bytes = 0
-slot_max_bytes = 4_294_967_296
-"#;
+const DEFAULTS: &str = "name = 'outrigger'
+    keep_bytes = 1_073_741_824
+    min_free_bytes = 536_870_912
+    retain_bytes = 0
+    slot_max_bytes = 4_294_967_296";
 
 #[derive(Deserialize)]
 pub(crate) struct Config {

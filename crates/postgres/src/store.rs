@@ -45,10 +45,8 @@ pub(crate) struct Store {
     removing: Mutex<()>,
 }
 
-pub(crate) struct Transaction<'a> {
-    store: &'a Store,
-    next: Committed,
-}
+/// The store, and what it will hold after the commit.
+type Transaction<'a> = (&'a Store, Committed);
 
 impl Store {
     pub(crate) fn state(&self) -> State {
@@ -66,9 +64,8 @@ impl Store {
 
     /// Writes what an accepted command has added to a log that was on `earlier_timeline`.
     fn write(&self, state: &State, command: &Command, earlier_timeline: u32) -> io::Result<()> {
-        let (Some(log), dir) = (&state.log, log_dir(&self.dir, state.generation)) else {
-            return Ok(());
-        };
+        let Some(log) = &state.log else { return Ok(()) };
+        let dir = log_dir(&self.dir, state.generation);
         let (system, history) = (log.source.system, &log.source.history);
         for (name, text) in history.files(earlier_timeline, log.timeline()) {
             write_file(&dir.join(&name), text.as_bytes())?;
@@ -113,9 +110,8 @@ impl Store {
         fs::rename(next, self.dir.join(STATE_FILE))?;
         // ORDER: no file is removed while a restart could find a state that needs it.
         File::open(&self.dir)?.sync_all()?;
-        let Ok(Segments { dir, log, .. }) = self.segments_of(committed.state) else {
-            return Ok(());
-        };
+        let State { log: Some(log), generation, .. } = committed.state else { return Ok(()) };
+        let dir = log_dir(&self.dir, generation);
         let mut trimmed = list(&dir)?.into_iter().filter(|it| ends_by(it, &log, log.start));
         trimmed.try_for_each(|entry| fs::remove_file(entry.path()))
     }
@@ -153,28 +149,26 @@ impl OnDiskStateMachine for Store {
     }
 
     fn begin(&self) -> Result<Transaction<'_>> {
-        Ok(Transaction { store: self, next: self.committed.lock().clone() })
+        Ok((self, self.committed.lock().clone()))
     }
 
-    fn apply(transaction: &mut Transaction<'_>, command: Command) -> Result<Self::Reply> {
-        let (store, state) = (transaction.store, &mut transaction.next.state);
-        let timeline = state.log().map_or(0, Log::timeline);
+    fn apply((store, next): &mut Transaction<'_>, command: Command) -> Result<Self::Reply> {
+        let (timeline, state) = (next.state.log().map_or(0, Log::timeline), &mut next.state);
         let reply = state.apply(&command);
         let written = if reply.is_ok() { store.write(state, &command, timeline) } else { Ok(()) };
         written.map(|()| reply).map_err(|error| StoreError::io(&store.dir, "write", &error))
     }
 
-    fn put(transaction: &mut Transaction<'_>, key: &[u8], value: Option<&[u8]>) -> Result<()> {
-        let pairs = &mut transaction.next.node_pairs;
+    fn put((_, next): &mut Transaction<'_>, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         match value {
-            Some(value) => pairs.insert(key.to_vec().into(), value.to_vec().into()),
-            None => pairs.remove(key),
+            Some(value) => next.node_pairs.insert(key.to_vec().into(), value.to_vec().into()),
+            None => next.node_pairs.remove(key),
         };
         Ok(())
     }
 
-    fn commit(&self, transaction: Transaction<'_>) -> Result<()> {
-        *self.committed.lock() = transaction.next;
+    fn commit(&self, (_, next): Transaction<'_>) -> Result<()> {
+        *self.committed.lock() = next;
         Ok(())
     }
 

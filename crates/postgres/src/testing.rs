@@ -190,8 +190,7 @@ pub fn fuzz_server(input: &[u8]) {
         let mut wire = Wire::new(socket);
         loop {
             let query: String = wire.receive().await?.strings().collect();
-            let request = query.strip_prefix(Request::KEYWORD).map(serde_json::from_str);
-            if let Some(Ok(Request::Order(order))) = request {
+            if let Ok(Request::Order(order)) = serde_json::from_str(&query) {
                 state.apply(&Command::Order(order)).ok();
             }
             match answer(state.log()?, &query) {

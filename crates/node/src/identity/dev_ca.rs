@@ -60,15 +60,7 @@ impl Subject {
     }
 }
 
-/// A certificate authority in a directory, which should not be on the hosts of the group.
-///
-/// ```
-/// # use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
-/// # let dir = tempfile::tempdir()?;
-/// let host = Subject::Host("db1".to_owned());
-/// let for_node_config = CertificateAuthority::open(dir.path())?.sign(&host, 365)?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// A certificate authority.
 pub struct CertificateAuthority {
     dir: PathBuf,
     signer: Signer,

@@ -136,9 +136,7 @@ impl Trial {
 impl Drop for Trial {
     fn drop(&mut self) {
         self.nodes.clear();
-        for server in ["primary", "standby"] {
-            self.script(&format!("pg_ctl stop -D {server} -m immediate")).output().ok();
-        }
+        self.script("echo primary standby | xargs -n 1 pg_ctl stop -m immediate -D").output().ok();
     }
 }
 

@@ -59,8 +59,7 @@ impl Group {
         let client = Client::connect(&endpoints[0], Purpose::Sql).await;
         let mut client = client.with_context(|| format!("cannot connect to {}", endpoints[0]))?;
         client.timeout = PATIENCE;
-        let query = Request::KEYWORD.to_owned() + &serde_json::to_string(what)?;
-        Ok(serde_json::from_str(&client.value(&query).await?)?)
+        Ok(serde_json::from_str(&client.value(&serde_json::to_string(what)?).await?)?)
     }
 
     pub(super) async fn view(&self) -> Result<View> {

@@ -1,5 +1,4 @@
-//! The command line. It exits with 0, with 1 if something is wrong or refused, and with 2 after an
-//! error.
+//! The command line. It exits with 1 if something is wrong or refused, and with 2 after an error.
 
 mod demo;
 mod group;
@@ -11,7 +10,7 @@ use std::io::{Write, stderr, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use futures_util::future::select_all;
 use outrigger::wal::Lsn;
@@ -20,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::group::{Group, View, patiently};
 use crate::config::Config;
 use crate::log::{Mode, Order, Refusal, State};
-use crate::service::{self, Report, Request};
+use crate::service::{self, Kind, Report, Request};
 
 /// A synchronous standby for PostgreSQL that keeps only the log, so that a failover loses no commit
 #[derive(Parser)]
@@ -31,11 +30,10 @@ struct Arguments {
     #[arg(default_value = "/etc/outrigger-pg/node.toml")]
     config: PathBuf,
     /// The addresses of the nodes, for a command on a host without that file
-    #[arg(long, global = true, value_name = "HOST:PORT,...", env = "OUTRIGGER_PG_PEERS")]
-    #[arg(value_delimiter = ',')]
+    #[arg(long, global = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
     peers: Vec<String>,
     /// The directory with the certificate of a command
-    #[arg(long, global = true, value_name = "DIR", env = "OUTRIGGER_PG_TLS")]
+    #[arg(long, global = true, value_name = "DIR")]
     tls: Option<PathBuf>,
     #[command(subcommand)]
     verb: Verb,
@@ -92,14 +90,12 @@ pub fn main() -> ExitCode {
 
 async fn run(Arguments { config, peers, tls, verb }: Arguments) -> Result<bool> {
     let group = Group::new(&config, peers, tls);
+    let unfence = |state: &State| Ok(Order::Unfence { session: state.session });
     say(match verb {
         Verb::State(check) => return check.run(&group?).await,
         Verb::TakeOver(take_over) => take_over.run(&group?).await?,
         Verb::Fence => format!("fenced at {}", Lsn(group?.order(State::fence).await?.end)),
-        Verb::Unfence => {
-            group?.order(|state| Ok(Order::Unfence { session: state.session })).await?;
-            "the group accepts any primary that has all of its log".into()
-        }
+        Verb::Unfence => format!("unfenced at {}", Lsn(group?.order(unfence).await?.end)),
         Verb::Conninfo => group.and_then(|group| group.conninfo(&group.peers))?,
         Verb::Init { observe } => init(&group?, observe).await?,
         Verb::Observe => set_mode(&group?, Mode::Observe).await?,
@@ -116,15 +112,18 @@ async fn run(Arguments { config, peers, tls, verb }: Arguments) -> Result<bool> 
 
 async fn init(group: &Group, observe: bool) -> Result<String> {
     patiently(async || group.ask::<()>(&group.peers[0], &Request::Init).await).await?;
-    match group.view().await?.state.mode {
-        Some(_) => Ok("the group was founded before".into()),
-        None => set_mode(group, if observe { Mode::Observe } else { Mode::Protect }).await,
-    }
+    let wanted = if observe { Mode::Observe } else { Mode::Protect };
+    set_mode(group, group.view().await?.state.mode.unwrap_or(wanted)).await
 }
 
+/// Waits for the stream, because a server that names a group without one stops all its commits.
 async fn set_mode(group: &Group, mode: Mode) -> Result<String> {
     group.order(|_| Ok(Order::SetMode(mode))).await?;
-    let name = group.view().await?.name;
+    let streams = async || match state::collect(group).await? {
+        it if it.findings.iter().all(|it| it.kind != Kind::NotStreaming) => group.view().await,
+        report => bail!("the group is {}", state::describe(&report)),
+    };
+    let name = patiently(streams).await?.name;
     Ok(match mode {
         Mode::Observe => format!("the group observes; drop the slot {name} if the primary has one"),
         Mode::Protect => format!("ready for synchronous_standby_names = 'ANY 1 ({name})'"),

@@ -38,7 +38,7 @@ impl Check {
 }
 
 /// The best informed node speaks for the group, and the others only for themselves.
-async fn collect(group: &Group) -> Result<Report> {
+pub(super) async fn collect(group: &Group) -> Result<Report> {
     let asked = group.peers.iter().map(|node| group.ask::<Report>(node, &Request::Report));
     let mut answers = Vec::from_iter(group.peers.iter().zip(join_all(asked).await));
     let rank = |it: &Report| (it.mode.is_some(), it.role == NodeRole::Primary, it.nodes.len());
@@ -56,9 +56,8 @@ async fn collect(group: &Group) -> Result<Report> {
     Ok(best)
 }
 
-fn describe(
-    Report { findings, mode, promise, copies, log, nodes, servers, .. }: &Report,
-) -> String {
+pub(super) fn describe(report: &Report) -> String {
+    let Report { findings, mode, promise, copies, log, nodes, servers, .. } = report;
     let mut text = String::from(match findings.first().map(|finding| finding.kind) {
         Some(Kind::NotStreaming) => "not streaming",
         Some(Kind::NotProtected) => "not protected",
@@ -67,8 +66,7 @@ fn describe(
         None => "protected",
     });
     text.extend(findings.iter().map(|it| format!("\n  - {}: {}", it.subject, it.message)));
-    text +=
-        &format!("\n\npromise  {}", promise.as_ref().map_or("none".into(), |it| it.to_string()));
+    text += &promise.as_ref().map_or("\n\npromise  none".into(), |it| format!("\n\npromise  {it}"));
     if let Some(log) = log {
         let [start, end, archived] = [log.start, log.end, log.archived].map(Lsn);
         let (timeline, fence) = (log.timeline, if log.is_fenced { ", fenced" } else { "" });

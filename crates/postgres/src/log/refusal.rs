@@ -22,10 +22,7 @@ pub(crate) enum Refusal {
          group's log at {}, which goes on to {}. {WAY_OUT}", Lsn(*at), Lsn(*end)
     )]
     PromotedEarly { timeline: u32, at: u64, end: u64 },
-    #[error(
-        "it is still on timeline {theirs}, and the group has moved to timeline {ours}. Stop it, \
-         and make it a standby with pg_rewind"
-    )]
+    #[error("it is on timeline {theirs} instead of {ours}; make it a standby with pg_rewind")]
     OldTimeline { ours: u32, theirs: u32 },
     #[error(
         "it lacks acknowledged commits, as after a restore to an earlier state: its log ends at \
@@ -43,10 +40,7 @@ pub(crate) enum Refusal {
          new base backup", Lsn(*end)
     )]
     LogRemoved { end: u64 },
-    #[error(
-        "it is fenced, so its commits wait. Promote the standby that has taken over, or run \
-         `outrigger-pg unfence` if the failover was given up"
-    )]
+    #[error("it is fenced; promote the standby that has taken over, or run `unfence`")]
     Fenced,
     #[error("synchronous_standby_names has *, so the group could displace a standby; name it")]
     Wildcard,

@@ -96,7 +96,7 @@ pub(crate) struct Scanner {
     whole: Progress,
     now: Progress,
     step: Step,
-    record_start: u64,
+    record_start: Option<u64>,
     page_header: Vec<u8>,
     record_header: Vec<u8>,
 }
@@ -106,7 +106,7 @@ impl Scanner {
     pub(crate) fn new(system: System, position: u64) -> Self {
         let whole = Progress { position, ..Progress::default() };
         let (page_header, record_header, step) = (Vec::new(), Vec::new(), Step::Header);
-        Self { system, whole, now: whole, step, record_start: 0, page_header, record_header }
+        Self { system, whole, now: whole, step, record_start: None, page_header, record_header }
     }
 
     /// Forgets the unfinished record.
@@ -171,12 +171,10 @@ impl Scanner {
                     }
                 }
                 Step::Header => {
-                    if self.record_header.is_empty() {
-                        self.record_start = position;
-                    }
+                    let start = *self.record_start.get_or_insert(position);
                     self.record_header.extend(part);
                     if length == wanted {
-                        self.begin_record()?;
+                        self.begin_record(start)?;
                     }
                 }
                 Step::Body { left, checksum } => {
@@ -205,7 +203,7 @@ impl Scanner {
         (self.now.magic, self.now.timeline) = (magic, timeline);
         if flags & FIRST_IS_OVERWRITE_CONTRECORD != 0 {
             // The server has crashed inside a record, and has given it up.
-            self.step = Step::Header;
+            (self.step, self.record_start) = (Step::Header, None);
             self.record_header.clear();
         } else if is_first && continued > 0 {
             self.step = Step::Remainder { left: continued };
@@ -218,11 +216,10 @@ impl Scanner {
         self.check(continued == left && is_continued == (left > 0), "continuation of a record")
     }
 
-    fn begin_record(&mut self) -> Result<(), Refusal> {
+    fn begin_record(&mut self, start: u64) -> Result<(), Refusal> {
         let [length, previous] = [0..4, 8..16].map(|range| field(&self.record_header, range));
-        let is_first = self.now.last_record == 0;
-        let segment = self.system.segment(self.record_start);
-        let remainder = (self.record_start - segment.start).saturating_sub(LONG_PAGE_HEADER);
+        let (is_first, segment) = (self.now.last_record == 0, self.system.segment(start));
+        let remainder = (start - segment.start).saturating_sub(LONG_PAGE_HEADER);
         if is_first && length == 0 && (1..RECORD_HEADER).contains(&remainder) {
             // The scan began inside a switch record, so the rest of this segment is unused.
             (self.now.digest, self.step) =
@@ -241,7 +238,7 @@ impl Scanner {
             let checksum = crc32c_append(checksum, &header[..20]);
             self.check(u64::from(checksum) == field(header, 20..24), "checksum of a record")?;
             is_switch = header[17] == 0 && header[16] & 0xF0 == XLOG_SWITCH;
-            self.now.last_record = self.record_start;
+            self.now.last_record = self.record_start.unwrap_or(0);
         }
         if let Step::Body { left: 0, .. } | Step::Remainder { left: 0 } = self.step {
             let end = self.now.position.next_multiple_of(8);
@@ -249,7 +246,7 @@ impl Scanner {
             (self.now.last_record_end, self.step) = (end, Step::Padding { until });
         }
         if matches!(self.step, Step::Padding { until } if until == self.now.position) {
-            (self.whole, self.step) = (self.now, Step::Header);
+            (self.whole, self.step, self.record_start) = (self.now, Step::Header, None);
             self.record_header.clear();
         }
         Ok(())

@@ -138,21 +138,16 @@ impl State {
     }
 
     fn obey(&mut self, order: Order) -> Result<(), Refusal> {
-        let is_named = |log: &Log| !matches!(log.promise, Promise::NotNamed | Promise::Wildcard);
+        let is_named = self.log().is_ok_and(|log| log.promise.is_given());
+        let unfence = Order::Unfence { session: self.session };
         match order {
-            Order::SetMode(Mode::Observe) if self.log.as_ref().is_some_and(is_named) => {
-                return Err(Refusal::StillNamed);
-            }
+            Order::SetMode(Mode::Observe) if is_named => return Err(Refusal::StillNamed),
             Order::SetMode(mode) => self.mode = Some(mode),
-            Order::Fence { .. } if order == self.fence()? => {
-                self.log_mut()?.fence = Fence::SourceToo
-            }
-            Order::Unfence { session } if session == self.session => {
-                self.log_mut()?.fence = Fence::Nobody;
-            }
             Order::Reset { generation } if generation == self.generation => {
                 (self.generation, self.log) = (generation + 1, None);
             }
+            _ if order == unfence => self.log_mut()?.fence = Fence::Nobody,
+            _ if order == self.fence()? => self.log_mut()?.fence = Fence::SourceToo,
             _ => return Err(Refusal::Stale),
         }
         Ok(())
@@ -277,9 +272,7 @@ impl Log {
     fn append(&mut self, position: u64, bytes: &[u8]) -> Result<(), Refusal> {
         Rule::KeepAcknowledged.require(position == self.scanner.received(), Refusal::Stale)?;
         let mut scanner = self.scanner.clone();
-        scanner.feed(bytes, self.source.history.timeline())?;
-        self.scanner = scanner;
-        Ok(())
+        scanner.feed(bytes, self.source.history.timeline()).map(|()| self.scanner = scanner)
     }
 
     fn set_promise(&mut self, promise: &Promise, flushed: u64) {

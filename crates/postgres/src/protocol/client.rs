@@ -103,7 +103,7 @@ impl Client {
             let message = self.wire.receive().await.map_err(|it| failure.take().unwrap_or(it))?;
             match message.tag {
                 b'D' => rows.push(decode_row(&message.body)?),
-                b'E' => failure = Some(message.to_error()),
+                b'E' => failure = Some(message.to_error().into()),
                 b'Z' => return failure.map_or(Ok(rows), Err),
                 _ => {}
             }
@@ -152,7 +152,7 @@ async fn authentication(wire: &mut Wire) -> Result<(u32, Message)> {
     let mut message = wire.receive().await?;
     match message.tag {
         b'R' => Ok((message.body.try_get_u32()?, message)),
-        b'E' => Err(message.to_error()),
+        b'E' => Err(message.to_error().into()),
         _ => bail!("it does not speak PostgreSQL's protocol"),
     }
 }

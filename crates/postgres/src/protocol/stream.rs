@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::{Buf, Bytes};
 use outrigger::wal::Lsn;
 
@@ -25,7 +25,8 @@ pub(crate) async fn identify(client: &mut Client) -> Result<Server> {
     let megabytes = if size == "1GB" { 1024 } else { size.trim_end_matches("MB").parse()? };
     ensure!(u64::is_power_of_two(megabytes) && megabytes <= 1024, "its segments have {size}");
     let timeline = timeline.parse()?;
-    let mut history = History::parse(timeline, history_file(client, timeline).await?)?;
+    let text = if timeline > 1 { history_file(client, timeline).await? } else { String::new() };
+    let mut history = History::parse(timeline, text)?;
     for other in timeline.saturating_sub(RECENT_TIMELINES).max(2)..timeline {
         if history.branches.iter().all(|branch| branch.timeline != other) {
             history.abandoned.insert(other, history_file(client, other).await?);
@@ -37,9 +38,6 @@ pub(crate) async fn identify(client: &mut Client) -> Result<Server> {
 }
 
 async fn history_file(client: &mut Client, timeline: u32) -> Result<String> {
-    if timeline == 1 {
-        return Ok(String::new());
-    }
     match client.row(&format!("TIMELINE_HISTORY {timeline}")).await {
         Err(error) if SqlError::code_of(&error) == Some(code::UNDEFINED_FILE) => Ok(String::new()),
         row => row.map(|[_name, text]| text),
@@ -124,10 +122,10 @@ impl LogStream {
                 self.client.wire.put(b'c', &[]);
                 self.start(self.position);
             }
-            (b'E', _) if message.field('C') == code::UNDEFINED_FILE => {
+            (b'E', _) if message.to_error().code == code::UNDEFINED_FILE => {
                 return Err(Refusal::LogRemoved { end: self.position }.into());
             }
-            (b'E', _) => return Err(message.to_error()),
+            (b'E', _) => bail!(message.to_error()),
             _ => {}
         }
         Ok(())

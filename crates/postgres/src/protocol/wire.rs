@@ -48,13 +48,9 @@ impl Message {
         self.body.split(|byte| *byte == 0).map(|it| String::from_utf8_lossy(it).into_owned())
     }
 
-    /// Returns a field of an error or a notice.
-    pub(crate) fn field(&self, kind: char) -> String {
-        self.strings().find_map(|it| it.strip_prefix(kind).map(str::to_owned)).unwrap_or_default()
-    }
-
-    pub(crate) fn to_error(&self) -> anyhow::Error {
-        SqlError { code: self.field('C'), message: self.field('M') }.into()
+    pub(crate) fn to_error(&self) -> SqlError {
+        let field = |kind| self.strings().find_map(|it| it.strip_prefix(kind).map(str::to_owned));
+        SqlError { code: field('C').unwrap_or_default(), message: field('M').unwrap_or_default() }
     }
 }
 

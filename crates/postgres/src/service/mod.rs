@@ -1,6 +1,5 @@
 //! A running node: the tasks around the replicated state, which move bytes and decide nothing.
 
-mod admin;
 mod archiver;
 mod monitoring;
 mod receiver;
@@ -21,8 +20,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::admin::Request;
 pub(crate) use self::report::{Kind, Report};
+pub(crate) use self::requests::Request;
 use crate::config::{Config, client_address};
 use crate::log::{Mode, State};
 use crate::protocol::Endpoint;

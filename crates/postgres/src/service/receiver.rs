@@ -26,15 +26,12 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 const COMMAND_BYTES: usize = 768 << 10;
 const MAX_IN_FLIGHT: usize = 4;
 
-/// A server that the state machine is going to accept.
-struct Candidate {
-    stream: LogStream,
-    connect: Command,
-}
+/// A stream, and the command that opens its session.
+type Candidate = (LogStream, Command);
 
 pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
     let searches = service.servers.iter().map(|server| search(service, server).boxed_local());
-    let (Candidate { stream, connect }, index, _) = select_all(searches).await;
+    let ((stream, connect), index, _) = select_all(searches).await;
     let (server, silence) = (&service.servers[index], service.config.node.takeover * 3);
     let streaming = async {
         let opened = primary.write(connect).await??;
@@ -99,7 +96,7 @@ async fn approach(service: &Service, endpoint: &Endpoint) -> Result<Option<Candi
     let connect = Command::Connect { seen: state.receipt(), server, tail };
     // A trial on this copy keeps a refused server from interrupting the search for the right one.
     state.apply(&connect)?;
-    Ok(Some(Candidate { stream, connect }))
+    Ok(Some((stream, connect)))
 }
 
 /// On a full disk the group could not even record that it may trim.

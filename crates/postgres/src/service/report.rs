@@ -147,8 +147,7 @@ impl Report {
     }
 
     fn check_source(&mut self, survey: &Survey, log: &Log, name: &str) {
-        let (server @ Server { promise, .. }, overrides) =
-            (&survey.server, survey.overrides.join(", "));
+        let Survey { server: server @ Server { promise, .. }, overrides, .. } = survey;
         let streams = survey.standbys.iter().filter(|it| *it == name).count();
         let is_near = log.end() >= log.promised_from && log.end() + BACKLOG_BYTES > server.flushed;
         let message = match (self.mode == Some(Mode::Observe), promise.is_given()) {

@@ -5,10 +5,20 @@ use std::ops::Range;
 use anyhow::{Context, Result, bail, ensure};
 use outrigger::wal::Lsn;
 
-use crate::log::{Branch, Log, parse_position};
+use crate::log::{Branch, Log, Order, parse_position};
 use crate::rules::Rule;
 
 const NULL: (&str, String) = ("unused", String::new());
+
+/// What a command asks for. It travels as a query of JSON, and the answer is one value of JSON.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+pub(crate) enum Request {
+    Report,
+    /// Answered with the state and the group's name.
+    State,
+    Init,
+    Order(Order),
+}
 
 pub(crate) enum Answer {
     Row(Vec<(&'static str, String)>),
@@ -49,9 +59,7 @@ pub(crate) fn answer(log: &Log, query: &str) -> Result<Answer> {
         }
         ["read_replication_slot", _] => vec![("slot_type", "physical".into()), NULL, NULL],
         ["create_replication_slot", name, ..] => vec![("slot_name", name.into()), NULL, NULL, NULL],
-        ["start_replication", .., at, "timeline", number] => {
-            return start(log, at, number.parse()?);
-        }
+        ["start_replication", .., at, "timeline", id] => return start(log, at, id.parse()?),
         ["start_replication", .., at] => return start(log, at, log.timeline()),
         _ => bail!("outrigger-pg has only the log, so it serves standbys and pg_receivewal"),
     };

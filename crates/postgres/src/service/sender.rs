@@ -8,14 +8,15 @@ use futures_util::future::{OptionFuture, ready};
 use outrigger::ReadLevel;
 use outrigger::tls::Subject;
 use outrigger::wal::Lsn;
+use serde_json::to_string;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::interval;
 
 use super::requests::{Answer, Cursor, Next, answer};
-use super::{Request, Service, admin};
-use crate::log::Branch;
+use super::{Report, Request, Service};
+use crate::log::{Branch, Command};
 use crate::protocol::{SSL_REQUEST, Socket, SqlError, Wire, code, within};
 use crate::store::Store;
 
@@ -53,10 +54,9 @@ pub(super) async fn greet(service: Arc<Service>, mut socket: TcpStream) -> Resul
     } else {
         (startup, Wire::new(socket), Subject::Operator(peer))
     };
-    let (startup, mut session) =
-        (startup.context("no startup")?, Session { service, wire, subject });
+    let mut session = Session { service, wire, subject };
     tokio::spawn(async move {
-        let Err(error) = session.converse(&startup).await;
+        let Err(error) = session.converse(&startup.context("TLS was asked for twice")?).await;
         within(CLIENT_TIMEOUT, session.wire.send_error(&error)).await
     });
     Ok(())
@@ -116,9 +116,8 @@ impl Session {
     }
 
     async fn execute(&mut self, query: &str) -> Result<()> {
-        if let Some(request) = query.strip_prefix(Request::KEYWORD).map(serde_json::from_str) {
-            let answer = admin::execute(&self.service, request?, &self.subject).await;
-            return answer.map(|json| self.wire.put_row(&[("json", json)]));
+        if let Ok(request) = serde_json::from_str(query) {
+            return self.administer(request).await.map(|json| self.wire.put_row(&[("json", json)]));
         }
         let state = self.service.state().await?;
         match answer(state.log()?, query)? {
@@ -136,6 +135,21 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    async fn administer(&mut self, request: Request) -> Result<String> {
+        let Self { service, subject: by, .. } = self;
+        if !matches!(request, Request::Report | Request::State) {
+            let refusal = SqlError::new(code::NOT_AUTHORIZED, "it needs an operator's certificate");
+            ensure!(matches!(by, Subject::Operator(_)), refusal);
+            tracing::info!(by = by.directory(), ?request, "changing the group");
+        }
+        Ok(match request {
+            Request::Report => to_string(&Report::of(service).await),
+            Request::State => to_string(&(service.state().await?, &service.config.name)),
+            Request::Init => to_string(&service.node.init().await?),
+            Request::Order(order) => to_string(&service.node.write(Command::Order(order)).await?),
+        }?)
     }
 
     /// Streams until the client stops, or until the timeline has a child, which it returns.

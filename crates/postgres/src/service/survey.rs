@@ -28,7 +28,7 @@ pub(super) struct Survey {
     pub(super) idle_slot: Option<u64>,
     pub(super) is_slot_lost: bool,
     /// The roles and databases with another `synchronous_commit`.
-    pub(super) overrides: Vec<String>,
+    pub(super) overrides: String,
 }
 
 impl Service {
@@ -53,7 +53,7 @@ impl Service {
             if server.is_standby { parse_position(&replayed)? } else { server.flushed };
         let [retained, is_lost] = client.row(&format!("{IDLE_SLOT} '{name}'")).await?;
         let (idle_slot, is_slot_lost) = (parse_position(&retained).ok(), is_lost == "t");
-        let overrides = client.query(OVERRIDES).await?.concat();
+        let overrides = client.query(OVERRIDES).await?.concat().join(", ");
         Ok(Survey { server, standbys, idle_slot, is_slot_lost, overrides })
     }
 }

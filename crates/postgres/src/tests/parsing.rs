@@ -52,8 +52,10 @@ fn a_timeline_that_a_standby_never_reached_holds_no_log() {
 
 #[test]
 fn uris_and_keywords_mean_the_same_and_override_the_environment() {
-    let environment = [("PGUSER", "eve"), ("PGPASSWORD", "other"), ("PGHOST", "c"), ("PGPORT", "9")];
-    let parse = |text| Endpoint::parse_in(text, environment.map(|(a, b)| (a.into(), b.into())).into());
+    let environment =
+        [("PGUSER", "eve"), ("PGPASSWORD", "other"), ("PGHOST", "c"), ("PGPORT", "9")];
+    let parse =
+        |text| Endpoint::parse_in(text, environment.map(|(a, b)| (a.into(), b.into())).into());
     for text in [
         "postgres://ann:a%20sslmode%3D'@a:1,b:2?sslmode=verify-full&sslrootcert=/my%20root",
         r"host=a,b port = 1,2 password='a sslmode=\'' sslmode = verify-full sslrootcert=/my\ root user=ann",
@@ -75,7 +77,8 @@ fn the_first_matching_line_of_the_password_file_counts() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("pgpass");
     write_file(&path, b"b:*:*:*:no\na:5432:replication:ann:x\\:y\n*:*:*:ann:last\n").unwrap();
-    let servers = Endpoint::parse_in(&format!("host=a user=ann passfile={}", path.display()), [].into());
+    let servers =
+        Endpoint::parse_in(&format!("host=a user=ann passfile={}", path.display()), [].into());
     let passwords = ["replication", "postgres"].map(|it| servers.as_ref().unwrap()[0].password(it));
     assert_eq!(passwords.map(Result::unwrap), [&b"x:y"[..], b"last"]);
 }

@@ -52,7 +52,10 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
                 4 => servers[other] = latest.commit(fill, 100),
                 5 | 6 => servers[other] = latest.promote().commit(fill, 100),
                 7..=9 => command = Some(servers[other].connect(&state)),
-                10 => command = Some(Command::Archived { generation: 0, end, timeline: 0, keep_bytes: 0 }),
+                10 => {
+                    command =
+                        Some(Command::Archived { generation: 0, end, timeline: 0, keep_bytes: 0 })
+                }
                 11 => store.sync().map(|()| unsynced.clear()).unwrap(),
                 12 => {
                     store = Store::open(dir.path(), &()).unwrap();

@@ -119,7 +119,7 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
         Some(Problem { what, url: url?.url.clone(), since, reason: cause, next })
     };
     let loss = verified.loss.clone().and_then(|loss| {
-        let next = "put back the objects that `outrigger backup verify` names, or accept their \
+        let next = "restore the objects that `outrigger backup verify` names, or accept their \
                     loss with `outrigger backup snapshot --accept-losses`";
         problem("the archive has lost objects, and moments with them", loss, next)
     });

@@ -1,0 +1,108 @@
+"""Compares `outrigger-pg` with a synchronous standby and with pg_receivewal, in turns.
+
+    OUTRIGGER_BIN=target/release LAB_DIR=D python3 benches/compare/outrigger_pg.py [PART...]
+
+The parts are rates, pauses, take_over and memory. All processes share this host and the disk of D.
+The nodes use TLS among themselves, and no receiver uses it towards PostgreSQL.
+"""
+
+import collections
+import os
+import re
+import signal
+import sys
+import time
+from pathlib import Path
+from statistics import median
+
+sys.dont_write_bytecode = True
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/postgresql"))
+from failovers import protected
+from lab import Group, Party, Server, Writers, main, run, until
+
+TURNS = int(os.environ.get("TURNS", 7))
+
+
+def show(what, values):
+    print(f"{what:58} {median(values):8.2f}  ({min(values):.2f} to {max(values):.2f})", flush=True)
+
+
+def rates():
+    a = Server("a").create("", max_wal_size="8GB", shared_buffers="256MB", autovacuum="off")
+    a.sql("create table plain (n bigint)")
+    run("mkdir receivewal; echo 'insert into plain values (1)' >insert.sql")
+    standby, receiver = Server("standby").copy(a), Party("receivewal")
+    modes = {
+        "standby": (lambda: standby.follow(a), standby.stop),
+        "receivewal": (lambda: receiver.spawn(
+            f"pg_receivewal -d 'host={a.host} application_name=receivewal' -D receivewal --synchronous"),
+            receiver.kill)}
+    for name, size, replicas in [("one_node", 1, 1), ("two_copies", 3, 2), ("three_copies", 3, 3)]:
+        group = Group([a], size, prefix=name, name=name, replicas=replicas, metrics=None)
+        group.protect(a, name).kill()
+        modes[name] = (lambda it=group, name=name: it.restart() or it.protect(a, name), group.kill)
+    found = collections.defaultdict(list)
+    for _ in range(TURNS):
+        for name, (start, stop) in modes.items():
+            start()
+            Writers(a.configure(synchronous_standby_names=name)).commit().stop()
+            os.sync()
+            for clients in 1, 16:
+                output = run(f"pgbench -h {a.host} -n -M prepared -T 2 -f insert.sql -c {clients}")
+                found[name, clients].append(float(re.search(r"tps = ([\d.]+)", output)[1]))
+            stop()
+    for (name, clients), own in found.items():
+        peer = {"standby": None, "one_node": "receivewal"}.get(name, "standby")
+        show(f"{name}, {clients} clients, " + (f"to {peer}" if peer else "commits per second"),
+             [it / other for it, other in zip(own, found[peer, clients])] if peer else own)
+
+
+def pauses():
+    group, a = protected(1, initdb="", takeover=None)
+    writers = Writers(a, pause=0.001)
+    for role in group.primary, group.mirror:
+        for fault in signal.SIGKILL, signal.SIGSTOP:
+            longest = []
+            for _ in range(TURNS):
+                group.protect(a)
+                node, first = role(), len(writers.times) - 1
+                node.signal(fault)
+                times = sorted(writers.commit(500).times[first:])
+                longest.append(max(after - before for before, after in zip(times, times[1:])))
+                node.kill()
+                node.start()
+            show(f"pause after {fault.name} of the group's {role.__name__}, s", longest)
+
+
+def take_over():
+    """Patroni runs its hook before the promotion, so this is the time that it adds."""
+    group, a, b = protected(initdb="", takeover=None)
+    times = []
+    for _ in range(TURNS):
+        b.follow(a).replays(a.position())
+        b.follow()
+        Writers(a, pause=0).commit(2000)
+        group.protect(a).primary().kill()
+        a.kill()
+        began = time.monotonic()
+        group.take_over(b, "")
+        times.append(time.monotonic() - began)
+        group.restart()
+        a, b = b.promote(), a.rewind(b)
+    show("take-over, 2,000 commits behind, one node killed too, s", times)
+
+
+def memory():
+    group, a = protected(1, initdb="", takeover=None)
+    start, began = a.position(), time.monotonic()
+    a.sql("create table bulk (line text)")
+    while a.sql(f"select pg_current_wal_flush_lsn() - '{start}'") < 4 << 30:
+        a.sql("truncate bulk; insert into bulk select repeat('x', 1000) from generate_series(1, 1e6)")
+    show("bulk load of 4 GiB, s", [time.monotonic() - began])
+    peaks = [Path(f"/proc/{it.process.pid}/status").read_text() for it in group.nodes]
+    show("peak memory of a node, MiB", [int(re.search(r"VmHWM:\s*(\d+)", it)[1]) / 1024 for it in peaks])
+    until(lambda: all(len(it.segments()) <= 66 for it in group.nodes))
+    show("its disk space, with 1 GiB kept, MiB", [int(run(f"du -sm {it.name}").split()[0]) for it in group.nodes])
+
+
+main([rates, pauses, take_over, memory])

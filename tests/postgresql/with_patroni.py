@@ -1,0 +1,85 @@
+"""Two members of an unchanged Patroni, with the settings of the guide. `patroni`, `patronictl` and
+`etcd` have to be in PATH."""
+
+import json
+import os
+import re
+import signal
+from pathlib import Path
+
+import yaml
+
+from failovers import assert_complete
+from lab import PGBIN, PORT, REPOSITORY, Group, Party, Server, Writers, main, run, until
+
+SHARED, LOCAL = re.findall("```yaml\n(.*?)```", (REPOSITORY / "docs/postgresql.md").read_text(), re.S)
+
+
+def start_member(server, etcd, options):
+    login = {"username": "postgres", "password": "secret"}
+    hook = yaml.safe_load(LOCAL)["postgresql"]["pre_promote"]
+    Path(f"{server.name}.yml").write_text(json.dumps({
+        "scope": "lab", "name": server.name, "etcd3": {"host": f"{etcd.host}:22379"},
+        "watchdog": {"mode": "off"},
+        "restapi": {"listen": f"{server.host}:28008", "connect_address": f"{server.host}:28008"},
+        "bootstrap": {"initdb": ["data-checksums", "no-sync"], "dcs": {
+            "ttl": 20, "loop_wait": 1, "retry_timeout": 8, "postgresql": {"use_pg_rewind": True}}},
+        "postgresql": {
+            "listen": f"{server.host}:{PORT}", "connect_address": f"{server.host}:{PORT}",
+            "data_dir": os.path.abspath(server.name), "bin_dir": str(PGBIN),
+            "pgpass": os.path.abspath(f"{server.name}.pass"),
+            "authentication": {"superuser": login, "replication": login},
+            "parameters": {"unix_socket_directories": ""}, "basebackup": [{"checkpoint": "fast"}],
+            "pg_hba": ["host all,replication all 127.0.0.0/8 scram-sha-256"],
+            "pre_promote": f"{hook} --config node0.toml --standby host={server.host} {options}"}}))
+    # PostgreSQL detaches from Patroni, and has to stay a descendant to be killed with it.
+    adopt = "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1); os.spawnvp(1, 'patroni', sys.argv)"
+    server.spawn(f'/usr/bin/python3 -c "{adopt}; list(iter(os.wait, 0))" {server.name}.yml')
+    until(lambda: server.sql("select true"))
+
+
+def fail_over_and_switch_back(size, names, options=""):
+    a, b, etcd = Server("a"), Server("b"), Party("etcd")
+    url = f"http://{etcd.host}:22379"
+    etcd.spawn(f"etcd --listen-client-urls {url} --advertise-client-urls {url} "
+               f"--listen-peer-urls http://{etcd.host}:22380")
+    for server in a, b:
+        start_member(server, etcd, options)
+    a.sql("create table t (n bigint); create role outrigger login replication password 'secret'")
+    group = Group([a, b], size)
+    Path("shared.yml").write_text(SHARED.replace("ANY 1 (outrigger)", names))
+    run("patronictl -c a.yml edit-config --apply shared.yml --force -q")
+    group.shows("protected", 0)
+
+    writers, node = Writers(a).commit(), group.primary()
+    sender = until(lambda: a.sql("select pid from pg_stat_replication where application_name = 'b'"))
+    os.kill(sender, signal.SIGSTOP)
+    a.write_alone(5_000_000)
+    assert writers.commit(500).lost(b), "the standby does not lag"
+    a.kill()
+    if size > 1:
+        node.kill()
+    until(lambda: not b.sql("select pg_is_in_recovery()"))
+    assert_complete(b, writers)
+
+    if size > 1:
+        node.start()
+    start_member(a, etcd, options)
+    a.replays(b.position())
+    group.shows("protected", 0)
+    later = Writers(b).commit()
+    until(lambda: "Success" in run("patronictl -c a.yml switchover --candidate a --force", None))
+    until(lambda: not a.sql("select pg_is_in_recovery()"))
+    assert_complete(a, writers, later)
+    group.shows("protected", 0)
+
+
+def patroni_loses_nothing_with_three_nodes():
+    fail_over_and_switch_back(3, "ANY 1 (outrigger)")
+
+
+def patroni_loses_nothing_with_one_node():
+    fail_over_and_switch_back(1, "ANY 1 (a, b, outrigger)", "--synchronous-standby")
+
+
+main([patroni_loses_nothing_with_three_nodes, patroni_loses_nothing_with_one_node])
