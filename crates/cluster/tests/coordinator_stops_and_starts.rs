@@ -393,6 +393,20 @@ fn a_rebalance_stops_while_a_switched_pair_is_not_in_sync() {
 }
 
 #[test]
+fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_time() {
+    let mut fleet = unbalanced();
+    fleet.fake(0, true).quiet = true;
+    fleet.submit(Task::Rebalance);
+    fleet.run(3_000);
+    let mut alone = fleet.config(0);
+    let old = alone.replicas.iter_mut().find(|it| it.instance == instance_of(0, true)).unwrap();
+    (old.in_sync, old.excluded) = (false, true);
+    fleet.force_config(0, alone);
+    fleet.run(3_000);
+    assert!(!fleet.config(0).is_excluded(instance_of(0, true)));
+}
+
+#[test]
 fn a_stopped_cluster_is_neither_probed_nor_failed_over() {
     let mut fleet = Fleet::with_cluster(2, 2, true);
     fleet.done(&STOP);

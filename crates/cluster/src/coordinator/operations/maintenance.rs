@@ -11,6 +11,7 @@ use crate::catalog::CatalogState;
 use crate::catalog::operation::Step;
 use crate::catalog::tables::{DesiredState, Instance};
 use crate::coordinator::event::Action;
+use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
 
 const STEP_MICROS: u64 = 20_000_000;
@@ -39,6 +40,15 @@ impl Coordinator {
                 CATALOG => self.replicas_to_await(turn).is_empty() || is_late,
                 _ => self.reports.is_settled(shard, &config) && self.is_alive(row),
             };
+            // The new primary goes on alone unless it has connected within the grace period. The
+            // old one has not failed for that, so it does not wait for an administrator.
+            let is_left_out = |it: &_| config.is_excluded(*it) && self.detection.is_up(*it);
+            let instance = config.replicas.iter().map(|it| it.instance).find(is_left_out);
+            let was_forced = config.accepted_loss.is_some_and(|loss| loss.instance == to);
+            if instance.is_some() && shard != CATALOG && config.copies() == 1 && !was_forced {
+                let old = Readmission { instance, ..Readmission::default() };
+                self.readmission_changes(turn.state, shard, &config, old, &mut turn.changes);
+            }
             let text = format!("content {shard} has switched over, but is not in sync again");
             match (is_settled, self.now.since(turn.since) >= 2 * STEP_MICROS) {
                 (true, _) => {}
