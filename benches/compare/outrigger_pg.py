@@ -3,7 +3,7 @@
     OUTRIGGER_BIN=target/release LAB_DIR=D python3 benches/compare/outrigger_pg.py [PART...]
 
 The parts are rates, pauses, take_over and memory. All processes share this host and the disk of D.
-The nodes use TLS among themselves, and no receiver uses it towards PostgreSQL.
+The peers use no TLS, so the rates are without it, except between the nodes of `three_with_tls`.
 """
 
 import collections
@@ -37,8 +37,9 @@ def rates():
         "receivewal": (lambda: receiver.spawn(
             f"pg_receivewal -d 'host={a.host} application_name=receivewal' -D receivewal --synchronous"),
             receiver.kill)}
-    for name, size, replicas in [("one_node", 1, 1), ("two_copies", 3, 2), ("three_copies", 3, 3)]:
-        group = Group([a], size, prefix=name, name=name, replicas=replicas, metrics=None)
+    for name, size, replicas in [("one_node", 1, 1), ("two_copies", 3, 2), ("three_with_tls", 3, 3)]:
+        security = {} if "tls" in name else dict(tls=None, admin_tls=None, plaintext=True)
+        group = Group([a], size, prefix=name, name=name, replicas=replicas, metrics=None, **security)
         group.protect(a, name).kill()
         modes[name] = (lambda it=group, name=name: it.restart() or it.protect(a, name), group.kill)
     found = collections.defaultdict(list)

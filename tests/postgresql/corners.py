@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 import urllib.request
 from pathlib import Path
 
@@ -147,31 +148,50 @@ def a_first_start_inside_a_record_works():
     Writers(a).commit()
 
 
-def a_flipped_bit_in_the_stream_is_refused_and_fails_no_node():
-    a, proxy, is_flipping = Server("a").create(), Party("proxy"), True
+@contextlib.contextmanager
+def proxy_of(server, change):
+    proxy = Party("proxy")
     listener = socket.create_server((proxy.host, PORT))
 
     def relay(source, target):
         with contextlib.suppress(OSError):
-            while data := source.recv(1 << 16):
-                target.sendall(data.replace(b"xxxxxxxx", b"xxxxxxxy") if is_flipping else data)
+            while data := source.recv(4096):
+                target.sendall(change(data))
         with contextlib.suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)
 
     def accept():
         with contextlib.suppress(OSError):
-            while ends := [listener.accept()[0], socket.create_connection((a.host, PORT))]:
+            while ends := [listener.accept()[0], socket.create_connection((server.host, PORT))]:
                 for pair in [ends, ends[::-1]]:
                     threading.Thread(target=relay, args=pair, daemon=True).start()
 
     threading.Thread(target=accept, daemon=True).start()
-    group = Group([proxy]).protect(a)
-    a.write_alone(1000)
-    waiting = assert_refused(group, a, "the checksum of a record is wrong")
-    is_flipping = False
-    waiting.commit()
-    group.shows("protected", 0)
+    yield proxy
     listener.shutdown(socket.SHUT_RDWR)
+
+
+def a_flipped_bit_in_the_stream_is_refused_and_fails_no_node():
+    a, received = Server("a").create(), b"xxxxxxxy"
+    with proxy_of(a, lambda data: data.replace(b"xxxxxxxx", received)) as proxy:
+        group = Group([proxy]).protect(a)
+        a.write_alone(1000)
+        waiting = assert_refused(group, a, "the checksum of a record is wrong")
+        received = b"xxxxxxxx"
+        waiting.commit()
+        group.shows("protected", 0)
+
+
+def a_link_on_which_the_tail_takes_seconds_still_carries_commits():
+    a, bytes_per_second = Server("a").create(), 1e9
+    with proxy_of(a, lambda data: time.sleep(len(data) / bytes_per_second) or data) as proxy:
+        group = Group([proxy], size=1, takeover=None).protect(a)
+        a.sql("select pg_switch_wal()")
+        a.write_alone(120_000)
+        group.holds(a.position())
+        bytes_per_second = 60_000
+        group.restart()
+        Writers(a).commit()
 
 
 def nodes_are_rebuilt_and_replaced_while_the_log_is_trimmed():
@@ -326,8 +346,9 @@ def a_failover_can_be_given_up_after_the_fence():
     group, a, b = protected()
     writers = Writers(a).commit()
     b.follow().sql("alter system set primary_conninfo = 'host=''/no where'''")
-    b.sql("select pg_reload_conf(), pg_wal_replay_pause()")
-    assert "do not promote" in group.take_over(b, "--promote --timeout 1", 1)
+    b.sql("select pg_reload_conf()")
+    os.kill(b.sql("select pid from pg_stat_activity where backend_type = 'startup'"), signal.SIGSTOP)
+    assert "do not promote" in group.take_over(b, "--promote --timeout 3", 1)
     until(lambda: b.sql("show primary_conninfo") == "host='/no where'")
     assert b.sql("select pg_is_in_recovery()")
     assert_refused(group, a, "it is fenced")
@@ -338,6 +359,15 @@ def a_failover_can_be_given_up_after_the_fence():
     group.ask("unfence")
     writers.commit()
     until(lambda: [pages.open(f"http://{node.host}:27402/health") for node in group.nodes])
+
+
+def a_paused_and_delayed_standby_takes_over():
+    group, a, b = protected(size=1)
+    b.configure(recovery_min_apply_delay="1h").follow(a).sql("select pg_wal_replay_pause()")
+    writers = Writers(a).commit()
+    group.take_over(b)
+    assert_complete(b, writers)
+    assert b.sql("show recovery_min_apply_delay") == "1h"
 
 
 def a_standby_of_another_primary_cannot_take_over():

@@ -1,8 +1,12 @@
 """The ways in which PostgreSQL's primary is lost, with real servers. .ci/run runs these."""
 
 import contextlib
+import os
+import signal
 import subprocess
 import threading
+import time
+from pathlib import Path
 
 import psycopg2
 
@@ -89,18 +93,24 @@ def a_fenced_primary_that_lives_on_commits_nothing():
 
 
 def a_crash_inside_a_record_loses_nothing():
-    group, a, b = protected()
-
-    def emit():
-        with contextlib.suppress(psycopg2.Error):
-            a.write_alone(150_000_000)
+    group, a, b = protected(keep_bytes=1 << 40)
 
     def crash():
-        """Returns whether the crash came soon enough to cut a record that the group has begun."""
-        group.holds(position := a.position())
-        files = len(group.nodes[0].segments())
-        threading.Thread(target=emit).start()
-        until(lambda: len(group.nodes[0].segments()) > files + 1)
+        """Returns whether it has cut a record of which the group has the first segments."""
+        def emit():
+            with contextlib.suppress(psycopg2.Error):
+                cursor.execute("select pg_logical_emit_message(false, 'x', repeat('x', 80000000))")
+        cursor, position = a.connect().cursor(), a.position()
+        later = a.sql(f"select pg_walfile_name('{position}'::pg_lsn + 2000000)")
+        pid, thread = cursor.connection.get_backend_pid(), threading.Thread(target=emit)
+        written = lambda: int(Path(f"/proc/{pid}/io").read_text().split()[3])
+        thread.start()
+        # The writer gets short turns, because a fast disk would let it finish before anybody looks.
+        while thread.is_alive() and written() < 10_000_000:
+            os.kill(pid, signal.SIGCONT)
+            time.sleep(0.001)
+            os.kill(pid, signal.SIGSTOP)
+        until(lambda: any(it.name == later for it in group.nodes[0].segments()))
         a.kill()
         return "LogicalMessage" not in run(f"pg_waldump -p a/pg_wal -s {position} | cut -c -99")
 

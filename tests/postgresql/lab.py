@@ -124,7 +124,7 @@ class Server(Party):
             initdb -Nk -U postgres -A scram-sha-256 --pwfile <(echo secret) {options} {self.name}
             echo 'host all,replication all 127.0.0.0/8 scram-sha-256' >{self.name}/pg_hba.conf""")
         defaults = dict(unix_socket_directories="", wal_keep_size="1GB", shared_buffers="32MB",
-                        dynamic_shared_memory_type="mmap", max_wal_senders=20)
+                        dynamic_shared_memory_type="mmap")
         self.configure(**defaults | settings).start()
         self.sql("create table t (n bigint primary key)")
         self.sql("create role outrigger login replication password 'secret'")

@@ -196,7 +196,7 @@ pub fn fuzz_server(input: &[u8]) {
             match answer(state.log()?, &query) {
                 Ok(Answer::Row(columns)) => wire.put_row(&columns),
                 Ok(Answer::Stream(cursor)) => {
-                    let Next::Send(range) = cursor.next(state.log()?)? else { continue };
+                    let Ok(Next::Send(range)) = cursor.next(state.log()?) else { continue };
                     assert!(SEGMENT <= range.start && range.start < range.end && range.end <= end);
                 }
                 Err(error) => wire.send_error(&error).await?,

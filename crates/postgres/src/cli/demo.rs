@@ -19,6 +19,7 @@ const START: &str = r#"initdb -N -A trust -U postgres primary
     printf "listen_addresses=''\nunix_socket_directories='$PWD'\n" >>primary/postgresql.conf
     echo "synchronous_standby_names='$NAMES'" >>primary/postgresql.conf
     pg_ctl start -D primary -l primary.log
+    psql -h "$PWD" -U postgres -c 'set synchronous_commit = local; create table t (n int)'
     pg_basebackup -h "$PWD" -U postgres -D standby -NR -c fast
     pg_ctl start -D standby -l standby.log -o '-p 5433'"#;
 
@@ -61,13 +62,13 @@ impl Trial {
             self.start_group()?;
             say("  a group of three nodes is the synchronous standby");
         }
-        primary.query("create table t (n int)").await?;
         say("  a client inserts rows into a primary, and a standby follows it");
         let mut rows = 0;
         while primary.query(&format!("insert into t values ({rows})")).await.is_ok() {
             rows += 1;
             if rows == ROWS_PER_STEP {
-                standby.configure("reset primary_conninfo").await?;
+                standby.configure(&["reset primary_conninfo".into()]).await?;
+                while !standby.query("select pid from pg_stat_wal_receiver").await?.is_empty() {}
                 say(format!("  after {rows} rows the standby loses its connection, and lags"));
             } else if rows == 2 * ROWS_PER_STEP {
                 self.script("pg_ctl stop -D primary -m immediate -s").spawn()?;
@@ -98,7 +99,7 @@ impl Trial {
             let text = format!(
                 "data_dir = 'node{node}'\naddress = '{address}'\npeers = {peers:?}\n\
                  postgresql = '{servers}'\narchive_command = 'true'\nplaintext = true\n\
-                 min_free_bytes = 0"
+                 min_free_bytes = 0\ntakeover = '3s'\ndisk_probe_timeout = '60s'"
             );
             write_file(&self.dir.path().join(format!("{node}.toml")), text.as_bytes())?;
             let mut serve = tokio::process::Command::from(self.own(node)?);

@@ -34,9 +34,7 @@ pub(super) struct View {
 
 impl Group {
     pub(super) fn new(file: &Path, peers: Vec<String>, tls: Option<PathBuf>) -> Result<Self> {
-        if !peers.is_empty() {
-            return Ok(Self { peers, tls });
-        }
+        let [] = *peers else { return Ok(Self { peers, tls }) };
         let config = Config::read(file).context("name the group with --config or --peers")?;
         ensure!(!config.node.peers.is_empty(), "`peers` is empty");
         Ok(Self { peers: config.node.peers, tls: tls.or(config.admin_tls) })

@@ -15,11 +15,11 @@ use super::{say, unless_interrupted};
 use crate::log::{Fence, Refusal, State, parse_position};
 use crate::protocol::{Client, Endpoint, LogStream, Purpose, identify};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const RELOAD_INTERVAL: Duration = Duration::from_millis(200);
-const RESTORE_CONNINFO: &str = "select coalesce(max('set primary_conninfo = ' || \
-    quote_literal(setting)), 'reset primary_conninfo') from pg_settings \
-    where name = 'primary_conninfo' and sourcefile like '%/postgresql.auto.conf'";
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const DELAYS: [&str; 2] = ["recovery_min_apply_delay", "max_standby_streaming_delay"];
+const UNDO: &str = "select case when sourcefile like '%/postgresql.auto.conf' then \
+    format('set %s = %L', name, setting) else 'reset ' || name end from pg_settings where name ~";
+const POSITIONS: &str = "select pg_last_wal_replay_lsn(), pg_last_wal_receive_lsn()";
 
 #[derive(clap::Args)]
 pub(super) struct TakeOver {
@@ -66,11 +66,10 @@ impl TakeOver {
         let mut client = Client::connect(standby, Purpose::Inspection).await?;
         ensure!(client.value("SHOW is_superuser").await? == "on", "that needs a superuser");
         ensure!(client.value("SHOW in_hot_standby").await? == "on", "it is not a standby");
-        let (position, state) = (replayed(&mut client).await?, group.view().await?.state);
-        let log = state.log()?;
+        let state = group.view().await?.state;
+        let (log, position) = (state.log()?, parse_position(&client.value(POSITIONS).await?)?);
         log.compare_history(&identify(&mut client).await?, position.min(log.end()))?;
-        self.target(&state)?;
-        Ok((client, state))
+        Ok(self.target(&state).map(|_| (client, state))?)
     }
 
     fn target(&self, state: &State) -> Result<u64, Refusal> {
@@ -82,11 +81,12 @@ impl TakeOver {
         let View { node, name, state } = group.view().await?;
         let (log, target, slot) = (state.log()?, self.target(&state)?, escape_literal(&name));
         let mut second = Client::connect(standby, Purpose::Inspection).await?;
-        if replayed(client).await? < target {
+        if parse_position(&client.value(POSITIONS).await?)? < target {
             // A standby waits for a silent host, so the node that has just answered comes first.
             let mut nodes = group.peers.clone();
             nodes.sort_by_key(|it| *it != node);
-            let (source, undo) = (group.conninfo(&nodes)?, client.value(RESTORE_CONNINFO).await?);
+            let undo = format!("{UNDO} 'primary_conninfo|{}'", DELAYS.join("|"));
+            let (source, undo) = (group.conninfo(&nodes)?, client.query(&undo).await?.concat());
             let outcome = unless_interrupted(replay(&mut second, &source, target)).await;
             outcome.and(client.configure(&undo).await)?;
         }
@@ -109,21 +109,18 @@ impl TakeOver {
 }
 
 async fn replay(client: &mut Client, source: &str, end: u64) -> Result<()> {
-    client.configure(&format!("set primary_conninfo = {}", escape_literal(source))).await?;
-    let (mut at, mut moved_at, mut reloaded_at) = (0, Instant::now(), Instant::now());
-    while at < end {
-        sleep(POLL_INTERVAL).await;
-        if std::mem::replace(&mut at, replayed(client).await?) != at {
-            moved_at = Instant::now();
-        } else if moved_at.max(reloaded_at).elapsed() >= RELOAD_INTERVAL {
-            // This ends the standby's pause between two attempts to stream.
-            reloaded_at = client.query("select pg_reload_conf()").await.map(|_| Instant::now())?;
-        }
+    client.configure(&DELAYS.map(|delay| format!("set {delay} = 0"))).await?;
+    client.configure(&[format!("set primary_conninfo = {}", escape_literal(source))]).await?;
+    let (mut seen, mut moved_at) = (client.row::<2>(POSITIONS).await?, Instant::now());
+    while let Some(at) = Some(parse_position(&seen[0])?).filter(|at| *at < end) {
         ensure!(moved_at.elapsed() < client.timeout, Refusal::Stuck { at, end });
+        sleep(POLL_INTERVAL.max(moved_at.elapsed() / 4)).await;
+        if std::mem::replace(&mut seen, client.row(POSITIONS).await?) != seen {
+            moved_at = Instant::now();
+        } else {
+            // A reload ends the standby's pause between two attempts to stream.
+            client.query("select pg_wal_replay_resume(), pg_reload_conf()").await?;
+        }
     }
     Ok(())
-}
-
-async fn replayed(client: &mut Client) -> Result<u64> {
-    parse_position(&client.value("select pg_last_wal_replay_lsn()").await?)
 }

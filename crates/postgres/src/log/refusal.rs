@@ -56,8 +56,7 @@ pub(crate) enum Refusal {
     NeedsStandby,
     #[error(
         "its replay stays at {}, and has to reach {}. Its own log says why: it may need older \
-         segments from the archive, have its replay paused, or be unable to read the certificate",
-        Lsn(*at), Lsn(*end)
+         segments from the archive, or be unable to read the certificate", Lsn(*at), Lsn(*end)
     )]
     Stuck { at: u64, end: u64 },
     #[error("PostgreSQL waits for the group; remove it from synchronous_standby_names first")]

@@ -15,6 +15,8 @@ use super::tls;
 use super::wire::{Message, SqlError, Wire, code};
 
 pub(crate) const SSL_REQUEST: u32 = 80_877_103;
+/// A connection that was given up must not keep one of the server's few walsenders.
+const SESSION_LIMITS: &str = "-c tcp_keepalives_idle=10 -c lock_timeout=5s";
 const AUTHENTICATED: u32 = 0;
 const CLEARTEXT: u32 = 3;
 const SASL: u32 = 10;
@@ -49,7 +51,7 @@ impl Client {
 
     pub(crate) async fn log_in(mut wire: Wire, to: &Endpoint, why: Purpose<'_>) -> Result<Self> {
         let database = to.setting("database").unwrap_or("postgres");
-        let mut options = to.setting("options").unwrap_or_default().to_owned();
+        let mut options = format!("{SESSION_LIMITS} {}", to.setting("options").unwrap_or_default());
         let (replication, database, name) = match why {
             Purpose::Sql => ("", database, "outrigger-pg"),
             Purpose::Inspection => ("database", database, "outrigger-pg"),
@@ -91,8 +93,10 @@ impl Client {
     }
 
     /// Performs `ALTER SYSTEM`, and lets the server reload its settings.
-    pub(crate) async fn configure(&mut self, change: &str) -> Result<()> {
-        self.query(&format!("alter system {change}")).await?;
+    pub(crate) async fn configure(&mut self, changes: &[String]) -> Result<()> {
+        for change in changes {
+            self.query(&format!("alter system {change}")).await?;
+        }
         self.query("select pg_reload_conf()").await.map(drop)
     }
 

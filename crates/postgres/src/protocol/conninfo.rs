@@ -163,14 +163,7 @@ fn keyword_pairs(text: &str) -> Vec<&str> {
 }
 
 fn password_fields(line: &str) -> Vec<String> {
-    let (mut fields, mut field, mut letters) = (Vec::new(), String::new(), line.chars());
-    while let Some(letter) = letters.next() {
-        match letter {
-            ':' => fields.push(std::mem::take(&mut field)),
-            '\\' => field.push(letters.next().unwrap_or(letter)),
-            _ => field.push(letter),
-        }
-    }
-    fields.push(field);
-    fields
+    // No line has a NUL or a line break, so those stand in for the two escaped characters.
+    let line = line.replace(r"\\", "\0").replace(r"\:", "\n").replace('\\', "");
+    line.split(':').map(|field| field.replace('\0', "\\").replace('\n', ":")).collect()
 }

@@ -1,6 +1,7 @@
 //! Reading the log of a server, as a standby does.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use bytes::{Buf, Bytes};
@@ -56,6 +57,9 @@ pub(crate) struct LogStream {
 }
 
 impl LogStream {
+    /// The server needs a status this often, even while there is nothing to acknowledge.
+    pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+
     /// Returns the stream, and the digest of the server's bytes in the group's tail unless it has
     /// removed them. `slot` is a clause of `START_REPLICATION`, or empty.
     pub(crate) async fn open(
@@ -87,7 +91,8 @@ impl LogStream {
     async fn digest_until(&mut self, end: u64) -> Result<Digest> {
         let mut digest = Digest::default();
         while self.position < end {
-            self.fill().await?;
+            self.report(0, false).await?;
+            tokio::time::timeout(Self::REPORT_INTERVAL, self.fill()).await.unwrap_or(Ok(()))?;
             digest.add(self.server.system, self.position, &self.take_until(end));
         }
         Ok(digest)

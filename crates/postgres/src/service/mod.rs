@@ -75,6 +75,7 @@ impl Service {
     async fn as_primary(&self, work: impl AsyncFn(&Self, &Primary) -> Result<()>) {
         while let Ok(primary) = self.node.primary().await {
             tokio::select! {
+                biased;
                 () = primary.ended() => self.failures.lock().clear(),
                 outcome = work(self, &primary) => if outcome.is_err() { sleep(RETRY_PAUSE).await },
             }

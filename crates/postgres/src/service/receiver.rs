@@ -18,7 +18,7 @@ use super::{Primary, RETRY_PAUSE, Service};
 use crate::log::{Command, Log, Mode, Promise, Receipt, Refusal, Server};
 use crate::protocol::{Client, Endpoint, LogStream, Purpose, SqlError, code, identify};
 
-const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = LogStream::REPORT_INTERVAL;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a standby is watched over one connection, because its address may move.
 const STANDBY_VISIT: Duration = Duration::from_secs(5);
@@ -26,15 +26,18 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 const COMMAND_BYTES: usize = 768 << 10;
 const MAX_IN_FLIGHT: usize = 4;
 
-/// A stream, and the command that opens its session.
-type Candidate = (LogStream, Command);
-
 pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
     let searches = service.servers.iter().map(|server| search(service, server).boxed_local());
-    let ((stream, connect), index, _) = select_all(searches).await;
+    let ((mut stream, connect), index, _) = select_all(searches).await;
     let (server, silence) = (&service.servers[index], service.config.node.takeover * 3);
     let streaming = async {
-        let opened = primary.write(connect).await??;
+        let mut opening = std::pin::pin!(primary.write(connect));
+        let opened = loop {
+            match tokio::time::timeout(REPORT_INTERVAL, &mut opening).await {
+                Ok(reply) => break reply??,
+                Err(_) => stream.report(0, false).await?,
+            }
+        };
         tracing::info!(%server, from = %Lsn(opened.end), "streaming");
         tokio::select! {
             ended = relay(primary, stream, opened, silence) => ended,
@@ -44,7 +47,7 @@ pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
     streaming.await.inspect_err(|error| service.note(server, Some(error)))
 }
 
-async fn search(service: &Service, server: &Endpoint) -> Candidate {
+async fn search(service: &Service, server: &Endpoint) -> (LogStream, Command) {
     loop {
         let error = match approach(service, server).await {
             Ok(Some(candidate)) => return candidate,
@@ -61,8 +64,8 @@ async fn search(service: &Service, server: &Endpoint) -> Candidate {
     }
 }
 
-/// Returns `None` to look again.
-async fn approach(service: &Service, endpoint: &Endpoint) -> Result<Option<Candidate>> {
+/// Returns a stream with the command that opens its session, or `None` to look again.
+async fn approach(service: &Service, endpoint: &Endpoint) -> Result<Option<(LogStream, Command)>> {
     let mut state = service.state().await?;
     let mode = state.mode.context("the group waits for `outrigger-pg init`")?;
     check_space(service)?;
@@ -110,7 +113,10 @@ fn check_space(service: &Service) -> Result<()> {
 async fn supervise(service: &Service, server: &Endpoint, opened: Receipt) -> Result<()> {
     loop {
         sleep(REPORT_INTERVAL).await;
-        ensure!(service.state().await?.session == opened.session, Refusal::Stale);
+        // A group that still commits is only slow, and a new session would repeat a large record.
+        let (applied, state) = (service.node.changed(Lsn::ZERO).await?, service.state().await);
+        let is_slow = state.is_err() && service.node.changed(Lsn::ZERO).await? > applied;
+        ensure!(is_slow || state?.session == opened.session, Refusal::Stale);
         check_space(service)?;
         service.note(server, None);
     }

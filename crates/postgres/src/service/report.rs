@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
+use outrigger::NodeRole::{Primary, Witness};
 use outrigger::{MemberStatus, NodeRole, ReadLevel};
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +88,7 @@ impl Report {
             let problem = match (node.role, &node.trouble) {
                 (None, _) => "the node does not answer; start it, or replace it",
                 (_, Some(trouble)) => trouble,
-                (Some(role), _) if role == NodeRole::Witness || node.is_in_sync => continue,
+                (Some(role), _) if role == Witness || node.is_in_sync => continue,
                 _ => "the node is not in sync; it catches up by itself",
             };
             self.add(Kind::Node, &node.address, problem);
@@ -110,10 +111,11 @@ impl Report {
         };
         let surveys = join_all(service.servers.iter().map(visit)).await;
         let (name, own) = (&service.stream_name(state), &service.config.node.address);
+        let (failures, is_primary) = (service.failures.lock().clone(), self.role == Primary);
         let failure = |Survey { server, standbys, .. }: &Survey| {
             let is_source = state.log().is_ok_and(|log| log.source.address == server.address);
             let refusal = state.admit(server).err().map(|refusal| refusal.to_string());
-            let reason = refusal.or(service.failures.lock().get(&server.address).cloned());
+            let reason = refusal.or(failures.get(&server.address).filter(|_| is_primary).cloned());
             reason.or((!is_source || !standbys.contains(name)).then(|| "it has no stream".into()))
         };
         let has_source = surveys.iter().flatten().any(|survey| failure(survey).is_none());
@@ -167,6 +169,7 @@ impl Report {
         let message = match log.compare_history(server, server.flushed.min(log.end())) {
             Err(refusal) => refusal.to_string(),
             _ if server.flushed < log.start => "it lags so far that it needs the archive".into(),
+            _ if server.flushed + BACKLOG_BYTES / 2 < log.end() => "it lags by over 512 MiB".into(),
             _ if server.promise.is_given() || !log.promise.is_given() => return,
             _ => format!("it would be unprotected as the primary: {}", server.promise),
         };

@@ -5,7 +5,7 @@ use std::ops::Range;
 use anyhow::{Context, Result, bail, ensure};
 use outrigger::wal::Lsn;
 
-use crate::log::{Branch, Log, Order, parse_position};
+use crate::log::{Branch, Log, Order, parse_position as parse};
 use crate::rules::Rule;
 
 const NULL: (&str, String) = ("unused", String::new());
@@ -42,6 +42,7 @@ pub(crate) enum Next {
 pub(crate) fn answer(log: &Log, query: &str) -> Result<Answer> {
     let (source, text) = (&log.source, query.to_lowercase().replace([';', '"'], ""));
     let megabytes = source.system.segment_bytes >> 20;
+    let start = |position, timeline| Ok(Answer::Stream(Cursor { timeline, position }));
     let row = match *Vec::from_iter(text.split_whitespace()) {
         ["identify_system"] => vec![
             ("systemid", source.system.id.to_string()),
@@ -59,16 +60,11 @@ pub(crate) fn answer(log: &Log, query: &str) -> Result<Answer> {
         }
         ["read_replication_slot", _] => vec![("slot_type", "physical".into()), NULL, NULL],
         ["create_replication_slot", name, ..] => vec![("slot_name", name.into()), NULL, NULL, NULL],
-        ["start_replication", .., at, "timeline", id] => return start(log, at, id.parse()?),
-        ["start_replication", .., at] => return start(log, at, log.timeline()),
+        ["start_replication", .., at, "timeline", id] => return start(parse(at)?, id.parse()?),
+        ["start_replication", .., at] => return start(parse(at)?, log.timeline()),
         _ => bail!("outrigger-pg has only the log, so it serves standbys and pg_receivewal"),
     };
     Ok(Answer::Row(row))
-}
-
-fn start(log: &Log, position: &str, timeline: u32) -> Result<Answer> {
-    let cursor = Cursor { timeline, position: parse_position(position)? };
-    cursor.next(log).map(|_| Answer::Stream(cursor))
 }
 
 impl Cursor {

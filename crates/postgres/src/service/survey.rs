@@ -13,8 +13,8 @@ use crate::protocol::{Client, Endpoint, Purpose, identify};
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const STANDBYS: &str = "select lower(application_name), usename = user from pg_stat_replication";
 const SETTINGS: &str = "select current_setting('synchronous_standby_names'), case \
-    when source ~ 'user|database|client' then 'overridden for the group' else setting end, \
-    pg_last_wal_replay_lsn() from pg_settings where name = 'synchronous_commit'";
+    when source ~ 'user|database|client' then 'set for the login of the group; reset that' \
+    else setting end, pg_last_wal_replay_lsn() from pg_settings where name = 'synchronous_commit'";
 const OVERRIDES: &str = "select concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, \
     'database ' || datname) from pg_db_role_setting left join pg_database d on d.oid = setdatabase, \
     unnest(setconfig) s where s ~* '^synchronous_commit=(?!(on|true|yes|1)$)'";

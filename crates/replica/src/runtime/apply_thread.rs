@@ -164,11 +164,14 @@ impl ApplyLoop<'_> {
         let mut replay = Replay::new(self.workers);
         while let Some(blocks) = queue.take() {
             let Some(end) = blocks.last().map(Block::end) else { continue };
-            let began = Instant::now();
+            let (began, mut is_logged) = (Instant::now(), false);
             // A retry skips the blocks that are already applied.
             while let Err(error) = replay.apply(store, &blocks) {
                 if !matches!(error, StoreError::DiskFull { .. }) {
                     return Err(error.into());
+                }
+                if !std::mem::replace(&mut is_logged, true) {
+                    tracing::error!(%error, "committed records cannot be applied");
                 }
                 if !queue.wait_for_disk_space() {
                     return checkpointer.join();
