@@ -144,6 +144,7 @@ def one_node_and_the_standby_together_have_every_commit():
     writers.commit()
     b.follow()
     group.restart()
+    group.shows("the standby does not stream")
     writers.commit()
     a.kill()
     assert "--synchronous-standby" in group.take_over(b, code=1)

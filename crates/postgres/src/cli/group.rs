@@ -1,5 +1,6 @@
 //! How a command reaches the nodes, of which any minority may be down or silent.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ impl Group {
         let ports = Vec::from_iter(ports.iter().map(u16::to_string)).join(",");
         let start = format!("host={} port={ports} sslmode", hosts.join(","));
         let Some(dir) = &self.tls else { return Ok(format!("{start}=disable")) };
-        let dir = dir.canonicalize().with_context(|| format!("cannot use {}", dir.display()))?;
+        let advice = format!("run this as the owner of the certificate in {dir:?}, or use --tls");
+        let dir = File::open(dir.join("identity.pem")).and(dir.canonicalize()).context(advice)?;
         let dir = dir.to_string_lossy().replace('\\', "\\\\").replace(' ', "\\ ");
         let own = format!("{dir}/identity.pem");
         Ok(format!("{start}=verify-ca sslrootcert={dir}/authority.pem sslcert={own} sslkey={own}"))

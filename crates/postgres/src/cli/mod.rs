@@ -51,7 +51,7 @@ enum Verb {
     Unfence,
     /// Print the connection string with which a standby or pg_receivewal reads from the group
     Conninfo,
-    /// Found the group; once, when all of its nodes run
+    /// Found the group when all of its nodes run, and wait until it receives the log
     Init {
         /// Begin by observing
         #[arg(long)]
@@ -89,7 +89,7 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(Arguments { config, peers, tls, verb }: Arguments) -> Result<bool> {
-    let group = Group::new(&config, peers, tls);
+    let group = Group::new(&config, peers, tls).and_then(|it| it.conninfo(&it.peers).map(|_| it));
     let unfence = |state: &State| Ok(Order::Unfence { session: state.session });
     say(match verb {
         Verb::State(check) => return check.run(&group?).await,

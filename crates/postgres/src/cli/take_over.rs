@@ -63,9 +63,10 @@ impl TakeOver {
 
     /// Checks all that can be checked without stopping the primary's commits.
     async fn prepare(&self, group: &Group, standby: &Endpoint) -> Result<(Client, State)> {
-        let mut client = Client::connect(standby, Purpose::Inspection).await?;
+        let client = Client::connect(standby, Purpose::Inspection).await;
+        let mut client = client.context("run this as postgres on its host, or use --standby")?;
         ensure!(client.value("SHOW is_superuser").await? == "on", "that needs a superuser");
-        ensure!(client.value("SHOW in_hot_standby").await? == "on", "it is not a standby");
+        ensure!(client.value("SHOW in_hot_standby").await? == "on", "it is a primary already");
         let state = group.view().await?.state;
         let (log, position) = (state.log()?, parse_position(&client.value(POSITIONS).await?)?);
         log.compare_history(&identify(&mut client).await?, position.min(log.end()))?;

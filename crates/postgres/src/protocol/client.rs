@@ -122,7 +122,7 @@ pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = Result
 async fn dial(to: &Endpoint, wants_tls: bool) -> Result<Wire> {
     if to.target.starts_with('/') {
         let path = format!("{}/.s.PGSQL.{}", to.target, to.port);
-        return Ok(Wire::new(UnixStream::connect(path).await?));
+        return UnixStream::connect(path).await.map(Wire::new).context("no server has this socket");
     }
     let mut socket = TcpStream::connect((to.target.as_str(), to.port)).await?;
     socket.set_nodelay(true)?;

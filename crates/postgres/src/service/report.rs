@@ -124,12 +124,12 @@ impl Report {
         let promise = state.log.as_ref().map(|log| log.promise.clone());
         self.promise = promise.filter(|_| state.promotion_target(true).is_ok());
         for (at, survey) in service.servers.iter().zip(surveys) {
-            let cannot = |it| self.add(Kind::Login, at, format!("{own} cannot log in: {it:#}"));
+            let cannot = |it| self.add(Kind::Login, at, format!("from node {own}: {it:#}"));
             let Ok(survey) = survey.map_err(cannot) else { continue };
             match (failure(&survey), state.log()) {
                 (Some(reason), _) if !survey.server.is_standby => self.add(urgency, at, reason),
                 (None, Ok(log)) => self.check_source(&survey, log, name),
-                (_, Ok(log)) => self.check_standby(&survey.server, log),
+                (_, Ok(log)) => self.check_standby(&survey, log),
                 _ => {}
             }
             let is_unused = survey.server.is_standby || self.mode == Some(Mode::Observe);
@@ -140,7 +140,7 @@ impl Report {
             self.servers.push(survey.server);
         }
         if self.servers.iter().all(|server| server.is_standby) {
-            let advice = "no primary answers; if it is lost, run `take-over` on a standby";
+            let advice = "no primary is found; use `take-over` only if it is really lost";
             self.add(Kind::NotStreaming, "PostgreSQL", advice);
         }
         if let Ok(Ok(segments)) = service.node.read(ReadLevel::Local, Store::segments).await {
@@ -165,10 +165,11 @@ impl Report {
         self.add(Kind::NotProtected, &server.address, message);
     }
 
-    fn check_standby(&mut self, server: &Server, log: &Log) {
+    fn check_standby(&mut self, Survey { server, is_following, .. }: &Survey, log: &Log) {
         let message = match log.compare_history(server, server.flushed.min(log.end())) {
             Err(refusal) => refusal.to_string(),
             _ if server.flushed < log.start => "it lags so far that it needs the archive".into(),
+            _ if !is_following => "the standby does not stream; its own log says why".into(),
             _ if server.flushed + BACKLOG_BYTES / 2 < log.end() => "it lags by over 512 MiB".into(),
             _ if server.promise.is_given() || !log.promise.is_given() => return,
             _ => format!("it would be unprotected as the primary: {}", server.promise),

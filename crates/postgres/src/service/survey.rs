@@ -14,7 +14,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const STANDBYS: &str = "select lower(application_name), usename = user from pg_stat_replication";
 const SETTINGS: &str = "select current_setting('synchronous_standby_names'), case \
     when source ~ 'user|database|client' then 'set for the login of the group; reset that' \
-    else setting end, pg_last_wal_replay_lsn() from pg_settings where name = 'synchronous_commit'";
+    else setting end, pg_last_wal_replay_lsn(), (select pid from pg_stat_wal_receiver) \
+    from pg_settings where name = 'synchronous_commit'";
 const OVERRIDES: &str = "select concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, \
     'database ' || datname) from pg_db_role_setting left join pg_database d on d.oid = setdatabase, \
     unnest(setconfig) s where s ~* '^synchronous_commit=(?!(on|true|yes|1)$)'";
@@ -23,6 +24,7 @@ const IDLE_SLOT: &str = "select min(restart_lsn), bool_or(wal_status = 'lost') \
 
 pub(super) struct Survey {
     pub(super) server: Server,
+    pub(super) is_following: bool,
     pub(super) standbys: Vec<String>,
     /// Where the group's slot retains log from, if it is not in use.
     pub(super) idle_slot: Option<u64>,
@@ -41,7 +43,7 @@ impl Service {
         let standbys = rows.iter().filter_map(|row| row.first().cloned()).collect();
         let others = rows.iter().filter(|row| **row != [name, "t"]).filter_map(|row| row.first());
         let others = Vec::from_iter(others.cloned());
-        let [listed, level, replayed] = client.row(SETTINGS).await?;
+        let [listed, level, replayed, receiver] = client.row(SETTINGS).await?;
         // ORDER: the position is read later, so that it covers all commits under earlier settings.
         let mut server = identify(client).await?;
         server.promise = match Promise::of(&listed, name, &others, self.servers.len()) {
@@ -54,7 +56,8 @@ impl Service {
         let [retained, is_lost] = client.row(&format!("{IDLE_SLOT} '{name}'")).await?;
         let (idle_slot, is_slot_lost) = (parse_position(&retained).ok(), is_lost == "t");
         let overrides = client.query(OVERRIDES).await?.concat().join(", ");
-        Ok(Survey { server, standbys, idle_slot, is_slot_lost, overrides })
+        let is_following = !receiver.is_empty();
+        Ok(Survey { server, is_following, standbys, idle_slot, is_slot_lost, overrides })
     }
 }
 
