@@ -1,6 +1,6 @@
 //! A writer of PostgreSQL's log for tests, and the bodies of the fuzz targets.
 #![expect(clippy::cast_possible_truncation, reason = "its logs are small")]
-#![cfg_attr(not(test), expect(clippy::unwrap_used, reason = "a failed check panics"))]
+#![expect(clippy::unwrap_used, reason = "a failed check panics")]
 
 use std::io::Cursor;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! Tests that need no PostgreSQL. Those with real servers are in tests/postgresql/.
 
 #[path = "../../../../fuzz/inputs.rs"]
-#[expect(clippy::cast_possible_truncation, reason = "random numbers")]
 mod inputs;
 mod parsing;
 mod rules;

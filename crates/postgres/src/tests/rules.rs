@@ -34,13 +34,13 @@ fn a_part_of_a_record_is_not_acknowledged() {
 fn two_copies_and_a_witness_do_not_go_on_with_one_copy() {
     Rule::TwoCopies.decides(|| {
         let (dir, network) = (tempfile::tempdir().unwrap(), std::process::id() % 250);
-        let port = 27_500 + u16::from(Rule::TwoCopies.holds());
+        let (port, limit) = if Rule::TwoCopies.holds() { (27_500, "5s") } else { (27_501, "60s") };
         let peers = [1, 2, 3].map(|host| format!("127.9.{network}.{host}:{port}"));
         let [primary, mirror, _witness] = peers.each_ref().map(|address| {
             let text = format!(
                 "data_dir = {:?}\naddress = '{address}'\npeers = {peers:?}\nreplicas = 2\n\
                  plaintext = true\npostgresql = ''\narchive_command = 'true'\ninit = true\n\
-                 takeover = '60s'\ndisk_probe_timeout = '60s'",
+                 takeover = '60s'\ndisk_probe_timeout = '60s'\nwrite_timeout = '{limit}'",
                 dir.path().join(address)
             );
             Node::<OnDisk<Store>>::open_blocking(Config::parse(&text).unwrap().node).unwrap()
