@@ -12,7 +12,7 @@ trap 'rm -rf --one-file-system "$work"
   find /sys/fs/cgroup{,/unified,/systemd}/$group -type d -delete 2>/dev/null || true' EXIT
 system=${2:-$work/debian}
 if [[ ! -d $system ]]; then
-  debootstrap --variant=minbase --include=systemd-sysv,dbus,procps,adduser \
+  debootstrap --variant=minbase --include=systemd-sysv,dbus,procps,adduser,ca-certificates \
     "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)" "$system" >/dev/null
 fi
 guest=$work/guest

@@ -11,7 +11,7 @@ import urllib.request
 from pathlib import Path
 
 from failovers import assert_complete, assert_refused, protected
-from lab import PORT, USER, Group, Node, Party, Server, Writers, main, run, until
+from lab import PGBIN, PORT, USER, Group, Node, Party, Server, Writers, main, run, until
 
 ARCHIVE = "cmp -s %p archive/%f || { test ! -e archive/%f && cp %p archive/new && mv archive/new archive/%f; }"
 
@@ -223,6 +223,8 @@ def nodes_are_rebuilt_and_replaced_while_the_log_is_trimmed():
 
 
 def pgbackrest_takes_the_segments_even_twice():
+    if not PGBIN.is_relative_to("/usr/lib/postgresql"):
+        return print("SKIPPED: Debian's pgBackRest knows only Debian's PostgreSQL")
     a = Server("a").create()
     a.stop()
     tool = "pgbackrest --no-config --stanza db --repo1-path $HOME/repo --lock-path $HOME --log-level-file off"

@@ -399,10 +399,14 @@ fn a_switchover_readmits_an_old_primary_that_its_successor_has_not_reached_in_ti
     fleet.submit(Task::Rebalance);
     fleet.run(3_000);
     let mut alone = fleet.config(0);
-    let old = alone.replicas.iter_mut().find(|it| it.instance == instance_of(0, true)).unwrap();
-    (old.in_sync, old.excluded) = (false, true);
+    alone.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == alone.primary);
     fleet.force_config(0, alone);
+    let (seen, mut excluding) = (fleet.config(0), fleet.config(0));
+    excluding.version = seen.version.next();
+    excluding.replicas.iter_mut().for_each(|it| it.excluded = !it.in_sync);
+    fleet.change(0, &seen, excluding);
     fleet.run(3_000);
+    assert!(fleet.config(0).version > seen.version.next());
     assert!(!fleet.config(0).is_excluded(instance_of(0, true)));
 }
 
