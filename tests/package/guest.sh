@@ -102,7 +102,7 @@ log_service() {
   systemctl kill --signal=KILL outrigger-pg
   eventually outrigger group --peers 127.0.0.1:7400 --tls pg-tls/operator-dba state
   dpkg --purge outrigger-pg >/dev/null 2>&1
-  [[ -z $(pgrep -x outrigger-pg) && -d /var/lib/outrigger-pg/data/store ]]
+  [[ -z $(pgrep -x outrigger-pg || true) && -d /var/lib/outrigger-pg/data/store ]]
   echo "ok: outrigger-pg starts, is restarted, and keeps its data when it is purged"
 }
 

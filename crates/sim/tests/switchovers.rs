@@ -411,23 +411,24 @@ fn an_idle_primary_wakes_up_when_its_keepalive_is_due() {
 /// late by less than the grace period must not cost the shard its second copy.
 #[test]
 fn a_late_keepalive_during_a_switchover_leaves_the_old_primary_in_sync() {
-    for seed in 0..20 {
+    let keeps_both_copies = |seed, silent_millis| {
         let mut cluster = in_sync_pair(seed);
         append_records(&mut cluster, 0, 5);
         cluster.block(0, CONFIG_STORE);
         let asked = cluster.request_switchover(0, 1, 500);
         assert!(cluster.run_while(400, |c| c.stats().step_downs == 0));
         cluster.block(0, 1);
-        cluster.run_millis(220);
+        cluster.run_millis(silent_millis);
         cluster.unblock(0, CONFIG_STORE);
         cluster.deliver_switchover(0, asked);
         let is_mirror = |c: &ShardSim| c.core(1).is_some_and(|it| it.primary_heard_at().is_some());
         assert!(cluster.run_while(400, is_mirror));
-        cluster.run_millis(30);
         cluster.unblock(0, 1);
         wait_serving(&mut cluster, 1, 400);
         cluster.run_millis(100);
         let mut later = cluster.config_history().filter(|it| it.version > asked.version);
-        assert!(later.all(|config| config.copies() == 2), "seed {seed}");
-    }
+        later.all(|config| config.copies() == 2)
+    };
+    assert!((0..20).all(|seed| keeps_both_copies(seed, 220)));
+    assert!(!(0..20).all(|seed| keeps_both_copies(seed, 320)), "silence has no effect here");
 }
