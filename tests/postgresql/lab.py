@@ -51,6 +51,8 @@ def laboratory():
     finally:
         while parties:
             parties.pop().kill()
+        # A killed server leaves its segment of shared memory.
+        os.system("awk 'FNR == 7 { print $2 }' */postmaster.pid 2>/dev/null | xargs -rn 1 ipcrm -m")
         os.chdir("/")
         if not os.environ.get("LAB_KEEP"):
             shutil.rmtree(home, ignore_errors=True)
