@@ -85,7 +85,7 @@ use self::running::Running;
 use crate::ErrorKind;
 use crate::error::Error;
 use crate::state_machine::encoding::decode_message;
-use crate::state_machine::write::{Attempt, encode_command};
+use crate::state_machine::write::{Attempt, Execution, encode_command};
 use crate::state_machine::{ReplicatedState, WriteName};
 
 #[cfg(feature = "archive")]
@@ -347,7 +347,7 @@ impl<S: ReplicatedState> Node<S> {
         &self,
         command: S::Command,
     ) -> Result<(S::Reply, ReadToken), WriteError> {
-        self.shared.write(None, None, command).await
+        self.shared.write(None, None, command, Execution::Background).await
     }
 
     /// As [`Node::write`], but the command takes effect at most once, however often this is
@@ -380,7 +380,8 @@ impl<S: ReplicatedState> Node<S> {
         sequence: u64,
         command: S::Command,
     ) -> Result<(S::Reply, ReadToken), WriteError> {
-        self.shared.write(Some(WriteName { session, sequence }), None, command).await
+        let name = WriteName { session, sequence };
+        self.shared.write(Some(name), None, command, Execution::Background).await
     }
 
     /// Waits until this node's state is as recent as `level` requires, and calls `look` with it.
@@ -486,6 +487,7 @@ impl<S: ReplicatedState> Shared<S> {
         name: Option<WriteName>,
         only_in: Option<Epoch>,
         command: S::Command,
+        execution: Execution,
     ) -> Result<(S::Reply, ReadToken), WriteError> {
         let _permit = self.local.write_permits.try_acquire().or(Err(WriteError::Overloaded))?;
         let command = encode_command(&command, self.local.config.max_command_bytes)?;
@@ -494,7 +496,7 @@ impl<S: ReplicatedState> Shared<S> {
         loop {
             let attempt = match self.running().and_then(|it| Some((it.serving_epoch()?, it))) {
                 Some((epoch, running)) if only_in.is_none_or(|only| only == epoch) => {
-                    running.write(epoch, name, &command, deadline).await
+                    running.write(epoch, name, &command, deadline, execution).await
                 }
                 _ if only_in.is_some() => return Err(WriteError::EpochEnded),
                 // Boxed, because this large future would otherwise be part of every write.

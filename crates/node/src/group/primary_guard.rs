@@ -6,6 +6,7 @@ use tokio::time::sleep;
 use super::{Node, NodeRole, RETRY_INTERVAL, WriteError};
 use crate::Error;
 use crate::state_machine::ReplicatedState;
+use crate::state_machine::write::Execution;
 
 /// One epoch in which a node is the primary, from [`Node::primary`].
 ///
@@ -80,7 +81,21 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
     /// # Errors
     /// As [`Node::write`], or [`WriteError::EpochEnded`], even if the node is the primary again.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        Ok(self.node.shared.write(None, Some(self.epoch), command).await?.0)
+        Ok(self.node.shared.write(None, Some(self.epoch), command, Execution::Background).await?.0)
+    }
+
+    /// As [`Self::write`], with less latency, for a task that has a thread to itself.
+    ///
+    /// If the command is small and no other one is under way, the polling thread syncs the log and
+    /// calls `apply`, instead of waking the node's threads for that. So it blocks, and if the disk
+    /// or `apply` hangs, it does so beyond `write_timeout`; the node steps down all the same. It
+    /// does not block while it waits for mirrors. `apply` must not enter an async runtime, or need
+    /// a lock that the task holds.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn write_inline(&self, command: S::Command) -> Result<S::Reply, WriteError> {
+        Ok(self.node.shared.write(None, Some(self.epoch), command, Execution::Inline).await?.0)
     }
 
     /// As [`Self::write`], for threads without a runtime. It panics in an async task.

@@ -18,7 +18,7 @@ use super::requests::{NodeRequests, NodeService};
 use crate::error::Error;
 use crate::host::LockedReplica;
 use crate::state_machine::encoding::encode_message;
-use crate::state_machine::write::{Attempt, MAX_MESSAGE_BYTES, write};
+use crate::state_machine::write::{Attempt, Execution, MAX_MESSAGE_BYTES, Wait, write};
 use crate::state_machine::{ReplicatedState, WriteName};
 
 pub(super) struct Running<S: ReplicatedState> {
@@ -71,12 +71,12 @@ impl<S: ReplicatedState> Running<S> {
         name: Option<WriteName>,
         command: &[u8],
         deadline: Instant,
+        execution: Execution,
     ) -> Attempt<S::Reply> {
-        let level = self.member.local.config.sync_level;
+        let wait = Wait { level: self.member.local.config.sync_level, deadline, execution };
         let began = Instant::now();
         let attempt =
-            write::<S>(self.member.replica(), &self.store, epoch, name, command, level, deadline)
-                .await;
+            write::<S>(self.member.replica(), &self.store, epoch, name, command, wait).await;
         if let Attempt::Replied(..) = attempt {
             self.commit_seconds.record(began.elapsed());
         }
@@ -98,7 +98,7 @@ impl<S: ReplicatedState> NodeService for Running<S> {
             let Ok(_permit) = self.member.local.write_permits.try_acquire() else {
                 return NodeResponse::Overloaded;
             };
-            match self.write(epoch, name, &command, deadline).await {
+            match self.write(epoch, name, &command, deadline, Execution::Background).await {
                 Attempt::Replied(reply, token) => match encode_message(&reply) {
                     Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
                         NodeResponse::Written(reply.into(), token.into())

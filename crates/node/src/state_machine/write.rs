@@ -89,6 +89,20 @@ pub(crate) enum Attempt<R> {
     InDoubt(String),
 }
 
+/// Which thread syncs and applies a write.
+#[derive(Clone, Copy)]
+pub(crate) enum Execution {
+    Background,
+    Inline,
+}
+
+/// How a writer waits for its reply.
+pub(crate) struct Wait {
+    pub(crate) level: SyncLevel,
+    pub(crate) deadline: Instant,
+    pub(crate) execution: Execution,
+}
+
 /// Writes an encoded command, if this replica is the primary of `epoch`.
 pub(crate) async fn write<S: ReplicatedState>(
     replica: &Replica,
@@ -96,8 +110,7 @@ pub(crate) async fn write<S: ReplicatedState>(
     epoch: Epoch,
     name: Option<WriteName>,
     command: &[u8],
-    level: SyncLevel,
-    deadline: Instant,
+    Wait { level, deadline, execution }: Wait,
 ) -> Attempt<S::Reply> {
     let stamp = Stamp::new(epoch.number, SystemTime::now());
     let (ticket, record) = match S::replies(store).prepare::<S::Command>(name, stamp, command) {
@@ -113,7 +126,10 @@ pub(crate) async fn write<S: ReplicatedState>(
         if level > SyncLevel::Durable && !pending.reached(level).await.is_committed() {
             return Err(ReplicaError::NotPrimary);
         }
-        pending.applied().await
+        match execution {
+            Execution::Background => pending.applied().await,
+            Execution::Inline => pending.applied_inline().await,
+        }
     };
     // A primary that is cut off from the others waits until it can reach them again.
     match timeout_at(deadline, applied).await {
@@ -149,7 +165,8 @@ pub async fn write_locally<S: ReplicatedState>(
 ) -> Result<S::Reply, WriteError> {
     let command = encode_command(command, MAX_MESSAGE_BYTES)?;
     let epoch = replica.status().serving_epoch.unwrap_or(Epoch::NONE);
-    match write::<S>(replica, store, epoch, name, &command, SyncLevel::Durable, deadline).await {
+    let wait = Wait { level: SyncLevel::Durable, deadline, execution: Execution::Background };
+    match write::<S>(replica, store, epoch, name, &command, wait).await {
         Attempt::Replied(reply, _) => Ok(reply),
         Attempt::Overloaded => Err(WriteError::Overloaded),
         Attempt::SessionEnded => Err(WriteError::SessionEnded),

@@ -25,6 +25,8 @@ const STANDBY_VISIT: Duration = Duration::from_secs(5);
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 const COMMAND_BYTES: usize = 768 << 10;
 const MAX_IN_FLIGHT: usize = 4;
+/// A command costs a sync on each node, so a small one waits this long for the one before it.
+const OVERLAP_AFTER: Duration = Duration::from_millis(2);
 
 pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
     let searches = service.servers.iter().map(|server| search(service, server).boxed_local());
@@ -126,20 +128,24 @@ async fn relay(to: &Primary, mut from: LogStream, opened: Receipt, limit: Durati
     let Receipt { session, end: mut position, mut acknowledged } = opened;
     let (mut pending, mut writes) = (BytesMut::new(), FuturesOrdered::new());
     let (mut ticks, mut heard_at) = (interval(REPORT_INTERVAL), Instant::now());
+    let mut written_at = heard_at;
     loop {
-        if !pending.is_empty() && writes.len() < MAX_IN_FLIGHT {
-            let length = pending.len().min(COMMAND_BYTES);
-            let bytes = pending.split_to(length).freeze();
-            writes.push_back(to.write(Command::Append { session, position, bytes }));
-            position += length as u64;
-        }
         let is_reading = pending.len() < COMMAND_BYTES;
+        let may_overlap = !is_reading || written_at.elapsed() >= OVERLAP_AFTER;
+        let window = if may_overlap { MAX_IN_FLIGHT } else { 1 };
         tokio::select! {
             biased;
             Some(reply) = writes.next() => acknowledged = reply??.acknowledged,
             bytes = from.next(), if is_reading => {
                 pending.extend_from_slice(&bytes?);
                 heard_at = Instant::now();
+                continue;
+            }
+            () = async {}, if !pending.is_empty() && writes.len() < window => {
+                let length = pending.len().min(COMMAND_BYTES);
+                let bytes = pending.split_to(length).freeze();
+                writes.push_back(to.write_inline(Command::Append { session, position, bytes }));
+                (position, written_at) = (position + length as u64, Instant::now());
                 continue;
             }
             _ = ticks.tick() => ensure!(!is_reading || heard_at.elapsed() < limit, "it is silent"),

@@ -3,11 +3,16 @@
 //! The store receives records in LSN order and batches as a whole. It may use up to `workers`
 //! threads per run. If its disk is full, the thread waits for free space. Any other error or a
 //! panic of the store ends the replica. `checkpoint_thread` writes the checkpoints.
+//!
+//! While the thread sleeps, it leaves its [`Worker`] in the queue. A writer with a [`Claim`] may
+//! borrow it to apply a few blocks itself, which saves two thread switches. There is only one
+//! worker, and blocks are taken together with it, so they stay in order.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::lock::DirLock;
 use outrigger_wal::format::Block;
 use parking_lot::{Condvar, Mutex};
@@ -23,6 +28,8 @@ use crate::store::{Replay, StateStore, StoreError};
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// Time until the next attempt if the store's disk is full.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The most that a writer applies itself. With more, it had better append its next records.
+const MAX_CLAIMED_BYTES: usize = 64 << 10;
 
 /// Blocks that the thread has not taken yet.
 #[derive(Default)]
@@ -34,6 +41,9 @@ struct Queue {
 #[derive(Default)]
 struct QueueState {
     blocks: Blocks,
+    idle_worker: Option<Worker>,
+    /// The end of the records of a writer that means to apply them itself.
+    claimed: Option<Lsn>,
     is_closed: bool,
     /// Whether the thread sleeps until it is woken.
     is_parked: bool,
@@ -44,23 +54,33 @@ struct QueueState {
 }
 
 impl Queue {
-    /// Takes the queued blocks. Returns `None` once the queue is closed and empty. While nobody
-    /// waits for them, blocks are first collected for a moment.
-    fn take(&self) -> Option<Blocks> {
+    /// Lends the worker out until there are blocks, and takes them. There are none once the queue
+    /// is closed and empty. While nobody waits for them, blocks are first collected for a moment.
+    fn take(&self, worker: Worker) -> (Worker, Blocks) {
         let mut state = self.state.lock();
+        state.idle_worker = Some(worker);
         if state.may_batch && !state.is_awaited && !state.is_closed {
             self.changed.wait_for(&mut state, BATCH_DELAY);
         }
-        while state.blocks.is_empty() {
-            if state.is_closed {
-                return None;
+        loop {
+            let is_due = state.is_closed || !state.blocks.is_empty();
+            if let Some(worker) = state.idle_worker.take_if(|_| is_due) {
+                state.may_batch = !std::mem::take(&mut state.is_awaited);
+                return (worker, std::mem::take(&mut state.blocks));
             }
             state.is_parked = true;
             self.changed.wait(&mut state);
             state.is_parked = false;
         }
-        state.may_batch = !std::mem::take(&mut state.is_awaited);
-        Some(std::mem::take(&mut state.blocks))
+    }
+
+    fn wake(&self, is_awaited: bool) {
+        let mut state = self.state.lock();
+        state.is_awaited |= is_awaited;
+        if state.is_closed || (!state.blocks.is_empty() && (state.is_awaited || state.is_parked)) {
+            drop(state);
+            self.changed.notify_one();
+        }
     }
 
     /// Waits for free space on the store's disk. Returns false if the replica is closed meanwhile.
@@ -95,8 +115,19 @@ impl Applier {
         let checkpointer =
             Checkpointer::start(Arc::clone(&store), Arc::clone(&home), Arc::clone(&lock))?;
         let work = move || {
-            let apply_loop = ApplyLoop { store: &*store, workers, checkpoint_bytes, shared: &home };
-            let result = panic::catch(|| apply_loop.run(&thread_queue, checkpointer))
+            let run = || {
+                let worker = Worker {
+                    store: Arc::clone(&store),
+                    shared: Arc::clone(&home),
+                    replay: Replay::new(workers),
+                    checkpointer,
+                    checkpoint_bytes,
+                    last_checkpoint: store.checkpointed(),
+                    writers_error: None,
+                };
+                worker.run(&thread_queue)
+            };
+            let result = panic::catch(run)
                 .unwrap_or_else(|text| Err(ReplicaError::Down(format!("it panicked: {text}"))));
             if let Err(error) = &result
                 && let Some(shared) = home.get().and_then(Weak::upgrade)
@@ -121,12 +152,20 @@ impl Applier {
     /// Wakes the thread: at once if someone waits for applied records (`is_awaited`), otherwise
     /// only if it sleeps.
     pub(super) fn wake(&self, is_awaited: bool) {
-        let mut state = self.queue.state.lock();
-        state.is_awaited |= is_awaited;
-        if state.is_closed || (!state.blocks.is_empty() && (state.is_awaited || state.is_parked)) {
-            drop(state);
-            self.queue.changed.notify_one();
+        self.queue.wake(is_awaited);
+    }
+
+    /// Wakes the thread for the blocks up to `end`, unless their commit wakes a writer that has
+    /// claimed them. If that writer is never polled, the next blocks or the next tick do.
+    pub(super) fn wake_for(&self, end: Lsn, is_awaited: bool) {
+        if self.queue.state.lock().claimed.take_if(|claimed| *claimed <= end).is_none() {
+            self.wake(is_awaited);
         }
+    }
+
+    pub(super) fn claim(&self, end: Lsn) -> Claim {
+        self.queue.state.lock().claimed = Some(end);
+        Claim { queue: Arc::clone(&self.queue), end }
     }
 
     /// Ends the thread after all queued blocks are applied and a checkpoint is written.
@@ -150,23 +189,63 @@ impl Drop for Applier {
     }
 }
 
-struct ApplyLoop<'a> {
-    store: &'a dyn StateStore,
-    workers: usize,
-    checkpoint_bytes: u64,
-    shared: &'a OnceLock<Weak<Shared>>,
+/// A writer's offer to apply the blocks up to its records. The thread gets whatever it leaves.
+pub(super) struct Claim {
+    queue: Arc<Queue>,
+    end: Lsn,
 }
 
-impl ApplyLoop<'_> {
-    fn run(&self, queue: &Queue, checkpointer: Checkpointer) -> Result<(), ReplicaError> {
-        let store = self.store;
-        let mut last_checkpoint = store.checkpointed();
-        let mut replay = Replay::new(self.workers);
-        while let Some(blocks) = queue.take() {
-            let Some(end) = blocks.last().map(Block::end) else { continue };
-            let (began, mut is_logged) = (Instant::now(), false);
+impl Claim {
+    /// Applies the queued blocks on the calling thread, if they are few and the worker is idle.
+    pub(super) fn apply(self) {
+        let mut state = self.queue.state.lock();
+        let bytes: usize = state.blocks.iter().map(|block| block.stored().len()).sum();
+        let may_borrow = |it: &mut Worker| it.writers_error.is_none() && bytes <= MAX_CLAIMED_BYTES;
+        let Some(mut worker) = state.idle_worker.take_if(may_borrow) else { return };
+        let blocks = std::mem::take(&mut state.blocks);
+        drop(state);
+        worker.writers_error = panic::catch(|| worker.apply(&blocks))
+            .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))))
+            .err();
+        let mut state = self.queue.state.lock();
+        if worker.writers_error.is_some() {
+            state.blocks.splice(..0, blocks);
+        }
+        state.idle_worker = Some(worker);
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.queue.state.lock().claimed.take_if(|claimed| *claimed == self.end);
+        self.queue.wake(true);
+    }
+}
+
+/// The right to apply blocks, with everything that it takes.
+struct Worker {
+    store: Arc<dyn StateStore>,
+    shared: Arc<OnceLock<Weak<Shared>>>,
+    replay: Replay,
+    checkpointer: Checkpointer,
+    checkpoint_bytes: u64,
+    last_checkpoint: Lsn,
+    /// Why a writer has put its blocks back. The thread treats it as its own first attempt.
+    writers_error: Option<StoreError>,
+}
+
+impl Worker {
+    fn run(mut self, queue: &Queue) -> Result<(), ReplicaError> {
+        loop {
+            let blocks;
+            (self, blocks) = queue.take(self);
+            if blocks.is_empty() {
+                break;
+            }
+            let mut is_logged = false;
             // A retry skips the blocks that are already applied.
-            while let Err(error) = replay.apply(store, &blocks) {
+            while let Some(error) = self.writers_error.take().or_else(|| self.apply(&blocks).err())
+            {
                 if !matches!(error, StoreError::DiskFull { .. }) {
                     return Err(error.into());
                 }
@@ -174,27 +253,34 @@ impl ApplyLoop<'_> {
                     tracing::error!(%error, "committed records cannot be applied");
                 }
                 if !queue.wait_for_disk_space() {
-                    return checkpointer.join();
+                    return self.checkpointer.join();
                 }
             }
-            let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { continue };
-            shared.metrics.apply_seconds.record(began.elapsed());
-            shared.on_applied(end);
-            let checkpointed = store.checkpointed();
-            if end.since(checkpointed) >= self.checkpoint_bytes {
-                checkpointer.request(end, self.checkpoint_bytes);
-            }
-            // Stores may write checkpoints on their own.
-            if checkpointed > last_checkpoint {
-                last_checkpoint = checkpointed;
-                shared.on_checkpoint(last_checkpoint);
-            }
         }
-        checkpointer.join()?;
-        match store.checkpoint() {
+        self.checkpointer.join()?;
+        match self.store.checkpoint() {
             // Without the checkpoint, the next start replays more log.
             Ok(_) | Err(StoreError::DiskFull { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn apply(&mut self, blocks: &[Block]) -> Result<(), StoreError> {
+        let Some(end) = blocks.last().map(Block::end) else { return Ok(()) };
+        let began = Instant::now();
+        self.replay.apply(&*self.store, blocks)?;
+        let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return Ok(()) };
+        shared.metrics.apply_seconds.record(began.elapsed());
+        shared.on_applied(end);
+        let checkpointed = self.store.checkpointed();
+        if end.since(checkpointed) >= self.checkpoint_bytes {
+            self.checkpointer.request(end, self.checkpoint_bytes);
+        }
+        // Stores may write checkpoints on their own.
+        if checkpointed > self.last_checkpoint {
+            self.last_checkpoint = checkpointed;
+            shared.on_checkpoint(checkpointed);
+        }
+        Ok(())
     }
 }

@@ -217,6 +217,25 @@ impl PendingCommit {
         applied.await.map(drop).map_err(|error| ReplicaError::Down(error.to_string()))
     }
 
+    /// As [`PendingCommit::applied`], but the polling thread itself syncs and applies a small write
+    /// that is alone. It blocks for that long, even if the disk or the store hangs, but not while
+    /// it waits for mirrors.
+    ///
+    /// # Errors
+    /// As [`PendingCommit::applied`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`PendingCommit::committed`].
+    pub async fn applied_inline(&self) -> Result<(), ReplicaError> {
+        let claim = self.handle.shared.upgrade().map(|shared| shared.applier.claim(self.range.end));
+        self.flush_with(Shared::drive_and_write);
+        let is_committed = self.handle.commit.wait(self.range.end).await.is_ok();
+        if let Some(claim) = claim.filter(|_| is_committed) {
+            claim.apply();
+        }
+        self.applied().await
+    }
+
     /// Blocks until the outcome is known.
     ///
     /// If no other write is in flight, the calling thread performs this one itself. If the disk

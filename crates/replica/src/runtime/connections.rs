@@ -491,6 +491,7 @@ async fn run_timer(started: oneshot::Receiver<Weak<Shared>>) {
             () = tokio::time::sleep(wait) => {
                 if let Some(shared) = weak.upgrade() {
                     shared.push(Input::Tick);
+                    shared.applier.wake(false);
                 }
             }
             () = timer.notified() => {}

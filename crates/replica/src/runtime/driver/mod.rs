@@ -135,7 +135,7 @@ pub(super) struct Shared {
     pub(super) changes: watch::Sender<()>,
     pub(super) callbacks: Callbacks,
     pub(super) links: Connections,
-    applier: Applier,
+    pub(super) applier: Applier,
     /// The core is stepped at least this often, so that a hanging core is noticed.
     pub(super) tick_interval: Duration,
     /// Number of steps so far.
@@ -290,7 +290,8 @@ impl Shared {
                 }
                 if let Some((end, is_awaited)) = apply {
                     let has_writer = progress.is_some_and(|it| it.handle.applied.is_awaited(end));
-                    self.applier.wake(is_awaited || has_writer || self.applied.is_awaited(end));
+                    let is_awaited = is_awaited || has_writer || self.applied.is_awaited(end);
+                    self.applier.wake_for(end, is_awaited);
                 }
                 if has_callbacks {
                     self.callbacks.run();
