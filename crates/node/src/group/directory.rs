@@ -169,11 +169,12 @@ pub(super) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, E
 
 /// Removes a closed vote. The node then counts only after a primary has accepted a new one.
 pub(super) fn discard_vote(dir: &Path) -> Result<(), Error> {
-    ["voter-0", "voter-1"].into_iter().try_for_each(|name| {
-        let path = dir.join(VOTE_DIR).join(name);
-        plain::remove_all(&path)
-            .map_err(|cause| Error::file("cannot be removed", &path, std::io::Error::other(cause)))
-    })
+    ["voter-0", "voter-1"].into_iter().try_for_each(|name| remove(&dir.join(VOTE_DIR).join(name)))
+}
+
+fn remove(path: &Path) -> Result<(), Error> {
+    plain::remove_all(path)
+        .map_err(|cause| Error::file("cannot be removed", path, std::io::Error::other(cause)))
 }
 
 /// Creates the replica of a node that has a vote, unless it exists.
@@ -194,9 +195,7 @@ pub(super) fn create_replica(
         }
     }
     // A later replica in this directory would be empty, so it must not get the same id.
-    let path = instance_file(dir);
-    plain::remove_all(&path)
-        .map_err(|cause| Error::file("cannot be removed", &path, std::io::Error::other(cause)))
+    remove(&instance_file(dir))
 }
 
 pub(super) const fn identity(

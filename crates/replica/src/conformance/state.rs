@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use outrigger_wal::Lsn;
-use outrigger_wal::format::RecordFlag;
+use outrigger_wal::format::{Record, RecordFlag};
 
 use super::test_log::{TestLog, hash};
 use super::{Failure, Run, StoreFactory, TestStore, ensure, ensure_eq};
-use crate::store::KeyRange;
+use crate::store::{KeyRange, StoreError};
 
 pub(super) const CHECKS: &[(&str, Run)] = &[
     ("later_records_win_over_earlier_ones", order),
@@ -41,35 +41,24 @@ fn order(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
 
 fn atomicity(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_batches(factory, 200);
-    let expected = log.hashes(factory)?;
-    let store = factory.create()?;
-    let done = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let reader = scope.spawn(|| read_until(&store, &expected, &done));
-        let mut applied = Ok(());
-        for run in log.runs(3) {
-            applied = applied.and_then(|()| store.state.apply(run));
-        }
-        done.store(true, Ordering::Release);
-        let read = reader.join().map_err(|_| Failure("the reader panicked".to_owned()))?;
-        applied?;
-        read
-    })?;
-    ensure_eq!(store.state.applied(), log.end(), "applied LSN");
-    Ok(())
+    apply_beside_a_reader(factory, &log, 3, |store, run| store.state.apply(run))
 }
 
 fn parallel_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
     let log = TestLog::of_lone_records(factory, 1500);
-    let expected = log.hashes(factory)?;
-    let store = factory.create()?;
-    let done = AtomicBool::new(false);
+    apply_beside_a_reader(factory, &log, 740, |store, run| store.state.apply_parallel(run, 3))
+}
+
+fn apply_beside_a_reader(
+    factory: &mut dyn StoreFactory,
+    log: &TestLog,
+    batches_per_run: usize,
+    apply: fn(&TestStore, &[Record]) -> Result<(), StoreError>,
+) -> Result<(), Failure> {
+    let (expected, store, done) = (log.hashes(factory)?, factory.create()?, AtomicBool::new(false));
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| read_until(&store, &expected, &done));
-        let mut applied = Ok(());
-        for run in log.runs(740) {
-            applied = applied.and_then(|()| store.state.apply_parallel(run, 3));
-        }
+        let applied = log.runs(batches_per_run).try_for_each(|run| apply(&store, run));
         done.store(true, Ordering::Release);
         let read = reader.join().map_err(|_| Failure("the reader panicked".to_owned()))?;
         applied?;

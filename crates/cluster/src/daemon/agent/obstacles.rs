@@ -11,6 +11,8 @@ use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
 
 /// A disk with less room counts as full.
 const MIN_FREE_BYTES: u64 = 1 << 20;
+/// Temporary files come and go, so a few inodes may be free just after a process has found none.
+const MIN_FREE_INODES: u64 = 64;
 /// Enough of a log for the last message of a process, and a backtrace after it.
 const TAIL_BYTES: u64 = 8 << 10;
 
@@ -31,10 +33,10 @@ pub(super) fn full_disk(dir: &Path) -> Option<Error> {
     Some(Error::file(what, dir, ErrorKind::StorageFull.into()))
 }
 
-/// Says so if the disk of a directory has no free inodes. A process sees only a full disk then.
+/// Says so if the disk of a directory is out of inodes. A process sees only a full disk then.
 pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
-    let disk = statvfs(dir).ok()?;
-    (disk.f_files > 0 && disk.f_favail == 0).then_some("its disk has no inodes left (`df -i`)")
+    let disk = statvfs(dir).ok().filter(|disk| disk.f_files > 0)?;
+    (disk.f_favail < MIN_FREE_INODES).then_some("its disk runs out of inodes (`df -i`)")
 }
 
 /// Returns the last message in a log that did not come from the logger. The standard library aborts
