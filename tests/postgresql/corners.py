@@ -236,16 +236,44 @@ def pgbackrest_takes_the_segments_even_twice():
     run(f"{tool} archive-push $HOME/node0/store/wal-0/{name}")
 
 
-def a_mirror_with_a_corrupt_segment_is_rebuilt():
+def a_mirror_with_a_corrupt_or_missing_segment_is_rebuilt():
     group, a = protected(1)
     a.write_alone(3_000_000)
-    Writers(a).commit()
-    node = group.mirror()
-    node.stop()
-    file = node.segments()[1]
-    good = file.read_bytes()
-    file.write_bytes(good.replace(b"xxx", b"xyx", 1))
-    until(lambda: (node.is_running() or node.start()) and file.read_bytes() == good)
+    for damage in ["sed -i s/xxx/xyx/", "rm"]:
+        Writers(a).commit().stop()
+        node = group.protect(a).mirror()
+        node.stop()
+        file = node.segments()[1]
+        good = file.read_bytes()
+        run(f"{damage} {file}")
+        assert not file.exists() or file.read_bytes() != good
+        until(lambda: (node.is_running() or node.start()) and file.read_bytes() == good)
+        group.shows("protected", 0)
+
+
+def commits_go_on_while_the_disk_of_the_groups_primary_hangs():
+    if not USER:
+        return print("SKIPPED: only root can freeze a disk")
+    subprocess.run(f"""mkdir node0; mkfs.ext4 -q -E root_owner={USER}:0 disk 500M; mount disk node0
+        rmdir node0/lost+found; chmod 700 node0""", shell=True, check=True)
+    try:
+        group, a, b = protected()
+        writers = Writers(a).commit()
+        assert group.primary() == group.nodes[0]
+        subprocess.run(["fsfreeze", "-f", "node0"], check=True)
+        writers.commit(200)
+    finally:
+        subprocess.run("fsfreeze -u node0; umount -l node0", shell=True, check=True)
+    group.take_over(b.follow())
+    assert_complete(b, writers)
+
+
+def a_primary_that_waits_for_an_absent_standby_is_reported():
+    group, a, b = protected(size=1)
+    a.configure(synchronous_standby_names="ANY 2 (b, outrigger)")
+    waiting = assert_refused(group, a, "too few standbys are connected")
+    b.configure(synchronous_standby_names="outrigger").follow(a)
+    waiting.commit()
     group.shows("protected", 0)
 
 

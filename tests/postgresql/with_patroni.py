@@ -38,7 +38,7 @@ def start_member(server, etcd, options):
     until(lambda: server.sql("select true"))
 
 
-def fail_over_and_switch_back(size, names, options=""):
+def protected(size, names, options):
     a, b, etcd = Server("a"), Server("b"), Party("etcd")
     url = f"http://{etcd.host}:22379"
     etcd.spawn(f"etcd --listen-client-urls {url} --advertise-client-urls {url} "
@@ -50,7 +50,11 @@ def fail_over_and_switch_back(size, names, options=""):
     Path("shared.yml").write_text(SHARED.replace("ANY 1 (outrigger)", names))
     run("patronictl -c a.yml edit-config --apply shared.yml --force -q")
     group.shows("protected", 0)
+    return group, a, b, etcd
 
+
+def fail_over_and_switch_back(size, names, options=""):
+    group, a, b, etcd = protected(size, names, options)
     writers, node = Writers(a).commit(), group.primary()
     sender = until(lambda: a.sql("select pid from pg_stat_replication where application_name = 'b'"))
     os.kill(sender, signal.SIGSTOP)
@@ -82,4 +86,24 @@ def patroni_loses_nothing_with_one_node():
     fail_over_and_switch_back(1, "ANY 1 (a, b, outrigger)", "--synchronous-standby")
 
 
-main([patroni_loses_nothing_with_three_nodes, patroni_loses_nothing_with_one_node])
+def the_old_primary_can_return_after_a_promotion_has_failed():
+    # The hook of b fences the primary, and then fails.
+    hook = Path("failing/outrigger-pg")
+    hook.parent.mkdir()
+    hook.write_text('#!/bin/sh\n$HOME/outrigger-pg "$@" || exit\n[ "$1 $5" != "$(cat $HOME/fails)" ]\n')
+    hook.chmod(0o755)
+    os.environ["PATH"] = f"{hook.parent.absolute()}:{os.environ['PATH']}"
+    Path("fails").touch()
+    group, a, b, etcd = protected(1, "ANY 1 (outrigger)", "")
+    Path("fails").write_text(f"take-over host={b.host}")
+    writers = Writers(a).commit()
+    a.kill()
+    until(lambda: group.state()["log"]["is_fenced"])
+    start_member(a, etcd, "")
+    until(lambda: not a.sql("select pg_is_in_recovery()"))
+    assert_complete(a, writers)
+    b.replays(a.position())
+
+
+main([patroni_loses_nothing_with_three_nodes, patroni_loses_nothing_with_one_node,
+      the_old_primary_can_return_after_a_promotion_has_failed])

@@ -178,6 +178,25 @@ async fn invalid_certificates_are_refused_before_any_event() {
     assert_eq!((seen.protocol_violations, seen.closed, seen.opened), (count + 1, count + 1, 0));
 }
 
+#[tokio::test]
+async fn a_chain_may_end_with_the_root_which_then_counts_as_no_host() {
+    let authority = CertificateAuthority::new();
+    let host = authority.host("h1", 10);
+    let server = Tls::new(authority.sign(params_for(&instance(B), 21), Some(&host))).unwrap();
+    for (name, signer, is_valid) in [
+        ("outrigger:operator:ann", None, true),
+        ("outrigger:operator:eve", Some(&host), false),
+        (&instance(A), Some(&host), true),
+        (&instance(A), None, false),
+    ] {
+        let mut shown = authority.sign(params_for(name, 11), signer);
+        shown.chain.push(shown.trusted_roots[0].clone());
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connecting = bare_client(Some(shown)).connect("any".try_into().unwrap(), near);
+        assert_eq!(tokio::join!(connecting, server.accept(far)).1.is_ok(), is_valid, "{name}");
+    }
+}
+
 /// Returns a client that shows any credentials, and resumes sessions if a server lets it.
 fn bare_client(shown: Option<Credentials>) -> tokio_rustls::TlsConnector {
     use rustls::ClientConfig;

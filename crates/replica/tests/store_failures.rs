@@ -4,8 +4,9 @@
 //! to send and acknowledge records that it cannot apply.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::{ThreadId, current};
 use std::time::Duration;
 
 use outrigger_net::shard_config::{
@@ -44,6 +45,8 @@ enum Gate {
 struct GatedStore {
     inner: PairStore,
     gate: Mutex<Gate>,
+    /// If this is set, other threads pass the gate of `apply`.
+    only_for: OnceLock<ThreadId>,
     waits: AtomicBool,
     changed: Condvar,
 }
@@ -61,6 +64,9 @@ impl StateStore for GatedStore {
     }
 
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
+        if self.only_for.get().is_some_and(|thread| *thread != current().id()) {
+            return self.inner.apply(run);
+        }
         let mut gate = self.gate.lock();
         while *gate == Gate::Shut {
             self.waits.store(true, Ordering::SeqCst);
@@ -140,6 +146,7 @@ fn open_with(
     let store = Arc::new(GatedStore {
         inner: PairStore::default(),
         gate: Mutex::default(),
+        only_for: OnceLock::new(),
         waits: AtomicBool::new(false),
         changed: Condvar::new(),
     });
@@ -374,5 +381,29 @@ fn a_panic_of_the_store_takes_the_replica_down() {
             assert!(cause.contains(&format!("to {}", end.unwrap())), "{cause}");
         }
         assert!(matches!(a.append(put(2)), Err(ReplicaError::Down(_))));
+    }
+}
+
+#[tokio::test]
+async fn a_failure_on_a_writers_thread_counts_as_one_on_the_apply_thread() {
+    for gate in [Gate::Full, Gate::Broken, Gate::PanicInApply] {
+        let (dir, register) = (tempfile::tempdir().unwrap(), Arc::new(Register::default()));
+        let (a, store) = open(&dir.path().join("a"), 1, &register);
+        register.serve_alone(&a);
+        assert!(a.wait_serving(TIMEOUT));
+        store.only_for.set(current().id()).unwrap();
+        store.set(gate);
+        // Now and then the apply thread is awake, and gets to a record first.
+        let (mut written, mut outcome) = (0, Ok(()));
+        while outcome.is_ok() && !store.waits.load(Ordering::SeqCst) {
+            written += 1;
+            assert!(written < 1_000, "no failure on the writer's thread has counted");
+            let pending = a.append(PairStore::record(written.to_string(), "")).unwrap();
+            outcome = tokio::time::timeout(TIMEOUT, pending.applied_inline()).await.unwrap();
+        }
+        let (is_retried, applied) = (gate == Gate::Full, store.snapshot(&KeyRange::all()).unwrap());
+        assert_eq!(applied.count(), written - usize::from(!is_retried));
+        assert_eq!((outcome.is_ok(), a.close().is_ok()), (is_retried, is_retried));
+        assert_eq!(Arc::strong_count(&store), 1, "the store is still in use");
     }
 }

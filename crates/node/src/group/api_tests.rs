@@ -279,3 +279,38 @@ async fn commands_up_to_the_configured_size_are_written_through_any_node() {
         assert_eq!(refused, Err(WriteError::TooLarge { bytes: limit + 1, limit }));
     }
 }
+
+#[tokio::test]
+async fn inline_and_forwarded_writes_are_each_applied_once_and_in_the_order_of_the_log() {
+    let group = Group::new(3);
+    let [first, second, _third] = start(&group, |it| it).await;
+    let primary = first.primary().await.unwrap();
+    let forwarding = tokio::task::spawn_blocking(move || {
+        (Vec::from_iter((0..100).map(|_| second.write_blocking(EMPTY).unwrap())), second)
+    });
+    let mut replies = Vec::new();
+    for _ in 0..100 {
+        let both = tokio::try_join!(primary.write_inline(EMPTY), primary.write_inline(EMPTY));
+        replies.extend(<[_; 2]>::from(both.unwrap()));
+    }
+    let (forwarded, second) = forwarding.await.unwrap();
+    replies.extend(forwarded);
+    replies.sort();
+    for node in [&first, &second] {
+        assert_eq!(node.read(ReadLevel::Linearizable, |it| it.0.clone()).await.unwrap(), replies);
+    }
+}
+
+#[tokio::test]
+async fn an_inline_write_is_applied_even_if_its_future_is_not_polled_again() {
+    let group = Group::new(3);
+    let [first, _second, _third] = start(&group, |it| it).await;
+    let (primary, running) = (first.primary().await.unwrap(), first.shared.running().unwrap());
+    for written in 1..=20 {
+        let mut write = pin!(primary.write_inline(EMPTY));
+        is_pending(write.as_mut()).await;
+        // A read through the node would wake the apply thread.
+        let applied = || <Journal as ReplicatedState>::read(&running.store, |it| it.0.len());
+        assert!(replica(&first).wait_until(LONG, |_| applied().unwrap() == written));
+    }
+}

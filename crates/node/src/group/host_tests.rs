@@ -148,6 +148,17 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
     assert!(read(&strangers[0], ProcessKind::Command).await.is_err());
     assert!(read(&strangers[1], as_node).await.is_err());
 
+    let subject_of = async |dir: PathBuf, protocol| {
+        let certificates = Certificates::load(Some(&dir), ProcessKind::Command).unwrap();
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let connecting = certificates.tls().unwrap().connect(client);
+        tokio::join!(connecting, first.accept_tls(server, protocol)).1.ok().map(|it| it.1)
+    };
+    let reader = sign(Subject::Reader, "bob@orders");
+    assert!(matches!(subject_of(reader.clone(), "outrigger").await, Some(Subject::Reader(_))));
+    assert!(subject_of(reader, "another").await.is_none());
+    assert!(subject_of(strangers[0].clone(), "outrigger").await.is_none());
+
     let limit = Duration::from_secs(60);
     let mut epoch = first.status().borrow().epoch;
     let by_host = async { read(&host, as_node).await?.switch_over(&group.peers[1], limit).await };

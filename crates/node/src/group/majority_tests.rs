@@ -181,6 +181,17 @@ async fn a_primary_whose_apply_hangs_is_replaced_by_the_mirror_that_has_applied_
 }
 
 #[tokio::test]
+async fn a_primary_whose_inline_writer_hangs_in_apply_is_replaced() {
+    let group = Group::new(3);
+    let [first, second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    let (_first_hangs, primary) = (hang(&first).await, first.primary().await.unwrap());
+    let (epoch, writer) = (primary.epoch(), first.clone());
+    std::thread::spawn(move || writer.block_on(primary.write_inline(())));
+    until(&second, |it| it.epoch > epoch).await;
+    assert_eq!(second.write_once(1, 1, ()).await, Ok(3));
+}
+
+#[tokio::test]
 async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_the_floor() {
     let group = Group::new(3);
     let config = |at| config(&group, 3, at).with_max_apply_lag_bytes(64 << 10);

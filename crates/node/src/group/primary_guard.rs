@@ -86,7 +86,7 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
 
     /// As [`Self::write`], with less latency, for a task that has a thread to itself.
     ///
-    /// If the command is small and no other one is under way, the polling thread syncs the log and
+    /// If the command is small and the local disk is idle, the polling thread syncs the log and
     /// calls `apply`, instead of waking the node's threads for that. So it blocks, and if the disk
     /// or `apply` hangs, it does so beyond `write_timeout`; the node steps down all the same. It
     /// does not block while it waits for mirrors. `apply` must not enter an async runtime, or need

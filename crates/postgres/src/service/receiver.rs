@@ -25,8 +25,9 @@ const STANDBY_VISIT: Duration = Duration::from_secs(5);
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 const COMMAND_BYTES: usize = 768 << 10;
 const MAX_IN_FLIGHT: usize = 4;
-/// A command costs a sync on each node, so a small one waits this long for the one before it.
-const OVERLAP_AFTER: Duration = Duration::from_millis(2);
+/// While writes are faster than this, syncs and thread switches are most of their cost, so small
+/// ones go one at a time and inline. Slower ones overlap, and leave this thread free to report.
+const FAST_WRITE: Duration = Duration::from_millis(3);
 
 pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
     let searches = service.servers.iter().map(|server| search(service, server).boxed_local());
@@ -127,29 +128,35 @@ async fn supervise(service: &Service, server: &Endpoint, opened: Receipt) -> Res
 async fn relay(to: &Primary, mut from: LogStream, opened: Receipt, limit: Duration) -> Result<()> {
     let Receipt { session, end: mut position, mut acknowledged } = opened;
     let (mut pending, mut writes) = (BytesMut::new(), FuturesOrdered::new());
-    let (mut ticks, mut heard_at) = (interval(REPORT_INTERVAL), Instant::now());
-    let mut written_at = heard_at;
+    let (mut ticks, mut heard_at, mut is_fast) = (interval(REPORT_INTERVAL), Instant::now(), false);
     loop {
         let is_reading = pending.len() < COMMAND_BYTES;
-        let may_overlap = !is_reading || written_at.elapsed() >= OVERLAP_AFTER;
-        let window = if may_overlap { MAX_IN_FLIGHT } else { 1 };
+        let window = if is_fast && is_reading { 1 } else { MAX_IN_FLIGHT };
         tokio::select! {
             biased;
-            Some(reply) = writes.next() => acknowledged = reply??.acknowledged,
+            Some(reply) = writes.next() => (acknowledged, is_fast) = reply?,
             bytes = from.next(), if is_reading => {
                 pending.extend_from_slice(&bytes?);
                 heard_at = Instant::now();
                 continue;
             }
             () = async {}, if !pending.is_empty() && writes.len() < window => {
-                let length = pending.len().min(COMMAND_BYTES);
-                let bytes = pending.split_to(length).freeze();
-                writes.push_back(to.write_inline(Command::Append { session, position, bytes }));
-                (position, written_at) = (position + length as u64, Instant::now());
+                let bytes = pending.split_to(pending.len().min(COMMAND_BYTES)).freeze();
+                // A stall of this thread may close the stream, which repeats an unfinished record.
+                let (is_inline, length) = (is_fast && position == acknowledged, bytes.len() as u64);
+                writes.push_back(write(to, Command::Append { session, position, bytes }, is_inline));
+                position += length;
                 continue;
             }
             _ = ticks.tick() => ensure!(!is_reading || heard_at.elapsed() < limit, "it is silent"),
         }
         from.report(acknowledged, heard_at.elapsed() >= REPORT_INTERVAL).await?;
     }
+}
+
+/// Returns how far the log can be acknowledged, and whether the write was fast.
+async fn write(to: &Primary, command: Command, is_inline: bool) -> Result<(u64, bool)> {
+    let began = Instant::now();
+    let reply = if is_inline { to.write_inline(command).await } else { to.write(command).await };
+    Ok((reply??.acknowledged, began.elapsed() < FAST_WRITE))
 }

@@ -107,6 +107,17 @@ fn a_flipped_bit_in_any_file_is_found() {
 }
 
 #[test]
+fn a_short_or_missing_segment_counts_as_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = holding(&dir, &first().commit(2, 2_500_000));
+    let path = store.segments().unwrap().path(2 * SEGMENT);
+    std::fs::write(&path, []).unwrap();
+    assert!(matches!(verify(&store), Err(StoreError::Corrupt { .. })));
+    std::fs::remove_file(path).unwrap();
+    assert!(matches!(verify(&store), Err(StoreError::Corrupt { .. })));
+}
+
+#[test]
 fn a_switch_record_may_cross_into_the_next_segment() {
     let candidates = (1_045_200..).step_by(8).map(|length| first().commit(2, length));
     let source = candidates.take(100).find(|it| it.end() == 2 * SEGMENT - 8).unwrap();

@@ -155,10 +155,11 @@ impl Applier {
         self.queue.wake(is_awaited);
     }
 
-    /// Wakes the thread for the blocks up to `end`, unless their commit wakes a writer that has
-    /// claimed them. If that writer is never polled, the next blocks or the next tick do.
+    /// Wakes the thread for the blocks up to `end`, unless the only one who waits for them is a
+    /// writer with a claim. If that writer is never polled, the next blocks or the next tick do.
     pub(super) fn wake_for(&self, end: Lsn, is_awaited: bool) {
-        if self.queue.state.lock().claimed.take_if(|claimed| *claimed <= end).is_none() {
+        let claimed = self.queue.state.lock().claimed.take_if(|claimed| *claimed <= end);
+        if is_awaited || claimed.is_none() {
             self.wake(is_awaited);
         }
     }

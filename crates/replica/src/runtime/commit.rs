@@ -218,8 +218,8 @@ impl PendingCommit {
     }
 
     /// As [`PendingCommit::applied`], but the polling thread itself syncs and applies a small write
-    /// that is alone. It blocks for that long, even if the disk or the store hangs, but not while
-    /// it waits for mirrors.
+    /// if the disk and the store are idle. It blocks for that long, even if they hang, but not
+    /// while it waits for mirrors.
     ///
     /// # Errors
     /// As [`PendingCommit::applied`].
@@ -227,6 +227,9 @@ impl PendingCommit {
     /// # Cancel safety
     /// The same as for [`PendingCommit::committed`].
     pub async fn applied_inline(&self) -> Result<(), ReplicaError> {
+        if self.handle.convoy.lock().is_held() {
+            return self.applied().await;
+        }
         let claim = self.handle.shared.upgrade().map(|shared| shared.applier.claim(self.range.end));
         self.flush_with(Shared::drive_and_write);
         let is_committed = self.handle.commit.wait(self.range.end).await.is_ok();

@@ -2,7 +2,7 @@
 //!
 //! A block costs a sync on every replica and a dozen thread switches, however few records it has.
 //! Writers whose block was applied resume one after the other, and most of them write again. If the
-//! first one started the next write, it would travel alone, and the others would queue behind it.
+//! first one started the next write, it would travel alone, and the others would wait for it.
 //! So the open block is held until all writers of the previous one have resumed. Nobody waits for a
 //! write that may never come, and a lone writer is never held.
 
@@ -76,7 +76,7 @@ impl Convoy {
         self.deadline
     }
 
-    const fn is_held(&self) -> bool {
+    pub(super) const fn is_held(&self) -> bool {
         self.deadline.is_some() && self.holding > 0
     }
 }
