@@ -7,6 +7,7 @@ The peers use no TLS, so the rates are without it, except between the nodes of `
 """
 
 import collections
+import itertools
 import os
 import re
 import signal
@@ -21,37 +22,39 @@ from failovers import protected
 from lab import Group, Party, Server, Writers, main, run, until
 
 TURNS = int(os.environ.get("TURNS", 7))
+SHAPES = {"one_node": dict(size=1), "two_copies": dict(replicas=2), "three_with_tls": {}}
 
 
 def show(what, values):
     print(f"{what:58} {median(values):8.2f}  ({min(values):.2f} to {max(values):.2f})", flush=True)
 
 
-def rates():
-    a = Server("a").create("", max_wal_size="8GB", shared_buffers="256MB", autovacuum="off")
-    a.sql("create table plain (n bigint)")
-    run("mkdir receivewal; echo 'insert into plain values (1)' >insert.sql")
-    standby, receiver = Server("standby").copy(a), Party("receivewal")
-    modes = {
-        "standby": (lambda: standby.follow(a), standby.stop),
-        "receivewal": (lambda: receiver.spawn(
-            f"pg_receivewal -d 'host={a.host} application_name=receivewal' -D receivewal --synchronous"),
-            receiver.kill)}
-    for name, size, replicas in [("one_node", 1, 1), ("two_copies", 3, 2), ("three_with_tls", 3, 3)]:
+def primary_with(name):
+    """Returns a server of its own for each kind of standby, so that they can alternate quickly."""
+    a = Server(f"for_{name}").create("", max_wal_size="8GB", autovacuum="off")
+    if name == "standby":
+        Server(name).copy(a).follow(a)
+    elif name == "receivewal":
+        run(f"mkdir {name}")
+        Party(name).spawn(f"pg_receivewal -d 'host={a.host} application_name={name}' -D {name} --synchronous")
+    else:
         security = {} if "tls" in name else dict(tls=None, admin_tls=None, plaintext=True)
-        group = Group([a], size, prefix=name, name=name, replicas=replicas, metrics=None, **security)
-        group.protect(a, name).kill()
-        modes[name] = (lambda it=group, name=name: it.restart() or it.protect(a, name), group.kill)
+        Group([a], prefix=name, name=name, metrics=None, **SHAPES[name], **security).protect(a, name)
+    a.configure(synchronous_standby_names=name).sql("create table plain (n bigint)")
+    # After its first snapshot, a node reuses the files of its log.
+    a.sql("""select pg_logical_emit_message(true, 'x', pg_read_binary_file('/dev/urandom', 0, 1000000))
+        from generate_series(1, 80)""")
+    return a
+
+
+def rates():
+    run("echo 'insert into plain values (1)' >insert.sql")
+    primaries = {name: primary_with(name) for name in ["standby", "receivewal", *SHAPES]}
     found = collections.defaultdict(list)
-    for _ in range(TURNS):
-        for name, (start, stop) in modes.items():
-            start()
-            Writers(a.configure(synchronous_standby_names=name)).commit().stop()
-            os.sync()
-            for clients in 1, 16:
-                output = run(f"pgbench -h {a.host} -n -M prepared -T 2 -f insert.sql -c {clients}")
-                found[name, clients].append(float(re.search(r"tps = ([\d.]+)", output)[1]))
-            stop()
+    os.sync()
+    for _, clients, (name, a) in itertools.product(range(3 * TURNS), [1, 16], primaries.items()):
+        output = run(f"pgbench -h {a.host} -n -M prepared -T 1 -f insert.sql -c {clients}")
+        found[name, clients].append(float(re.search(r"tps = ([\d.]+)", output)[1]))
     for (name, clients), own in found.items():
         peer = {"standby": None, "one_node": "receivewal"}.get(name, "standby")
         show(f"{name}, {clients} clients, " + (f"to {peer}" if peer else "commits per second"),

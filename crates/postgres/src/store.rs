@@ -45,19 +45,13 @@ pub(crate) struct Store {
     removing: Mutex<()>,
 }
 
-/// The store, and what it will hold after the commit.
-type Transaction<'a> = (&'a Store, Committed);
-
 impl Store {
     pub(crate) fn state(&self) -> State {
         self.committed.lock().state.clone()
     }
 
     pub(crate) fn segments(&self) -> Result<Segments, Refusal> {
-        self.segments_of(self.state())
-    }
-
-    fn segments_of(&self, State { generation, log, .. }: State) -> Result<Segments, Refusal> {
+        let State { generation, log, .. } = self.state();
         let dir = log_dir(&self.dir, generation);
         Ok(Segments { dir, generation, log: log.ok_or(Refusal::NoLog)? })
     }
@@ -125,11 +119,10 @@ impl Store {
             let to = log_dir(target, generation);
             make_dir(&to)?;
             for file in list(&log_dir(&self.dir, generation))? {
-                if generation < latest || log.iter().any(|log| ends_by(&file, log, log.end())) {
-                    fs::hard_link(file.path(), to.join(file.file_name()))?;
-                } else {
-                    fs::copy(file.path(), to.join(file.file_name()))?;
-                }
+                let is_finished = log.iter().any(|log| ends_by(&file, log, log.end()));
+                let (is_linked, from) = (generation < latest || is_finished, file.path());
+                let to = to.join(file.file_name());
+                if is_linked { fs::hard_link(from, to) } else { fs::copy(from, to).map(drop) }?;
             }
         }
         write_state(&target.join(STATE_FILE), &committed).map(drop)
@@ -140,7 +133,8 @@ impl OnDiskStateMachine for Store {
     type Command = Command;
     type Reply = Result<Receipt, Refusal>;
     type Options = ();
-    type Transaction<'a> = Transaction<'a>;
+    /// The store, and what it will hold after the commit.
+    type Transaction<'a> = (&'a Self, Committed);
 
     fn open(dir: &Path, (): &()) -> Result<Self> {
         let path = dir.join(STATE_FILE);
@@ -148,26 +142,24 @@ impl OnDiskStateMachine for Store {
         Ok(Self { dir: dir.to_owned(), committed: Arc::new(committed.into()), ..Self::default() })
     }
 
-    fn begin(&self) -> Result<Transaction<'_>> {
+    fn begin(&self) -> Result<Self::Transaction<'_>> {
         Ok((self, self.committed.lock().clone()))
     }
 
-    fn apply((store, next): &mut Transaction<'_>, command: Command) -> Result<Self::Reply> {
+    fn apply((store, next): &mut Self::Transaction<'_>, command: Command) -> Result<Self::Reply> {
         let (timeline, state) = (next.state.log().map_or(0, Log::timeline), &mut next.state);
         let reply = state.apply(&command);
         let written = if reply.is_ok() { store.write(state, &command, timeline) } else { Ok(()) };
         written.map(|()| reply).map_err(|error| StoreError::io(&store.dir, "write", &error))
     }
 
-    fn put((_, next): &mut Transaction<'_>, key: &[u8], value: Option<&[u8]>) -> Result<()> {
-        match value {
-            Some(value) => next.node_pairs.insert(key.to_vec().into(), value.to_vec().into()),
-            None => next.node_pairs.remove(key),
-        };
+    fn put((_, next): &mut Self::Transaction<'_>, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        next.node_pairs.remove(key);
+        next.node_pairs.extend(value.map(|value| (key.to_vec().into(), value.to_vec().into())));
         Ok(())
     }
 
-    fn commit(&self, (_, next): Transaction<'_>) -> Result<()> {
+    fn commit(&self, (_, next): Self::Transaction<'_>) -> Result<()> {
         *self.committed.lock() = next;
         Ok(())
     }
@@ -184,7 +176,7 @@ impl OnDiskStateMachine for Store {
         pairs.insert("state".into(), encoded.into());
         pairs.retain(|key, _| range.contains(key));
         let (pairs, range) = (pairs.into_iter().map(Ok), range.clone());
-        let Ok(segments) = self.segments_of(state) else { return Ok(Box::new(pairs)) };
+        let Ok(segments) = self.segments() else { return Ok(Box::new(pairs)) };
         let (log, latest) = (&segments.log, Arc::clone(&self.committed));
         let (size, end) = (log.source.system.segment_bytes, log.end());
         let numbers = log.start.max(end.saturating_sub(CHECKED_BYTES)) / size..end.div_ceil(size);
@@ -220,7 +212,9 @@ impl Segments {
         let length = range.end.min((range.start + 1).next_multiple_of(READ_BYTES)) - range.start;
         let mut bytes = vec![0; length.try_into().map_err(io::Error::other)?];
         let offset = range.start % self.log.source.system.segment_bytes;
-        File::open(self.path(range.start))?.read_exact_at(&mut bytes, offset).map(|()| bytes)
+        let (path, gap) = (self.path(range.start), "a segment is missing");
+        path.try_exists()?.then_some(()).ok_or(io::Error::new(ErrorKind::InvalidData, gap))?;
+        File::open(path)?.read_exact_at(&mut bytes, offset).map(|()| bytes)
     }
 
     /// Checks the pages of the segment at `start`, and the records that begin in it.

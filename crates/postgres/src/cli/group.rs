@@ -13,11 +13,10 @@ use tokio::time::{Instant, sleep};
 use crate::config::{Config, client_address};
 use crate::log::{Order, Receipt, Refusal, State};
 use crate::protocol::{Client, Endpoint, Purpose, SqlError, code};
-use crate::service::Request;
+use crate::service::{RETRY_PAUSE, Request};
 
 /// How long a command waits for the group's own failover.
 const PATIENCE: Duration = Duration::from_secs(15);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 type Verdict<T> = Result<T, Refusal>;
 

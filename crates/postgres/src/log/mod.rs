@@ -9,7 +9,7 @@ mod scanner;
 mod state;
 
 pub(crate) use history::{Branch, History, parse_position};
-pub(crate) use promise::Promise;
+pub(crate) use promise::{Promise, parse_names};
 pub(crate) use refusal::Refusal;
 pub(crate) use scanner::{Digest, Scanner, System, take};
 pub(crate) use state::{Command, Fence, Log, Mode, Order, Receipt, Server, State};

@@ -25,7 +25,7 @@ impl Promise {
     /// Judges `synchronous_standby_names` for a group with the name `own` that knows `servers`
     /// servers, while other standbys with the names in `connected` are streaming.
     pub(crate) fn of(names: &str, own: &str, connected: &[String], servers: usize) -> Self {
-        let (needed, names) = parse_names(&names.to_lowercase());
+        let (needed, names) = parse_names(names);
         let present = connected.iter().filter(|name| names.contains(name)).count();
         let absent = names.iter().filter(|name| *name != own && !connected.contains(name)).count();
         // Servers that share one configuration all appear in it, but none is its own standby.
@@ -46,9 +46,9 @@ impl Promise {
 
 /// Returns how many standbys a commit waits for, and their names. PostgreSQL has checked the
 /// syntax, and `FIRST` promises no more than `ANY`.
-fn parse_names(text: &str) -> (usize, Vec<String>) {
+pub(crate) fn parse_names(text: &str) -> (usize, Vec<String>) {
     let (mut needed, mut names, mut name, mut is_quoted) = (1, Vec::new(), String::new(), false);
-    for letter in text.chars().chain([',']) {
+    for letter in text.to_lowercase().chars().chain([',']) {
         match letter {
             '"' => is_quoted = !is_quoted,
             _ if is_quoted => name.push(letter),

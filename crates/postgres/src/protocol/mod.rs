@@ -9,5 +9,5 @@ mod wire;
 
 pub(crate) use client::{Client, Purpose, SSL_REQUEST, within};
 pub(crate) use conninfo::Endpoint;
-pub(crate) use stream::{LogStream, identify};
+pub(crate) use stream::{LogStream, REPORT_INTERVAL, identify};
 pub(crate) use wire::{Socket, SqlError, Wire, code};

@@ -13,6 +13,8 @@ use crate::log::{Digest, History, Log, Promise, Refusal, Server, System, parse_p
 
 /// How far back the history files of abandoned timelines are fetched.
 const RECENT_TIMELINES: u32 = 32;
+/// The server needs a status this often, even while there is nothing to acknowledge.
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Asks a server about itself, over a connection for replication.
 pub(crate) async fn identify(client: &mut Client) -> Result<Server> {
@@ -57,9 +59,6 @@ pub(crate) struct LogStream {
 }
 
 impl LogStream {
-    /// The server needs a status this often, even while there is nothing to acknowledge.
-    pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-
     /// Returns the stream, and the digest of the server's bytes in the group's tail unless it has
     /// removed them. `slot` is a clause of `START_REPLICATION`, or empty.
     pub(crate) async fn open(
@@ -92,7 +91,7 @@ impl LogStream {
         let mut digest = Digest::default();
         while self.position < end {
             self.report(0, false).await?;
-            tokio::time::timeout(Self::REPORT_INTERVAL, self.fill()).await.unwrap_or(Ok(()))?;
+            tokio::time::timeout(REPORT_INTERVAL, self.fill()).await.unwrap_or(Ok(()))?;
             digest.add(self.server.system, self.position, &self.take_until(end));
         }
         Ok(digest)

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use ring::digest::{SHA256, SHA384, SHA512, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{
-    verify_server_cert_signed_by_trust_anchor as verify_chain, verify_server_name,
-};
+use rustls::client::verify_server_cert_signed_by_trust_anchor as verify_chain;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer as Der, PrivateKeyDer, ServerName, UnixTime};
@@ -86,7 +84,7 @@ impl ServerCertVerifier for Verifier {
             verify_chain(&leaf, &store, chain, now, self.algorithms.all)?;
         }
         if self.mode == SslMode::VerifyFull {
-            verify_server_name(&leaf.try_into()?, name)?;
+            rustls::client::verify_server_name(&leaf.try_into()?, name)?;
         }
         Ok(ServerCertVerified::assertion())
     }

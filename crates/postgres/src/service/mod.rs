@@ -27,7 +27,7 @@ use crate::log::{Mode, State};
 use crate::protocol::Endpoint;
 use crate::store::Store;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const ARCHIVE: &str = "archive";
 const MAX_GREETINGS: usize = 64;
 const GREETING_TIMEOUT: Duration = Duration::from_secs(20);

@@ -16,9 +16,8 @@ use tokio::time::{Instant, interval, sleep};
 
 use super::{Primary, RETRY_PAUSE, Service};
 use crate::log::{Command, Log, Mode, Promise, Receipt, Refusal, Server};
-use crate::protocol::{Client, Endpoint, LogStream, Purpose, SqlError, code, identify};
+use crate::protocol::{Client, Endpoint, LogStream, Purpose, REPORT_INTERVAL, SqlError, code};
 
-const REPORT_INTERVAL: Duration = LogStream::REPORT_INTERVAL;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a standby is watched over one connection, because its address may move.
 const STANDBY_VISIT: Duration = Duration::from_secs(5);
@@ -80,7 +79,7 @@ async fn approach(service: &Service, endpoint: &Endpoint) -> Result<Option<(LogS
     let (client, survey) = tokio::join!(connecting, service.visit(endpoint));
     let (mut client, until) = (client?, Instant::now() + STANDBY_VISIT);
     let promise = survey.as_ref().map_or(Promise::Unknown, |it| it.server.promise.clone());
-    let server = Arc::new(Server { promise, ..identify(&mut client).await? });
+    let server = Arc::new(Server { promise, ..crate::protocol::identify(&mut client).await? });
     if server.is_standby {
         while Instant::now() < until && client.value("SHOW in_hot_standby").await? != "off" {
             sleep(POLL_INTERVAL).await;
@@ -129,6 +128,11 @@ async fn relay(to: &Primary, mut from: LogStream, opened: Receipt, limit: Durati
     let Receipt { session, end: mut position, mut acknowledged } = opened;
     let (mut pending, mut writes) = (BytesMut::new(), FuturesOrdered::new());
     let (mut ticks, mut heard_at, mut is_fast) = (interval(REPORT_INTERVAL), Instant::now(), false);
+    let write = async |append, is_inline| {
+        let began = Instant::now();
+        let reply = if is_inline { to.write_inline(append).await } else { to.write(append).await };
+        anyhow::Ok((reply??.acknowledged, began.elapsed() < FAST_WRITE))
+    };
     loop {
         let is_reading = pending.len() < COMMAND_BYTES;
         let window = if is_fast && is_reading { 1 } else { MAX_IN_FLIGHT };
@@ -144,7 +148,7 @@ async fn relay(to: &Primary, mut from: LogStream, opened: Receipt, limit: Durati
                 let bytes = pending.split_to(pending.len().min(COMMAND_BYTES)).freeze();
                 // A stall of this thread may close the stream, which repeats an unfinished record.
                 let (is_inline, length) = (is_fast && position == acknowledged, bytes.len() as u64);
-                writes.push_back(write(to, Command::Append { session, position, bytes }, is_inline));
+                writes.push_back(write(Command::Append { session, position, bytes }, is_inline));
                 position += length;
                 continue;
             }
@@ -152,11 +156,4 @@ async fn relay(to: &Primary, mut from: LogStream, opened: Receipt, limit: Durati
         }
         from.report(acknowledged, heard_at.elapsed() >= REPORT_INTERVAL).await?;
     }
-}
-
-/// Returns how far the log can be acknowledged, and whether the write was fast.
-async fn write(to: &Primary, command: Command, is_inline: bool) -> Result<(u64, bool)> {
-    let began = Instant::now();
-    let reply = if is_inline { to.write_inline(command).await } else { to.write(command).await };
-    Ok((reply??.acknowledged, began.elapsed() < FAST_WRITE))
 }

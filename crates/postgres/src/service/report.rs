@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::survey::Survey;
 use super::{ARCHIVE, Service};
-use crate::log::{Fence, Log, Mode, Promise, Server, State};
+use crate::log::{Fence, Log, Mode, Promise, Server, State, parse_names};
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
 
@@ -151,11 +151,14 @@ impl Report {
     fn check_source(&mut self, survey: &Survey, log: &Log, name: &str) {
         let Survey { server: server @ Server { promise, .. }, overrides, .. } = survey;
         let streams = survey.standbys.iter().filter(|it| *it == name).count();
+        let (needed, listed) = parse_names(&survey.listed);
+        let connected = survey.standbys.iter().filter(|it| listed.contains(it)).count();
         let is_near = log.end() >= log.promised_from && log.end() + BACKLOG_BYTES > server.flushed;
         let message = match (self.mode == Some(Mode::Observe), promise.is_given()) {
             (true, false) => return,
             (true, true) => "it waits for the group, which only observes; run `protect`".into(),
             (false, false) => format!("it does not wait for {name}: {promise}"),
+            _ if connected < needed => "its commits wait: too few standbys are connected".into(),
             _ if streams > 1 => format!("another receiver is called {name}, too; rename it"),
             _ if !overrides.is_empty() => format!("synchronous_commit is not on for {overrides}"),
             _ if is_near && log.promise == *promise => return,

@@ -25,6 +25,7 @@ const IDLE_SLOT: &str = "select min(restart_lsn), bool_or(wal_status = 'lost') \
 pub(super) struct Survey {
     pub(super) server: Server,
     pub(super) is_following: bool,
+    pub(super) listed: String,
     pub(super) standbys: Vec<String>,
     /// Where the group's slot retains log from, if it is not in use.
     pub(super) idle_slot: Option<u64>,
@@ -57,7 +58,7 @@ impl Service {
         let (idle_slot, is_slot_lost) = (parse_position(&retained).ok(), is_lost == "t");
         let overrides = client.query(OVERRIDES).await?.concat().join(", ");
         let is_following = !receiver.is_empty();
-        Ok(Survey { server, is_following, standbys, idle_slot, is_slot_lost, overrides })
+        Ok(Survey { server, is_following, listed, standbys, idle_slot, is_slot_lost, overrides })
     }
 }
 
