@@ -619,6 +619,30 @@ fn accepting_a_loss_needs_a_fenced_primary_and_is_recorded() {
 }
 
 #[test]
+fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover() {
+    let mut fleet = with_readmitted_mirror();
+    fleet.kill(dbid_of(0, false));
+    fleet.run(2_000);
+    fleet.ask(&Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced });
+    fleet.grows = true;
+    for task in [Task::Recover(RecoverMode::Full), Task::Rebalance] {
+        fleet.submit(task);
+        fleet.run(10_000);
+    }
+    assert_eq!(fleet.primary(0), instance_of(0, false));
+    fleet.fake(0, false).quiet = true;
+    fleet.submit(Task::Switchover(SHARD));
+    fleet.run(3_000);
+    let mut alone = fleet.config(0);
+    assert_eq!(alone.accepted_loss.unwrap().instance, alone.primary);
+    let old = alone.replicas.iter_mut().find(|it| it.instance == instance_of(0, false)).unwrap();
+    (old.in_sync, old.excluded) = (false, true);
+    fleet.force_config(0, alone);
+    fleet.run(3_000);
+    assert!(!fleet.config(0).is_excluded(instance_of(0, false)));
+}
+
+#[test]
 fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
     for steps_down in [true, false] {
         let mut fleet = with_readmitted_mirror();

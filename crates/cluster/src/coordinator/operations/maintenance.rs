@@ -44,8 +44,9 @@ impl Coordinator {
             // old one has not failed for that, so it does not wait for an administrator.
             let is_left_out = |it: &_| config.is_excluded(*it) && self.detection.is_up(*it);
             let instance = config.replicas.iter().map(|it| it.instance).find(is_left_out);
-            let was_forced = config.accepted_loss.is_some_and(|loss| loss.instance == to);
-            if instance.is_some() && shard != CATALOG && config.copies() == 1 && !was_forced {
+            let instance = instance.filter(|_| shard != CATALOG && config.copies() == 1);
+            let is_sound = |it| !self.may_have_lost_commits(turn.state, it);
+            if instance.is_some_and(|it| row_of(turn.state, it).is_ok_and(is_sound)) {
                 let old = Readmission { instance, ..Readmission::default() };
                 self.readmission_changes(turn.state, shard, &config, old, &mut turn.changes);
             }
