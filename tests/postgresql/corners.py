@@ -251,6 +251,16 @@ def a_mirror_with_a_corrupt_or_missing_segment_is_rebuilt():
         group.shows("protected", 0)
 
 
+def nodes_that_have_lost_their_segments_do_not_stop_a_take_over():
+    group, a, b = protected()
+    writers, sound = Writers(a).commit().stop(), group.mirror()
+    a.kill()
+    for node in set(group.nodes) - {sound}:
+        run(f"rm {node.name}/store/wal-0/*")
+    group.take_over(b.follow())
+    assert not writers.lost(b)
+
+
 def commits_go_on_while_the_disk_of_the_groups_primary_hangs():
     if not USER:
         return print("SKIPPED: only root can freeze a disk")
@@ -264,6 +274,7 @@ def commits_go_on_while_the_disk_of_the_groups_primary_hangs():
         writers.commit(200)
     finally:
         subprocess.run("fsfreeze -u node0; umount -l node0", shell=True, check=True)
+    group.nodes[0].kill()
     group.take_over(b.follow())
     assert_complete(b, writers)
 

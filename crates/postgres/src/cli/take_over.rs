@@ -3,12 +3,10 @@
 //! The standby gets the group's tail by streaming, never as a file. It may be ahead of the group,
 //! and a shorter file would replace its own.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, bail, ensure};
 use outrigger::wal::Lsn;
 use postgres_protocol::escape::escape_literal;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Duration, Instant, sleep};
 
 use super::group::{Group, View};
 use super::{say, unless_interrupted};
@@ -87,8 +85,8 @@ impl TakeOver {
             let mut nodes = group.peers.clone();
             nodes.sort_by_key(|it| *it != node);
             let undo = format!("{UNDO} 'primary_conninfo|{}'", DELAYS.join("|"));
-            let (source, undo) = (group.conninfo(&nodes)?, client.query(&undo).await?.concat());
-            let outcome = unless_interrupted(replay(&mut second, &source, target)).await;
+            let undo = client.query(&undo).await?.concat();
+            let outcome = unless_interrupted(replay(&mut second, group, &mut nodes, target)).await;
             outcome.and(client.configure(&undo).await)?;
         }
         // The standby may be ahead, and must keep that log for the group through its promotion.
@@ -109,9 +107,8 @@ impl TakeOver {
     }
 }
 
-async fn replay(client: &mut Client, source: &str, end: u64) -> Result<()> {
+async fn replay(client: &mut Client, group: &Group, nodes: &mut [String], end: u64) -> Result<()> {
     client.configure(&DELAYS.map(|delay| format!("set {delay} = 0"))).await?;
-    client.configure(&[format!("set primary_conninfo = {}", escape_literal(source))]).await?;
     let (mut seen, mut moved_at) = (client.row::<2>(POSITIONS).await?, Instant::now());
     while let Some(at) = Some(parse_position(&seen[0])?).filter(|at| *at < end) {
         ensure!(moved_at.elapsed() < client.timeout, Refusal::Stuck { at, end });
@@ -119,8 +116,12 @@ async fn replay(client: &mut Client, source: &str, end: u64) -> Result<()> {
         if std::mem::replace(&mut seen, client.row(POSITIONS).await?) != seen {
             moved_at = Instant::now();
         } else {
-            // A reload ends the standby's pause between two attempts to stream.
-            client.query("select pg_wal_replay_resume(), pg_reload_conf()").await?;
+            // A node may be unable to read its files, so after a while each comes first in turn.
+            nodes.rotate_left(usize::from(moved_at.elapsed() > client.timeout / 10));
+            let source = escape_literal(&group.conninfo(&nodes)?);
+            // The reload also ends the standby's pause between two attempts to stream.
+            client.configure(&[format!("set primary_conninfo = {source}")]).await?;
+            client.query("select pg_wal_replay_resume()").await?;
         }
     }
     Ok(())
