@@ -6,6 +6,7 @@ use outrigger_cluster::coordinator::{Action, Input};
 use outrigger_net::message::{Envelope, Role};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::Denial;
+use outrigger_replica::config::register::Initiator;
 use outrigger_replica::core::LinkId;
 use outrigger_wal::ShardId;
 
@@ -110,7 +111,7 @@ fn a_step_down_of_an_earlier_epoch_is_ignored_later() {
         shard: SHARD,
         seen: config.version,
         new,
-        proposer: outrigger_replica::config::register::Initiator::Instance(config.primary),
+        proposer: Initiator::Instance(config.primary),
         reports: Vec::new(),
     };
     fleet.world.log.change(999, change);
@@ -252,7 +253,7 @@ fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
         shard: SHARD,
         seen: config.version,
         new,
-        proposer: outrigger_replica::config::register::Initiator::Instance(config.primary),
+        proposer: Initiator::Instance(config.primary),
         reports: Vec::new(),
     };
     fleet.world.log.change(999, change);
@@ -633,12 +634,16 @@ fn a_loss_that_was_accepted_long_ago_keeps_no_old_primary_out_after_a_switchover
     fleet.fake(0, false).quiet = true;
     fleet.submit(Task::Switchover(SHARD));
     fleet.run(3_000);
-    let mut alone = fleet.config(0);
-    assert_eq!(alone.accepted_loss.unwrap().instance, alone.primary);
-    let old = alone.replicas.iter_mut().find(|it| it.instance == instance_of(0, false)).unwrap();
-    (old.in_sync, old.excluded) = (false, true);
-    fleet.force_config(0, alone);
+    let config @ ShardConfig { version: seen, primary, .. } = fleet.config(0);
+    assert_eq!(config.accepted_loss.unwrap().instance, primary);
+    let new = next(&config, |new| {
+        new.replicas.iter_mut().for_each(|it| it.in_sync = it.instance == primary);
+    });
+    let (exclusion, proposer) = (new.version, Initiator::Instance(primary));
+    fleet.grows = false;
+    fleet.append(Change::SwapConfig { shard: SHARD, seen, new, proposer, reports: Vec::new() });
     fleet.run(3_000);
+    assert_eq!(fleet.config(0).version, exclusion.next());
     assert!(!fleet.config(0).is_excluded(instance_of(0, false)));
 }
 

@@ -751,7 +751,7 @@ impl Fleet {
         }
     }
 
-    fn append(&mut self, change: Change) {
+    pub(crate) fn append(&mut self, change: Change) {
         self.world.log.change(999_999, change);
         let log = self.world.log.records.clone();
         self.world.catalog.apply(&log).unwrap();

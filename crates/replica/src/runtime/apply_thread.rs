@@ -54,7 +54,7 @@ struct QueueState {
 }
 
 impl Queue {
-    /// Lends the worker out until there are blocks, and takes them. There are none once the queue
+    /// Parks the worker until there are blocks, and takes them. There are none once the queue
     /// is closed and empty. While nobody waits for them, blocks are first collected for a moment.
     fn take(&self, worker: Worker) -> (Worker, Blocks) {
         let mut state = self.state.lock();
