@@ -118,7 +118,7 @@ async fn replay(client: &mut Client, group: &Group, nodes: &mut [String], end: u
         } else {
             // A node may be unable to read its files, so after a while each comes first in turn.
             nodes.rotate_left(usize::from(moved_at.elapsed() > client.timeout / 10));
-            let source = escape_literal(&group.conninfo(&nodes)?);
+            let source = escape_literal(&group.conninfo(nodes)?);
             // The reload also ends the standby's pause between two attempts to stream.
             client.configure(&[format!("set primary_conninfo = {source}")]).await?;
             client.query("select pg_wal_replay_resume()").await?;
