@@ -3,8 +3,7 @@
 //! Existing files are never overwritten, except those of an unfinished creation, which can be
 //! started again at any step. It keeps the instance id, because others may already know it.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use outrigger_replica::control::{ControlError, Identity};
@@ -71,17 +70,14 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     if marker_id.is_none() {
         return ownership::write_marker(dir, INIT_MARKER, wanted).map(|()| true);
     }
-    for path in PARTIAL_ENTRIES.map(|name| dir.join(name)) {
-        let removed =
-            if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-        match removed {
-            Err(cause) if cause.kind() != ErrorKind::NotFound => {
-                return Err(Error::file("cannot be removed", &path, cause));
-            }
-            _ => {}
-        }
-    }
+    PARTIAL_ENTRIES.iter().try_for_each(|name| remove_entry(&dir.join(name)))?;
     Ok(true)
+}
+
+/// Durably removes a file or a directory, if it exists. The caller must know that it owns it.
+pub fn remove_entry(path: &Path) -> Result<(), Error> {
+    plain::remove_all(path)
+        .map_err(|cause| Error::system("cannot remove a file", cause, "check its owner and disk"))
 }
 
 /// Creates a directory with mode 0700, and its parents, durably. Existing directories are left as
@@ -106,13 +102,7 @@ pub fn finish(dir: &Path) -> Result<(), Error> {
         // The control file is proof enough to start, as on a full disk.
         tracing::warn!(%error, "the directory has no marker of its owner; the next start retries");
     }
-    let path = dir.join(INIT_MARKER);
-    match fs::remove_file(&path).and_then(|()| sync(dir)) {
-        Err(cause) if cause.kind() != ErrorKind::NotFound => {
-            Err(Error::file("cannot be removed", &path, cause))
-        }
-        _ => Ok(()),
-    }
+    remove_entry(&dir.join(INIT_MARKER))
 }
 
 /// Returns 128 random bits.
@@ -134,9 +124,4 @@ fn has_control_file(dir: &Path) -> Result<bool, Error> {
         Err(error) => Err(replica_error(dir, error)),
         Ok(_) => Ok(true),
     }
-}
-
-/// Makes the entries of a directory durable.
-fn sync(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }

@@ -1,8 +1,10 @@
 //! The voter of this process, with the clock that it needs.
 
+use std::path::Path;
 use std::time::Instant;
 
 use outrigger_replica::config::Error;
+use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::config::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
 use outrigger_wal::Micros;
 
@@ -13,8 +15,17 @@ pub struct VoterHost {
     started: Instant,
 }
 
+/// Returns the storage of the vote in `dir`.
+pub fn vote_slots(dir: &Path) -> Box<FileSlots> {
+    Box::new(FileSlots::new(dir, "voter"))
+}
+
 fn since(started: Instant) -> Micros {
     Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX))
+}
+
+fn log_failure(error: &Error) {
+    tracing::error!(%error, "cannot save the vote, so this process no longer votes; restart it");
 }
 
 impl VoterHost {
@@ -35,12 +46,15 @@ impl VoterHost {
 
     /// Adopts what other voters have accepted and promised. Returns whether any of it was new.
     pub fn catch_up(&mut self, others: &[Acceptor]) -> Result<bool, Error> {
-        self.voter.catch_up(others)
+        self.voter.catch_up(others).inspect_err(log_failure)
     }
 
     /// Handles one request. What the reply promises or accepts is durable when this returns.
     pub fn handle(&mut self, request: &VoterRequest) -> Result<VoterReply, Error> {
-        self.voter.handle(since(self.started), request, || since(self.started))
+        let had_failed = self.has_failed();
+        let reply = self.voter.handle(since(self.started), request, || since(self.started));
+        // Requests keep coming many times a second, and all of them get the same error.
+        if had_failed { reply } else { reply.inspect_err(log_failure) }
     }
 
     /// Handles a request unless that may wait for the disk or fails. Nearly all requests only show

@@ -7,7 +7,6 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::config::voters::{Acceptor, VoterFile};
 use outrigger_replica::control::{ControlError, Identity};
 use outrigger_replica::rules::Rules;
@@ -21,7 +20,7 @@ use super::protocol::SHARD;
 use crate::error::Error;
 use crate::process::replica_error;
 use crate::rebuild::{self, OpenStore};
-use crate::voter_host::VoterHost;
+use crate::voter_host::{VoterHost, vote_slots};
 use crate::{data_dir, ownership, release};
 
 const VOTE_DIR: &str = "vote";
@@ -54,7 +53,7 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
     data_dir::create_dir(&vote_dir)?;
     let lock = DirLock::acquire(&vote_dir)?;
     rebuild::settle_interrupted(dir, OpenStore::clone(open_store))?;
-    let vote = match VoterFile::open(Box::new(FileSlots::new(&vote_dir, "voter")), Rules::all()) {
+    let vote = match VoterFile::open(vote_slots(&vote_dir), Rules::all()) {
         Ok(file) => Some(VoterHost::new(file)),
         Err(outrigger_replica::config::Error::VoterLost { .. }) => None,
         Err(error) => {
@@ -162,19 +161,13 @@ fn instance_file(dir: &Path) -> PathBuf {
 /// # Durability
 /// The vote is durable when this returns.
 pub(super) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, Error> {
-    let slots = Box::new(FileSlots::new(dir.join(VOTE_DIR), "voter"));
-    let file = VoterFile::create(slots, acceptor, Rules::all());
+    let file = VoterFile::create(vote_slots(&dir.join(VOTE_DIR)), acceptor, Rules::all());
     file.map(VoterHost::new).map_err(|error| Error::at(dir, error))
 }
 
 /// Removes a closed vote. The node then counts only after a primary has accepted a new one.
 pub(super) fn discard_vote(dir: &Path) -> Result<(), Error> {
-    ["voter-0", "voter-1"].into_iter().try_for_each(|name| remove(&dir.join(VOTE_DIR).join(name)))
-}
-
-fn remove(path: &Path) -> Result<(), Error> {
-    plain::remove_all(path)
-        .map_err(|cause| Error::file("cannot be removed", path, std::io::Error::other(cause)))
+    vote_slots(&dir.join(VOTE_DIR)).files().iter().try_for_each(|it| data_dir::remove_entry(it))
 }
 
 /// Creates the replica of a node that has a vote, unless it exists.
@@ -195,7 +188,7 @@ pub(super) fn create_replica(
         }
     }
     // A later replica in this directory would be empty, so it must not get the same id.
-    remove(&instance_file(dir))
+    data_dir::remove_entry(&instance_file(dir))
 }
 
 pub(super) const fn identity(
@@ -205,4 +198,54 @@ pub(super) const fn identity(
 ) -> Identity {
     let (log, segment_bytes) = (LogId(group.0), config.segment_bytes);
     Identity { cluster: group, shard: SHARD, instance, log, segment_bytes }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::sync::Arc;
+
+    use outrigger_replica::config::voters::{PaxosRequest, VoterRequest};
+    use outrigger_wal::Epoch;
+
+    use super::super::founding::first_voter;
+    use super::super::founding::tests::first;
+    use super::*;
+
+    /// Returns a new vote, and a request that it has to save.
+    fn new_vote(dir: &Path) -> (VoterHost, VoterRequest) {
+        fs::create_dir(dir.join(VOTE_DIR)).unwrap();
+        let (cluster, from) = (ClusterId(1), first(1).config.primary);
+        let voter = first_voter(from);
+        let vote = create_vote(dir, Acceptor::create(cluster, voter, first(1)).unwrap()).unwrap();
+        let request = PaxosRequest::Prepare { epoch: Epoch { number: 1, nonce: 1 } };
+        (vote, VoterRequest { cluster, voter, from, op: 0, request })
+    }
+
+    #[test]
+    fn a_vote_that_cannot_be_saved_logs_that_once_and_answers_nobody() {
+        let (dir, log) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let (mut vote, request) = new_vote(dir.path());
+        fs::remove_dir_all(dir.path().join(VOTE_DIR)).unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap()));
+        tracing::subscriber::with_default(subscriber.finish(), || {
+            assert!((0..5).all(|_| vote.handle(&request).is_err()));
+        });
+        let text = fs::read_to_string(log.path()).unwrap();
+        assert_eq!(text.matches("no longer votes").count(), 1, "{text}");
+    }
+
+    #[test]
+    fn a_discarded_vote_takes_all_of_its_files_and_no_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut vote, request) = new_vote(dir.path());
+        for number in 1..4 {
+            let prepare = PaxosRequest::Prepare { epoch: Epoch { number, nonce: 1 } };
+            vote.handle(&VoterRequest { request: prepare, ..request.clone() }).unwrap();
+        }
+        fs::write(instance_file(dir.path()), "").unwrap();
+        discard_vote(dir.path()).unwrap();
+        let left = fs::read_dir(dir.path().join(VOTE_DIR)).unwrap();
+        assert_eq!(left.map(|it| it.unwrap().file_name()).collect::<Vec<_>>(), [INSTANCE_FILE]);
+    }
 }

@@ -116,9 +116,7 @@ impl LocalNode {
     pub(super) fn answer_vote(&self, request: &VoterRequest) -> Option<(VoterReply, bool)> {
         let mut vote = self.vote.lock();
         let host = vote.as_mut()?;
-        let reply = host.handle(request).inspect_err(|error| {
-            tracing::error!(%error, "this node's vote failed, and it no longer votes; restart it");
-        });
+        let reply = host.handle(request);
         let config = &host.acceptor().accepted().config;
         self.on_accepted(config);
         Some((reply.ok()?, request.from == config.primary))
@@ -143,11 +141,8 @@ impl LocalNode {
             (vote.cluster() == own.cluster() && is_newer).then_some(vote)
         });
         let (newer, vote): (Vec<_>, _) = (newer.collect(), Arc::clone(&self.vote));
-        if !newer.is_empty()
-            && let Some(Err(error)) =
-                blocking_task(move || Some(vote.lock().as_mut()?.catch_up(&newer))).await
-        {
-            tracing::error!(%error, "this node's vote failed, and it no longer votes; restart it");
+        if !newer.is_empty() {
+            blocking_task(move || vote.lock().as_mut()?.catch_up(&newer).ok()).await;
         }
     }
 

@@ -187,6 +187,11 @@ impl FileSlots {
         Self { dir: dir.into(), stem }
     }
 
+    /// Returns all files that the slots may use.
+    pub fn files(&self) -> [PathBuf; 3] {
+        ["0", "1", "new"].map(|name| self.path(name))
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{}-{name}", self.stem))
     }

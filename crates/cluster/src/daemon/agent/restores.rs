@@ -75,7 +75,7 @@ impl Restores {
             self.data_dirs.check_permitted(dir)?;
             unstage(dir)?;
         }
-        super::wipe::remove_file(&path)
+        outrigger_node::data_dir::remove_entry(&path)
     }
 
     fn start(

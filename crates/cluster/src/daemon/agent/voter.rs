@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::{Encoding, Reply, RpcClient};
-use outrigger_node::voter_host::VoterHost;
+use outrigger_node::voter_host::{VoterHost, vote_slots};
 use outrigger_replica::config::Error;
-use outrigger_replica::config::dual_slot_file::FileSlots;
 use outrigger_replica::config::voters::{
     Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest,
 };
@@ -36,7 +35,7 @@ pub(super) struct AgentVoter {
 impl AgentVoter {
     /// Opens the voter, if there is one. It votes only after [`Self::ask_others`].
     pub(super) fn open(dir: &Path) -> Self {
-        let file = VoterFile::open(Box::new(FileSlots::new(dir, "voter")), Rules::all());
+        let file = VoterFile::open(vote_slots(dir), Rules::all());
         match &file {
             Ok(_) => {}
             Err(Error::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
@@ -63,8 +62,7 @@ impl AgentVoter {
     /// Durably assigns the voter of a copied machine to another cluster.
     pub(super) fn set_cluster(&mut self, cluster: outrigger_wal::ClusterId) -> Result<(), Error> {
         if self.voter.is_some() {
-            let slots = Box::new(FileSlots::new(&self.dir, "voter"));
-            let mut file = VoterFile::open(slots, Rules::all())?;
+            let mut file = VoterFile::open(vote_slots(&self.dir), Rules::all())?;
             file.set_cluster(cluster)?;
             self.voter = Some(VoterHost::new(file));
         }
@@ -83,7 +81,7 @@ impl AgentVoter {
                 "this agent was away or was restored from a disk snapshot; its vote has adopted \
                  what the other voters hold"
             ),
-            Some(Err(error)) => log_failure(&error),
+            Some(Err(_)) => {}
             _ => tracing::info!(answered = others.len(), "asked the other voters; nothing is new"),
         }
         self.waiting.take().unwrap_or_default()
@@ -129,7 +127,7 @@ impl AgentVoter {
             let text = format!("no elections lead from epoch {promised} to epoch {claimed}");
             return Err(text.into());
         }
-        let mut reply = voter.handle(request).inspect_err(log_failure)?;
+        let mut reply = voter.handle(request)?;
         reply.missed_epoch = voter.acceptor().missed_epoch(agent.coordinator_epoch);
         Ok(reply)
     }
@@ -140,7 +138,7 @@ impl AgentVoter {
             return Err("this agent gets no vote of a cluster that has not claimed it".into());
         }
         if self.voter.is_none() {
-            let slots = Box::new(FileSlots::new(&self.dir, "voter"));
+            let slots = vote_slots(&self.dir);
             self.voter = Some(VoterHost::new(VoterFile::create(slots, acceptor, Rules::all())?));
         }
         Ok(AgentResponse::Accepted { number: 0 })
@@ -154,7 +152,3 @@ impl AgentVoter {
 }
 
 type Response = Result<AgentResponse, Box<dyn std::error::Error>>;
-
-fn log_failure(error: &Error) {
-    tracing::error!(%error, "this agent no longer votes; restart it");
-}

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use outrigger_node::Error;
+use outrigger_node::data_dir::remove_entry;
 use outrigger_node::ownership::{self, Removal};
-use outrigger_wal::disk::plain;
+use outrigger_node::voter_host::vote_slots;
 
 use super::machine::{self, Machine};
 use super::restores::Restores;
@@ -40,9 +41,8 @@ impl AgentLoop {
         }
 
         let (dir, new) = (&self.config.data_dir, AgentState::default());
-        for name in ["voter-0", "voter-1", "voter-new", machine::FILE_NAME] {
-            remove_file(&dir.join(name))?;
-        }
+        vote_slots(dir).files().iter().try_for_each(|path| remove_entry(path))?;
+        remove_entry(&dir.join(machine::FILE_NAME))?;
         known_addresses::forget_retired(dir)?;
         self.voter = AgentVoter::open(dir);
         self.machine = Machine::open(dir, &self.config.listen, &new, self.client.clone())?;
@@ -52,10 +52,4 @@ impl AgentLoop {
         tracing::info!("an administrator has wiped this host; the agent is in no cluster now");
         Ok(AgentResponse::Wiped { kept })
     }
-}
-
-/// Durably removes a file of the agent, if it exists.
-pub(super) fn remove_file(path: &Path) -> Result<(), Error> {
-    plain::remove_all(path)
-        .map_err(|cause| Error::file("cannot be removed", path, std::io::Error::other(cause)))
 }

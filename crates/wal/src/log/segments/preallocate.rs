@@ -12,7 +12,7 @@
 use crate::disk::{DiskError, DiskOp, DiskOutput, FileId, OpId};
 use crate::lsn::{Lsn, Micros, PAGE_BYTES};
 
-/// Bytes per write. Commits queue behind the zeros, so a log with small writes gets small chunks.
+/// Bytes per write. Commits wait for the zeros, so a log with small writes gets small chunks.
 const MIN_PIECE_BYTES: u64 = 32 << 10;
 const MAX_PIECE_BYTES: u64 = 256 << 10;
 /// Bytes that may wait in the page cache. Syncing more at once would delay the syncs of the log.
