@@ -63,6 +63,7 @@ impl Mover {
                 self.epoch = conditions.epoch;
                 self.steps = BucketMigration::new(conditions.epoch, conditions.max_rate_bytes);
             }
+            self.steps.max_rate_bytes = conditions.max_rate_bytes;
             let mut newer = self.routes.clone();
             let ended = newer.wait_for(|table| {
                 table.move_conditions.as_ref().map(|newest| newest.epoch) != Some(conditions.epoch)
