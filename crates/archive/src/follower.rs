@@ -94,6 +94,9 @@ pub struct FollowStatus {
     pub complete_until: Option<Time>,
     /// Archived log that it lacks, in bytes of log space.
     pub lag_bytes: u64,
+    /// The interval of the source's uploads, and so of any progress here.
+    #[serde(default)]
+    pub source_interval: Duration,
     /// Whether it has repeated all moves of rows that lead to the layout of its order.
     pub has_layout: bool,
     /// Whether the source has left that layout, or is about to.
@@ -253,16 +256,11 @@ impl Task {
             self.shared.status.lock().lag_bytes = to.saturating_sub(cursor.lsn);
             self.repeat(&block, to, cursor)
         })?;
-        self.commit(
-            cursor,
-            if period.is_open {
-                timeline.complete
-            } else {
-                timeline.complete.min(period.last.began)
-            },
-        )?;
+        let until = if period.is_open { timeline.complete } else { period.last.began };
+        self.commit(cursor, timeline.complete.min(until))?;
         let mut status = self.shared.status.lock();
         status.lag_bytes = timeline.tip.lsn.saturating_sub(cursor.lsn);
+        status.source_interval = manifest.interval;
         status.has_layout =
             period.first.positions.get(&shard).is_none_or(|it| it.lsn <= cursor.lsn);
         status.is_layout_over = !period.is_open;

@@ -47,6 +47,7 @@ pub trait Objects: Send + Sync {
     }
 
     /// Passes the names of all objects below a directory to `found`, possibly more than once.
+    /// Empty ones should be left out: the archive writes none, so they have lost their contents.
     fn list(&self, directory: &str, found: &mut dyn FnMut(String)) -> Result<()>;
 
     /// Deletes objects. Missing ones are no error.

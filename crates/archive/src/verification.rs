@@ -50,7 +50,8 @@ pub fn verify(archive: &Archive, progress: &mut dyn FnMut(u64)) -> Result<Verifi
 /// Which log objects and chunks are read. Manifests and indexes always are.
 #[derive(Clone, Copy)]
 pub(crate) enum Depth<'a> {
-    /// Those that a listing lacks, and those with these hashes of their names.
+    /// Those that a listing lacks, and those with these hashes of their names. A store may
+    /// list what it refuses to serve, so one small, old object of each kind is read as well.
     Existence {
         suspects: &'a BTreeSet<u64>,
     },
@@ -169,6 +170,10 @@ impl ShardCheck<'_> {
     }
 
     fn read_log(&mut self, extents: &[Extent], tip: &mut Tip) -> Result<()> {
+        let is_first = tip.lsn == 0;
+        if let Some(sample) = extents.iter().min_by_key(|it| it.object.bytes).filter(|_| is_first) {
+            self.trusted.remove(&name_hash(&sample.object.name));
+        }
         let new: Vec<_> = extents.iter().filter(|it| self.is_unknown(&it.object.name)).collect();
         let payloads = self.archive.read_each(new.iter().map(|it| it.object.clone()).collect());
         for (Extent { from, object, .. }, payload) in new.into_iter().zip(payloads) {
@@ -188,6 +193,10 @@ impl ShardCheck<'_> {
             return Ok(false);
         };
         let objects = || chunks.iter().map(|chunk| &chunk.object);
+        let is_first = self.indexes.is_empty();
+        if let Some(sample) = objects().min_by_key(|it| it.bytes).filter(|_| is_first) {
+            self.trusted.remove(&name_hash(&sample.name));
+        }
         let new = objects().filter(|it| self.is_unknown(&it.name));
         let new: BTreeMap<_, _> = new.map(|it| (&it.name, it)).collect();
         let new: Vec<_> = new.into_values().cloned().collect();

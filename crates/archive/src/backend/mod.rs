@@ -262,7 +262,10 @@ impl Objects for Backend {
         self.run(Duration::ZERO, async |Attempt { store, progress }| {
             let mut listing = store.list(Some(&directory.into()));
             while let Some(object) = listing.next().await {
-                found(object.map_err(unavailable)?.location.into());
+                let object = object.map_err(unavailable)?;
+                if object.size > 0 {
+                    found(object.location.into());
+                }
                 progress.notify_one();
             }
             Ok(())

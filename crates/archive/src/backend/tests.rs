@@ -63,3 +63,11 @@ fn an_answer_may_take_long_while_its_parts_arrive() {
     slow.list("log", &mut |_| count += 1).unwrap();
     assert_eq!(count, 60);
 }
+
+#[test]
+fn an_emptied_object_is_not_listed_as_present() {
+    let (store, mut names) = (backend(vec![delayed(Duration::ZERO)]), Vec::new());
+    assert!(upload(&store, "log/emptied", 0) && upload(&store, "log/whole", 1));
+    store.list("log", &mut |name| names.push(name)).unwrap();
+    assert_eq!(names, ["log/whole"]);
+}

@@ -41,7 +41,7 @@ fn corruption_is_found_when_reading_is_due_and_remembered_until_it_is_repaired()
         site.archive.read_back(time(at), Duration::from_secs(100), &mut BTreeSet::new()).unwrap()
     };
     read_back(2000);
-    let name = site.bucket.names("/log/").remove(0);
+    let name = site.bucket.names("/log/").pop().unwrap();
     let sound = site.bucket.objects.lock().insert(name.clone(), Bytes::new()).unwrap();
     assert_eq!((read_back(2060).as_secs(), losses(&site)), (40, 0));
     read_back(2100);
@@ -49,6 +49,18 @@ fn corruption_is_found_when_reading_is_due_and_remembered_until_it_is_repaired()
     assert_eq!(site.archive.check_health().unwrap().read_at, Some(time(2000)));
     site.bucket.objects.lock().insert(name, sound);
     assert_eq!(losses(&site), 0);
+}
+
+#[test]
+fn objects_that_are_listed_but_not_served_fail_the_frequent_check() {
+    for kind in ["/log/", "/state/"] {
+        let mut site = Site::new();
+        site.write([1010, 1020]);
+        *site.bucket.unreadable.lock() = Some(kind);
+        assert!(matches!(site.archive.check_health(), Err(ArchiveError::Unavailable(_))), "{kind}");
+        *site.bucket.unreadable.lock() = None;
+        assert_eq!(losses(&site), 0);
+    }
 }
 
 #[test]

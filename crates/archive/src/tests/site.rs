@@ -27,6 +27,8 @@ pub(super) struct Bucket {
     pub(super) writes: Mutex<Vec<(String, Bytes, Condition)>>,
     pub(super) place: Mutex<Option<u64>>,
     pub(super) denies_deletion: bool,
+    /// Reads are denied for names that contain this.
+    pub(super) unreadable: Mutex<Option<&'static str>>,
     pub(super) before_write: Mutex<Option<Hook>>,
 }
 
@@ -65,6 +67,9 @@ impl Objects for Bucket {
     }
 
     fn read(&self, name: &str) -> Result<Option<(Bytes, Version)>> {
+        if self.unreadable.lock().is_some_and(|part| name.contains(part)) {
+            return Err(ArchiveError::Unavailable("denied".to_owned()));
+        }
         Ok(self.objects.lock().get(name).map(|bytes| (bytes.clone(), version(bytes))))
     }
 

@@ -17,6 +17,7 @@ use super::hosts::{ask_host, check_same_cluster};
 use super::operations::{Follow, submit};
 use super::page::Page;
 use super::readdress::{Machines, readdress};
+use super::state::archive::check_verified;
 use super::state::findings;
 use super::state::replicas::{CATALOG, ReplicaEntry, data_pairs};
 use crate::launcher::archive;
@@ -201,6 +202,7 @@ impl Stop {
 
 async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
     let before = client.state().await?;
+    let report = super::backup::settings::report(client).await.unwrap_or_default();
     let id = submit(client, Task::Stop).await?;
     // The coordinator exits with the outcome, which the command may therefore never hear.
     let mut exit = std::pin::pin!(coordinators_exit(client, &before));
@@ -227,7 +229,8 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
              agent there, and end it with SIGTERM"
         ),
     })?;
-    Ok(archive::check_complete(&client.cluster, &before, client.timeouts.response()).await)
+    let whole = archive::check_complete(&client.cluster, &before, client.timeouts.response()).await;
+    Ok(if whole == Verdict::Good { check_verified(&report) } else { whole })
 }
 
 /// Waits until no coordinator answers, and no agent that can be reached runs one. Returns whether

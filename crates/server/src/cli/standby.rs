@@ -179,12 +179,8 @@ impl ActivateStandby {
                        received are lost",
             );
         }
-        self.confirm.plan_for(
-            &client.address.label(),
-            &plan,
-            client.json,
-            "Activate the standby?",
-        )?;
+        let cluster = client.address.label();
+        self.confirm.plan_for(&cluster, &plan, client.json, "Activate the standby?")?;
         let request = Request::Activate { force: self.force };
         let time_limit = client.timeouts.stall();
         // A coordinator that is forced still answers in its old epoch for a moment.
@@ -200,10 +196,8 @@ impl ActivateStandby {
                 return Ok(Verdict::Good);
             }
             if Instant::now() >= until {
-                return Err(Error::Partial(format!(
-                    "{text}; it does not serve yet: see `outrigger \
-                                                   state`"
-                )));
+                let text = format!("{text}; it does not serve yet: see `outrigger state`");
+                return Err(Error::Partial(text));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -211,14 +205,8 @@ impl ActivateStandby {
 
     /// Returns the epoch in which the process serves as the coordinator, if it does.
     async fn serving_epoch(&self) -> Option<u64> {
-        match ask(
-            &self.client.cluster,
-            &self.standby,
-            &Request::State,
-            self.client.timeouts.response(),
-        )
-        .await
-        {
+        let max_wait = self.client.timeouts.response();
+        match ask(&self.client.cluster, &self.standby, &Request::State, max_wait).await {
             Ok(Answer::State(state)) => Some(state.coordinator_epoch),
             _ => None,
         }

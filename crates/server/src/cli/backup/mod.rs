@@ -4,7 +4,7 @@ mod contents;
 mod history_loss;
 mod rows;
 mod second_site;
-mod settings;
+pub(super) mod settings;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use outrigger_cluster::archive::Relay;
 use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm, DryRun, answer_error};
+use super::state::archive::check_verified;
 use crate::{Error, Verdict};
 
 #[derive(Debug, Subcommand)]
@@ -171,17 +172,14 @@ impl Backup {
             Self::Follow(follow) => process::runtime()?.block_on(follow.run())?,
             Self::Create { name, dry_run, client } => {
                 Target::check_name(&name)?;
-                let request = Request::CreateRestorePoint(name);
-                process::runtime()?.block_on(dry_run.stop(&client, request.change()))?;
-                match process::runtime()?.block_on(admin_rpc::ask(
-                    &client.cluster,
-                    &client.address.coordinator,
-                    &request,
-                    client.timeouts.stall(),
-                ))? {
+                let (request, runtime) = (Request::CreateRestorePoint(name), process::runtime()?);
+                runtime.block_on(dry_run.stop(&client, request.change()))?;
+                let (address, limit) = (&client.address.coordinator, client.timeouts.stall());
+                match runtime.block_on(admin_rpc::ask(&client.cluster, address, &request, limit))? {
                     Answer::Done { text } => client.print_done(&text)?,
                     answer => return Err(answer_error(answer)),
                 }
+                return Ok(check_verified(&runtime.block_on(settings::report(&client))?));
             }
             Self::Delete { name, confirm, source } => {
                 let archive = source.open()?;

@@ -42,7 +42,7 @@ pub(in crate::cli) struct Configure {
     client: AdminClient,
 }
 
-pub(super) async fn report(client: &AdminClient) -> Result<ArchiveReport, Error> {
+pub(in crate::cli) async fn report(client: &AdminClient) -> Result<ArchiveReport, Error> {
     Ok(archive::report(&client.cluster, &client.address.coordinator, client.timeouts.response())
         .await?
         .unwrap_or_default())

@@ -6,7 +6,9 @@ use humantime::format_duration;
 use outrigger_archive::{Failure, Time};
 use outrigger_cluster::archive::ArchiveReport;
 
+use crate::Verdict;
 use crate::cli::page::{Cell, Fact, Page};
+use crate::output::print_error;
 
 /// An archive is late if it is this much older than three of its intervals.
 const GRACE: Duration = Duration::from_secs(60);
@@ -88,22 +90,25 @@ pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
 
 /// Returns the errors that last, and else the moments that are too old.
 pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
-    let cause = |failure: Option<&Failure>, moment: Option<Time>, silence: &str| {
-        let is_late = report.age(moment)
-            > GRACE.saturating_add(report.settings.options.interval.saturating_mul(3));
+    let own = report.settings.options.interval;
+    let source = report.shards.iter().map(|it| it.follow.source_interval).fold(own, Duration::max);
+    let cause = |failure: Option<&Failure>, moment, interval: Duration, silence: &str| {
+        let is_late = report.age(moment) > GRACE.saturating_add(interval.saturating_mul(3));
         let lasting = failure.filter(|it| !it.is_over).map(|it| (it.since, it.cause.clone()));
         lasting.or_else(|| is_late.then(|| (moment.unwrap_or(report.since), silence.to_owned())))
     };
     let archive = report.settings.location.as_ref().and_then(|location| {
         let silence = "an upload is slow or hangs, a first snapshot is not complete, or a content is down";
-        let (since, reason) = cause(report.archive_failure(), report.uploaded_until(), silence)?;
+        let (since, reason) =
+            cause(report.archive_failure(), report.uploaded_until(), own, silence)?;
         let next = "remove the cause, and the archive catches up; or `outrigger backup configure --archive NEW_URL`";
         let url = location.url.clone();
         Some(Problem { what: "archiving fails or lags", url, since, reason, next })
     });
     let follow = report.settings.follow.as_ref().and_then(|follow| {
         let silence = "the source is down or does not archive, or this site is too slow";
-        let (since, reason) = cause(report.follow_failure(), report.followed_until(), silence)?;
+        let (since, reason) =
+            cause(report.follow_failure(), report.followed_until(), source, silence)?;
         let next = "check the source. If it is lost: `outrigger backup promote`; or `outrigger \
                     restore`, if the archive has later commits that this site cannot follow";
         Some(Problem {
@@ -124,17 +129,28 @@ pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
         problem("the archive has lost objects, and moments with them", loss, next)
     });
     // A store that fails stops the uploads too, and those report it sooner.
-    let unverified =
-        verified.failure.clone().filter(|it| !it.is_over && report.now.since(it.since) > GRACE);
+    let unverified = unverified(report).cloned();
     let next = "let the coordinator list and read every object, with every key that was used";
     let archive = archive.or_else(|| problem("the archive cannot be verified", unverified?, next));
     loss.into_iter().chain(archive).chain(follow).collect()
 }
 
+fn unverified(report: &ArchiveReport) -> Option<&Failure> {
+    let failure = report.verification.failure.as_ref();
+    failure.filter(|it| !it.is_over && report.now.since(it.since) > GRACE)
+}
+
+/// Warns if the archive cannot be read back, because complete uploads then prove nothing.
+pub(in crate::cli) fn check_verified(report: &ArchiveReport) -> Verdict {
+    let Some(Failure { cause, .. }) = unverified(report) else { return Verdict::Good };
+    print_error(format_args!("warning: the archive may not be restorable: {cause}"));
+    Verdict::Wrong
+}
+
 #[cfg(test)]
 mod tests {
-    use outrigger_archive::Location;
-    use outrigger_cluster::archive::ShardReport;
+    use outrigger_archive::{FollowMode, FollowSource, Location};
+    use outrigger_cluster::archive::{FollowSettings, ShardReport};
 
     use super::*;
 
@@ -157,6 +173,22 @@ mod tests {
     }
 
     #[test]
+    fn a_second_site_is_late_only_by_the_interval_of_its_source() {
+        let (now, shards) = (Time(1_000_000_000), vec![ShardReport::default()]);
+        let mut report = ArchiveReport { now, shards, ..ArchiveReport::default() };
+        report.settings.follow = Some(FollowSettings {
+            location: Location::new("file:///backups"),
+            source: FollowSource::default(),
+            mode: FollowMode::Follow,
+        });
+        report.shards[0].follow.complete_until = Some(Time(800_000_000));
+        for (seconds, count) in [(5, 1), (300, 0)] {
+            report.shards[0].follow.source_interval = Duration::from_secs(seconds);
+            assert_eq!(problems(&report).len(), count, "{seconds}");
+        }
+    }
+
+    #[test]
     fn a_verification_that_keeps_failing_is_a_problem_unless_uploads_fail_too() {
         let now = Time(1_000_000_000);
         let failure = |since| Some(Failure { cause: String::new(), since, is_over: false });
@@ -165,8 +197,10 @@ mod tests {
         report.settings.location = Some(Location::new("file:///backups"));
         report.verification.failure = failure(now);
         assert!(found(&report).is_empty());
+        assert_eq!(check_verified(&report), Verdict::Good);
         report.verification.failure = failure(Time(0));
         assert_eq!(found(&report), ["the archive cannot be verified"]);
+        assert_eq!(check_verified(&report), Verdict::Wrong);
         report.failure = failure(now);
         assert_eq!(found(&report), ["archiving fails or lags"]);
     }
