@@ -148,6 +148,8 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     let known = logs().lines().count();
     old.write(20);
     let moment = wait_archived(&old);
+    // A running cluster might read one of these objects as its sample, and take a new snapshot.
+    old.ask("stop -a").ok();
     old.shell(&format!(
         "ls /backups/prod/shards/1/log/* | tail -n +{} | xargs truncate -s -1",
         known + 1
@@ -163,7 +165,9 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     book.run(&mut new, "--nearest");
     let count: usize = new.ask("kv count").ok().trim().parse().unwrap();
     assert!((sound..=sound + 20).contains(&count), "{count}");
-    old.expect_refusal(&format!("backup export --content 1 --to {moment}"), "corrupt");
+    let export = format!("backup export --from file:///backups/prod --content 1 --to {moment}");
+    old.expect_refusal(&export, "corrupt");
+    old.ask("start --cluster cluster.toml").ok();
     assert_eq!(old.ask("backup verify").code, Some(1));
     old.wait_for_state("-e", "has lost objects");
     old.ask("backup snapshot").ok();
