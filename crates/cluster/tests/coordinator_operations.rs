@@ -4,8 +4,9 @@ use outrigger_cluster::admin::{
     ClusterSpec, LossPolicy, OperationId, Outcome, RecoverMode, Replacement, ReplicaPlan, Request,
     Task,
 };
-use outrigger_cluster::agent::ExitCause;
+use outrigger_cluster::agent::{ExitCause, ProcessState};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState, Instance};
+use outrigger_cluster::coordinator::Input;
 use outrigger_net::message::Message;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -232,4 +233,39 @@ fn neither_a_start_nor_a_switchover_comes_true_when_a_host_returns_much_later() 
     fleet.lose_host("sdw1");
     fleet.lose_host("sdw2");
     assert!(fleet.failures_of(Task::Start).contains("is not connected"));
+}
+
+#[test]
+fn a_running_rebuild_is_restarted_only_for_another_rate() {
+    let (mut fleet, dbid) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+    fleet.kill(dbid);
+    fleet.settle();
+    fleet.grows = false;
+    let mut recover = |mode, max_rate_bytes| {
+        let recovered = vec![(instance_of(0, true), mode)];
+        fleet.submit(ReplicaPlan { recovered, max_rate_bytes, ..ReplicaPlan::default() }.into());
+        fleet.run(200);
+        fleet.fake(0, true).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 9 };
+        fleet.status(&fleet.host_of(dbid));
+        fleet.row(dbid)
+    };
+    let slow = recover(RecoverMode::Full, 1000);
+    assert_eq!(recover(RecoverMode::Full, 1000), slow);
+    assert_eq!(recover(RecoverMode::Auto, 0), slow);
+    let fast = Instance { max_rate_bytes: 9000, run: slow.run + 1, ..slow };
+    assert_eq!(recover(RecoverMode::Auto, 9000), fast);
+}
+
+#[test]
+fn the_stop_of_a_host_names_the_agent_that_it_waits_for() {
+    let mut fleet = Fleet::with_cluster(1, 2, true);
+    let host = fleet.host_of(dbid_of(0, true));
+    fleet.hosts.insert(host.clone(), false);
+    fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
+    let id = fleet.submit(Task::StopHost(host.clone()));
+    fleet.run(1000);
+    let waits = fleet.operation(id).waits;
+    assert!(waits[0].is_blocked && waits[0].text.contains("the agent of"), "{waits:?}");
+    fleet.restore_host(&host);
+    assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
 }

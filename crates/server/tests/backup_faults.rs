@@ -192,7 +192,7 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     second.assert_all_rows();
     second.write_cluster_file("four.toml", 4, PATIENT);
     second.ask("expand four.toml -a").ok();
-    wait_until(|| second.ask("backup promote -a").code == Some(0));
+    second.ask("backup promote -a").ok();
     second.write(50);
     if was_moving {
         wait_expanded(&second);

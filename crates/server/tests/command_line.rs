@@ -1,5 +1,6 @@
 //! What all commands share: naming a cluster, dry runs, JSON, and their trace in the history.
 
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::support::CommandResult;
@@ -93,4 +94,43 @@ fn contexts_follow_the_cluster(cluster: &Hosts) {
     assert_eq!(bare(cluster, "context list --json").json()[0]["contexts"], expected);
     let plan = bare(cluster, "standby activate --dry-run").ok();
     assert!(plan.contains(&cluster.localize("at sdw2:7000")), "{plan}");
+}
+
+#[test]
+fn a_dry_run_is_refused_if_the_operation_would_be() {
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
+    cluster.expect_refusal("stop --host sdw9 --dry-run", "there is no host");
+    cluster.expect_refusal("start --host sdw9 --dry-run", "there is no host");
+    cluster.expect_refusal("stop --host sdw1 --dry-run", "no standby is in sync");
+    cluster.expect_refusal("switchover --content 9 --dry-run", "content 9");
+    cluster.ask("stop --host sdw2 --dry-run").ok();
+    assert!(!cluster.ask("operations").ok().contains("sdw2"));
+}
+
+#[test]
+fn with_two_voters_the_coordinators_host_is_refused_before_anything_moves() {
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
+    cluster.ask("standby init --host sdw2 -a").ok();
+    cluster.expect_refusal("stop --host sdw1 -a", "three voting agents");
+}
+
+#[test]
+fn the_standby_is_found_after_the_roles_were_swapped() {
+    let mut cluster = Hosts::empty_cluster(3, 3, PATIENT);
+    cluster.ask("standby init --host sdw2 -a").ok();
+    bare(&cluster, "switchover --content -1 -a").ok();
+    cluster.kill_host(2);
+    let plan = bare(&cluster, "standby activate --dry-run").ok();
+    assert!(plan.contains(&cluster.localize("at sdw1:7000")), "{plan}");
+}
+
+#[test]
+fn a_stop_that_leaves_instances_running_is_no_success() {
+    let cluster = Hosts::empty_cluster(3, 3, PATIENT);
+    cluster.signal_agent(3, Signal::STOP);
+    cluster.wait_for_state("-e", "the agent of sdw3 does not answer");
+    let stop = cluster.ask("stop -a --json");
+    assert_eq!(stop.code, Some(1), "{}", stop.out);
+    let answer: serde_json::Value = serde_json::from_str(&stop.out).unwrap();
+    assert!(answer["warnings"].to_string().contains("without an agent"), "{answer}");
 }

@@ -2,12 +2,11 @@
 
 use rustix::process::Signal;
 
-use crate::support::hosts::Hosts;
+use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::wait_until;
 
-#[test]
-fn certificates_limit_access_across_a_failover_and_a_revocation() {
-    let mut cluster = Hosts::new(2, 2, "fts_probe_timeout = \"3s\"\nreplica_grace = \"1s\"");
+fn hosts_with_certificates(keys: &str) -> Hosts {
+    let mut cluster = Hosts::new(2, 2, keys);
     cluster.ask("cert tls --host sdw1 --host sdw2 --operator ann --client app --reader bi").ok();
     cluster.ask("cert other --operator ann").ok();
     for host in 1..=2 {
@@ -15,6 +14,25 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
         cluster.shell(&format!("echo \"tls = '$PWD/tls/host-sdw{host}'\" >> {file}")).ok();
         cluster.start_agent(host);
     }
+    cluster
+}
+
+#[test]
+fn a_restore_in_place_uses_the_certificate_of_the_context() {
+    let cluster = hosts_with_certificates(PATIENT);
+    cluster.ask("init cluster.toml -a --tls tls/operator-ann").ok();
+    let ask = |line: &str| cluster.ask(&format!("{line} --cluster runbook")).ok();
+    ask("backup configure --archive file:///data/archive -a");
+    ask("kv put a 1");
+    ask("stop -a");
+    ask("wipe cluster.toml -a");
+    cluster.ask("backup restore --from file:///data/archive --to latest cluster.toml -a").ok();
+    assert_eq!(ask("kv get a"), "1\n");
+}
+
+#[test]
+fn certificates_limit_access_across_a_failover_and_a_revocation() {
+    let cluster = hosts_with_certificates("fts_probe_timeout = \"3s\"\nreplica_grace = \"1s\"");
     let ann = |line: &str| cluster.ask(&format!("{line} --tls tls/operator-ann"));
     let app = |line: &str| cluster.ask(&format!("{line} --tls tls/client-app"));
     ann("init cluster.toml -a").ok();

@@ -13,6 +13,7 @@ impl Request {
             Self::Diagnostics
             | Self::State
             | Self::LookUp { .. }
+            | Self::Check(_)
             | Self::CheckVotes
             | Self::ReadSource(_)
             | Self::Operations

@@ -110,7 +110,8 @@ pub enum Request {
     Archive(ArchiveRequest),
     /// Set the first partition map of a restored cluster. Nothing changes if it has one.
     RestorePartitionMap(PartitionMap),
-    /// Return the signs of life of a second site's source, from the archive at this location.
+    /// Return the signs of life of a second site's source, from the archive at this location. If
+    /// the site follows that archive, it is denied while the site cannot reach its last layout.
     ReadSource(Location),
     /// Register the key for an instance's heartbeats, sent over TLS. The coordinator's process uses
     /// it from now on.
@@ -120,6 +121,8 @@ pub enum Request {
     },
     /// Name the administrator who makes the next requests of a connection that has no certificate.
     Introduce { administrator: String },
+    /// Plan an operation without beginning it. It is denied if the cluster's state rules it out.
+    Check(Task),
 }
 
 /// Whether a promotion may lose data.

@@ -151,8 +151,15 @@ impl ClusterArchive {
         &self,
         location: Location,
     ) -> Option<impl Future<Output = Result<SourceActivity, ArchiveError>> + use<>> {
-        let source = self.term()?.settings.follow.clone()?.source;
-        Some(detached(move || source.activity(&Inventory::read(&Archive::open(&location)?)?)))
+        let Term { settings, catalog, .. } = &**self.term()?;
+        let (follow, shards) = (settings.follow.clone()?, catalog.read(|it| it.shards.len()));
+        Some(detached(move || {
+            let source = Inventory::read(&Archive::open(&location)?)?;
+            if location == follow.location {
+                follow.next_source(shards, &source)?;
+            }
+            follow.source.activity(&source)
+        }))
     }
 
     /// Returns the encoded [`ArchiveReport`], or nothing without settings.

@@ -5,7 +5,7 @@
 //! the new layout before they set out, and gets its partition map when all have arrived. Meanwhile
 //! the site is *in transit*: it is not promoted, and its own archive records no cut.
 
-use outrigger_archive::{ArchiveError, FollowMode, Inventory, Layout};
+use outrigger_archive::{ArchiveError, FollowMode, FollowSource, Inventory, Layout};
 use outrigger_wal::ShardId;
 
 use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
@@ -39,6 +39,22 @@ impl FollowSettings {
         }
     }
 
+    /// Returns the source after its expansion, and fails if the site has too few `shards` for it.
+    pub(super) fn next_source(
+        &self,
+        shards: usize,
+        source: &Inventory,
+    ) -> Result<Option<FollowSource>, ArchiveError> {
+        let Some(expanded) = self.source.expanded(source)? else { return Ok(None) };
+        match expanded.layout_in(source)?.shards.len() {
+            needed if needed > shards => Err(ArchiveError::NotRestorable(format!(
+                "the source was expanded to {needed} contents; give this site as many with \
+                 `outrigger expand`, and it follows on"
+            ))),
+            _ => Ok(Some(expanded)),
+        }
+    }
+
     /// Returns the next change of the catalog, which has these `settings` and the layout `own`.
     /// `may_move` tells whether the site's own archive is ready for moves of rows.
     pub(super) fn next_change(
@@ -61,15 +77,8 @@ impl FollowSettings {
             }));
         }
         let (mut next, is_last) = (self.clone(), self.mode == FollowMode::PreparePromotion);
-        if let Some(expanded) = self.source.expanded(source)? {
+        if let Some(expanded) = self.next_source(shards.len(), source)? {
             let layout = expanded.layout_in(source)?;
-            if layout.shards.len() > shards.len() {
-                return Err(ArchiveError::NotRestorable(format!(
-                    "the source was expanded to {} contents; give this site as many with \
-                     `outrigger expand`, and it follows on",
-                    layout.shards.len()
-                )));
-            }
             // A site in transit depends on the archive, so it crosses an expansion in one go.
             let is_settled = layout.map.as_ref().is_some_and(|map| map.moves.is_none());
             if may_move && (is_settled || is_last) {
@@ -87,7 +96,7 @@ impl FollowSettings {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_archive::{Archive, Cut, FollowSource, Location, RowMap};
+    use outrigger_archive::{Archive, Cut, Location, RowMap};
     use outrigger_wal::ClusterId;
 
     use super::*;

@@ -74,6 +74,10 @@ impl Coordinator {
                 let administrator = self.connections.administrator(requester).unwrap_or_default();
                 self.operations.enqueue(requester, Command::Submit { task, administrator });
             }
+            Request::Check(task) => match self.catalog.shared().read(|it| self.plan(it, task)) {
+                Ok(_) => self.respond_done(requester, String::new(), out),
+                Err(text) => self.deny(requester, text, out),
+            },
             Request::Cancel(id) => self.operations.enqueue(requester, Command::Cancel(id)),
             Request::Operations => {
                 let mut all: Vec<_> = self.catalog.read(|state| {

@@ -18,6 +18,16 @@ use crate::catalog::Change;
 use crate::detect;
 use crate::heartbeat::Heartbeat;
 
+/// An instance's request to replace the configuration that it has `seen`.
+#[derive(Debug)]
+pub(super) struct SwapRequest {
+    pub(super) requester: Requester,
+    pub(super) shard: ShardId,
+    pub(super) instance: InstanceId,
+    pub(super) seen: ConfigVersion,
+    pub(super) new: ShardConfig,
+}
+
 impl Coordinator {
     /// Handles a message of an admitted peer.
     pub(super) fn handle_message(
@@ -40,7 +50,8 @@ impl Coordinator {
                 self.send(link, Message::ConfigUpdate { op, config }, out);
             }
             (Role::Instance, Message::CompareAndSwap { op, expected: seen, new }) => {
-                self.request_swap(Requester { link, op }, shard, instance, seen, new, out);
+                let requester = Requester { link, op };
+                self.request_swap(SwapRequest { requester, shard, instance, seen, new }, out);
             }
             // The epoch already tells that the log was truncated: it outdates earlier reports.
             (Role::Instance, Message::Report { durable, commit, applied, truncated_to: _ }) => {
@@ -56,7 +67,7 @@ impl Coordinator {
                 }
             }
             (Role::Instance, Message::Response { op: CHECK_OP, .. }) => {
-                self.primary_answered(link, shard, instance, out);
+                self.primary_answered(link, shard, out);
             }
             // An answer to a heartbeat request, see `detect`.
             (Role::Instance, Message::Response { body, .. }) => {
@@ -86,15 +97,8 @@ impl Coordinator {
 
     /// Decides a compare-and-swap request. One that cannot win is answered at once, every other one
     /// after the catalog has decided it.
-    pub(super) fn swap_config(
-        &mut self,
-        requester: Requester,
-        shard: ShardId,
-        instance: InstanceId,
-        seen: ConfigVersion,
-        new: ShardConfig,
-        out: &mut Vec<Action>,
-    ) {
+    pub(super) fn swap_config(&mut self, swap: SwapRequest, out: &mut Vec<Action>) {
+        let SwapRequest { requester, shard, instance, seen, new } = swap;
         if shard == CATALOG {
             // Only the voters change the configuration of the catalog.
             return;

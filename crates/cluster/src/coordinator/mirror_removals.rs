@@ -9,68 +9,51 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use outrigger_net::message::Message;
 use outrigger_net::rpc::Service;
-use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
+use outrigger_net::shard_config::ShardConfig;
 use outrigger_replica::core::LinkId;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::Coordinator;
-use super::connections::Requester;
 use super::detection::heartbeat_request;
 use super::event::Action;
+use super::messages::SwapRequest;
 
 /// The id of the heartbeat request before a removal. Failure detection uses small ids.
 pub(super) const CHECK_OP: u64 = u64::MAX;
 
 /// The last request of each shard that waits for the answer of its sender.
-pub(super) type MirrorRemovals = BTreeMap<ShardId, (Requester, ConfigVersion, ShardConfig)>;
+pub(super) type MirrorRemovals = BTreeMap<ShardId, SwapRequest>;
 
 impl Coordinator {
     /// Handles the compare-and-swap request of an instance.
-    pub(super) fn request_swap(
-        &mut self,
-        requester: Requester,
-        shard: ShardId,
-        instance: InstanceId,
-        seen: ConfigVersion,
-        new: ShardConfig,
-        out: &mut Vec<Action>,
-    ) {
+    pub(super) fn request_swap(&mut self, swap: SwapRequest, out: &mut Vec<Action>) {
+        let SwapRequest { requester, shard, instance, ref new, .. } = swap;
         let config = self.catalog.config(shard).filter(|config| config.primary == instance);
         let is_removed = |mirror: InstanceId| !new.is_in_sync(mirror);
         if !config.is_some_and(|config| self.healthy_mirrors(shard, &config).any(is_removed)) {
-            return self.swap_config(requester, shard, instance, seen, new, out);
+            return self.swap_config(swap, out);
         }
         let request = heartbeat_request(instance, shard, 0, &self.catalog);
         let body = Bytes::copy_from_slice(&request.encode());
-        self.send(
-            requester.link,
-            Message::Request { op: CHECK_OP, service: Service::Heartbeat, body },
-            out,
-        );
-        self.mirror_removals.insert(shard, (requester, seen, new));
+        let message = Message::Request { op: CHECK_OP, service: Service::Heartbeat, body };
+        self.send(requester.link, message, out);
+        self.mirror_removals.insert(shard, swap);
     }
 
     /// Decides the request of a primary that has answered on this connection.
-    pub(super) fn primary_answered(
-        &mut self,
-        link: LinkId,
-        shard: ShardId,
-        instance: InstanceId,
-        out: &mut Vec<Action>,
-    ) {
-        if self.mirror_removals.get(&shard).is_some_and(|(requester, ..)| requester.link == link)
-            && let Some((requester, seen, new)) = self.mirror_removals.remove(&shard)
+    pub(super) fn primary_answered(&mut self, link: LinkId, shard: ShardId, out: &mut Vec<Action>) {
+        if self.mirror_removals.get(&shard).is_some_and(|swap| swap.requester.link == link)
+            && let Some(swap) = self.mirror_removals.remove(&shard)
         {
-            self.swap_config(requester, shard, instance, seen, new, out);
+            self.swap_config(swap, out);
         }
     }
 
     /// Returns whether the primary has not answered on a connection that is still open.
     pub(super) fn awaits_answer(&self, shard: ShardId) -> bool {
-        let waiting = self.mirror_removals.get(&shard);
-        waiting.is_some_and(|(requester, seen, _)| {
-            self.connections.peer(requester.link).is_some()
-                && self.catalog.config(shard).is_some_and(|config| config.version == *seen)
+        self.mirror_removals.get(&shard).is_some_and(|swap| {
+            self.connections.peer(swap.requester.link).is_some()
+                && self.catalog.config(shard).is_some_and(|config| config.version == swap.seen)
         })
     }
 

@@ -73,11 +73,13 @@ impl Coordinator {
             // An instance that has not failed under its current number is being recovered already.
             let runs = row.desired_state.should_run()
                 && seen.is_none_or(|seen| {
-                    let down = matches!(
-                        seen.process,
-                        ProcessState::Exited { .. } | ProcessState::Stopped | ProcessState::Removed
-                    );
-                    !down || seen.run < row.run
+                    use ProcessState::{Exited, Rebuilding, Removed, Stopped};
+                    match seen.process {
+                        Exited { .. } | Stopped | Removed => seen.run < row.run,
+                        // A rebuild learns its rate when it starts.
+                        Rebuilding { .. } => [0, row.max_rate_bytes].contains(&max_rate_bytes),
+                        _ => true,
+                    }
                 });
             let safe = replica.in_sync || config.primary == replica.instance;
             // The escalation does not cover primaries and in-sync replicas. If the agent does not

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches, arg};
-use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request};
+use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request, Task};
 use outrigger_cluster::admin_rpc::ask;
 use outrigger_cluster::catalog::tables::HistoryEntry;
 use outrigger_net::rpc::RpcClient;
@@ -19,8 +19,8 @@ use serde_json::json;
 
 use super::context::{ClusterOptions, Context};
 use super::page::Page;
-use crate::Error;
-use crate::output::{confirm, print_answer, print_json, print_line};
+use crate::output::{confirm, print_answer, print_error, print_json, print_line};
+use crate::{Error, Verdict};
 
 const UNEXPECTED_ANSWER: &str = "the coordinator sent an unexpected answer; is it of another \
                                release?";
@@ -200,6 +200,21 @@ impl AdminClient {
             Answer::Done { text } => Ok(text),
             answer => Err(answer_error(answer)),
         }
+    }
+
+    /// Fails a dry run if the coordinator would refuse to plan its task.
+    pub(super) async fn check(&self, task: Task) -> Result<Task, Error> {
+        if self.dry_run.is_set {
+            self.execute(&Request::Check(task.clone())).await?;
+        }
+        Ok(task)
+    }
+
+    /// Prints what was done, and what keeps it from being a success.
+    pub(super) fn print_outcome(&self, text: &str, warnings: &[String]) -> Result<Verdict, Error> {
+        print_answer(self.json, &json!({ "done": text, "warnings": warnings }), text)?;
+        warnings.iter().for_each(|it| print_error(format_args!("warning: {it}")));
+        Ok(Verdict::good_if(warnings.is_empty()))
     }
 
     /// Prints what was done.

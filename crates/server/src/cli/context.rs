@@ -52,8 +52,6 @@ pub(super) struct Context {
     pub(super) name: String,
     /// The addresses of the coordinator and its standby, separated by commas.
     pub(super) coordinator: String,
-    /// Those of the standby alone.
-    pub(super) standby: Option<String>,
     pub(super) tls: Option<PathBuf>,
     /// The addresses of each host's agent.
     agents: BTreeMap<String, Vec<String>>,
@@ -107,6 +105,11 @@ impl Context {
         Ok(Self { tls: saved.ok().filter(Self::is_usable).and_then(|it| it.tls), ..context })
     }
 
+    /// Returns the certificate that is saved for a cluster at these addresses.
+    pub(super) fn saved_tls(&self) -> Option<PathBuf> {
+        Self::load(&self.free_name()).ok().filter(Self::is_usable)?.tls
+    }
+
     fn has_any(&self, addresses: &str) -> bool {
         addresses.split(',').any(|address| self.coordinator.split(',').any(|it| it == address))
     }
@@ -125,7 +128,6 @@ impl Context {
         let places: Vec<_> = config.catalog_addresses().map(|list| list.join(",")).collect();
         Ok(Self {
             coordinator: places.join(","),
-            standby: places.get(1).cloned(),
             agents: agents.collect(),
             name: config.name,
             file: Some(path.to_owned()),
@@ -144,7 +146,6 @@ impl Context {
         Self {
             name: state.name.clone(),
             coordinator: places.join(","),
-            standby: places.get(1).cloned(),
             agents: hosts.map(|host| (host.name, host.agent_addresses)).collect(),
             ..self.clone()
         }

@@ -86,7 +86,9 @@ impl Restore {
 impl Init {
     pub(super) fn run(self, request: Option<RestoreRequest>) -> Result<Verdict, Error> {
         let (config, layout) = plan_cluster(&self.file)?;
-        let caller = Caller::load(self.tls.as_deref())?;
+        let mut context = Context::from_file(&self.file)?;
+        context.tls = self.tls.or_else(|| request.as_ref().and_then(|_| context.saved_tls()));
+        let caller = Caller::load(context.tls.as_deref())?;
         let follow = config.follow().map(|from| RestoreRequest {
             from,
             to: Target::Latest,
@@ -135,7 +137,6 @@ impl Init {
         if !self.yes && !confirm("Create this cluster?")? {
             return Ok(Verdict::Wrong);
         }
-        let mut context = Context::from_file(&self.file)?;
         let hosts = context.hosts_of_file()?;
         let places = layout.instances.iter().map(|placed| &placed.location);
         let ports: Vec<_> = places.map(|place| (place.host.as_str(), place.port)).collect();
@@ -156,7 +157,6 @@ impl Init {
                 timeout,
             ))?,
         };
-        context.tls = self.tls;
         let name = context.free_name();
         if name != config.name && !self.json {
             print_line(format_args!("context {} has other addresses, and is kept", config.name))?;

@@ -17,10 +17,9 @@ use super::hosts::{ask_host, check_same_cluster};
 use super::operations::{Follow, submit};
 use super::page::Page;
 use super::readdress::{Machines, readdress};
-use super::state::archive::check_verified;
+use super::state::archive::verification_warning;
 use super::state::findings;
 use super::state::replicas::{CATALOG, ReplicaEntry, data_pairs};
-use crate::launcher::archive;
 use crate::launcher::host_survey::{EXITED_PROCESS_TIMEOUT, HostSurvey};
 use crate::output::print_error;
 use crate::wait_progress::WaitProgress;
@@ -82,10 +81,11 @@ impl Start {
         }
         let (client, hosts) = (&self.client, self.client.address.agents());
         if let Some(host) = self.host {
+            let task = client.check(Task::StartHost(host.clone())).await?;
             let plan = format!("recover the instances of {host}, and restore their roles");
             self.confirm.dry_run.stop(client, [plan]).await?;
             check_same_cluster(client, &client.state().await?, &hosts).await?;
-            let report = Follow::default().run(client, Task::StartHost(host.clone())).await?;
+            let report = Follow::default().run(client, task).await?;
             return report.print(client, &format!("host {host} is back in service"));
         }
         self.confirm.dry_run.stop(client, ["start the cluster".to_owned()]).await?;
@@ -118,8 +118,8 @@ async fn coordinators_on(client: &AdminClient, host: &Host) -> Result<Vec<Instan
     Ok(instances)
 }
 
-const fn runs(status: &InstanceStatus) -> bool {
-    matches!(status.process, ProcessState::Running { .. } | ProcessState::Starting)
+const fn runs(process: &ProcessState) -> bool {
+    matches!(process, ProcessState::Running { .. } | ProcessState::Starting)
 }
 
 /// Starts all coordinators and standbys on these hosts. An unreachable host causes only a warning
@@ -132,7 +132,7 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
     for host in hosts {
         let started = async {
             let found = coordinators_on(client, host).await?;
-            for dbid in found.iter().filter(|it| !runs(it)).map(|it| it.dbid) {
+            for dbid in found.iter().filter(|it| !runs(&it.process)).map(|it| it.dbid) {
                 ask_host(client, host, &AgentRequest::SetRunning { dbid, up: true }).await?;
             }
             Ok::<_, Error>(found.len())
@@ -187,6 +187,7 @@ impl Stop {
             self.confirm.plan(&plan, client, "Stop?").await?;
             return stop(client).await;
         };
+        let task = client.check(Task::StopHost(host.clone())).await?;
         plan.line(format!(
             "plan: move the primaries and the coordinator away from {host}, if it has them, \
                  and stop its instances"
@@ -196,7 +197,7 @@ impl Stop {
             "the instances of {host} are stopped; `outrigger start --host {host}` brings them \
                  back"
         );
-        Follow::default().run(client, Task::StopHost(host)).await?.print(client, &done)
+        Follow::default().run(client, task).await?.print(client, &done)
     }
 }
 
@@ -222,15 +223,14 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
             exit.map_err(|_| Error::Partial(text.to_owned()))?;
         }
     }
-    client.print_done(&match instances_without_agent(&before).join(", ").as_str() {
-        "" => "the cluster is stopped".to_owned(),
-        left => format!(
-            "the cluster is stopped, but {left} cannot be stopped without an agent; start the \
-             agent there, and end it with SIGTERM"
-        ),
-    })?;
-    let whole = archive::check_complete(&client.cluster, &before, client.timeouts.response()).await;
-    Ok(if whole == Verdict::Good { check_verified(&report) } else { whole })
+    let hosts = before.hosts.iter().map(|at| at.host.clone()).collect();
+    let survey = HostSurvey::ask_within(&client.cluster, hosts, client.timeouts.response()).await;
+    let lacks = survey.unarchived().into_iter().chain(verification_warning(&report));
+    let lacks = lacks.map(|lack| format!("{lack}; see `state -e` after `outrigger start`"));
+    let left = instances_left(&before, &survey).into_iter().map(|name| {
+        format!("{name} may still run without an agent; start its agent, and end that with SIGTERM")
+    });
+    client.print_outcome("the cluster is stopped", &Vec::from_iter(left.chain(lacks)))
 }
 
 /// Waits until no coordinator answers, and no agent that can be reached runs one. Returns whether
@@ -238,7 +238,7 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
 async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
     let acting = state.shards.iter().find(|it| it.shard == CATALOG).map(|it| it.primary);
     let remains = |it: &InstanceStatus| {
-        runs(it) || (Some(it.instance) == acting && it.process != ProcessState::Stopped)
+        runs(&it.process) || (Some(it.instance) == acting && it.process != ProcessState::Stopped)
     };
     let rows = state.instances.iter().map(|it| &it.row).filter(|row| row.shard == CATALOG);
     let hosts = state.hosts.iter().filter(|it| it.agent_connected).map(|it| &it.host);
@@ -258,13 +258,13 @@ async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
     is_confirmed
 }
 
-/// Returns the replicas that answer, but have no agent that could stop them.
-fn instances_without_agent(state: &ClusterState) -> Vec<String> {
-    let pairs = data_pairs(state);
+/// Returns the replicas that answered `before` the stop, and that no agent reports as stopped.
+fn instances_left(before: &ClusterState, survey: &HostSurvey) -> Vec<String> {
+    let pairs = data_pairs(before);
     let replicas = pairs.iter().flat_map(|pair| &pair.replicas).filter(|at| at.is_alive());
-    let is_silent =
-        |name: &str| state.hosts.iter().any(|at| at.host.name == name && !at.agent_connected);
-    replicas.filter(|at| is_silent(at.host())).map(ReplicaEntry::label).collect()
+    let stopped = survey.instances().filter(|it| !runs(&it.process));
+    let stopped = Vec::from_iter(stopped.map(|it| it.spec.instance));
+    replicas.filter(|at| !stopped.contains(&at.id())).map(ReplicaEntry::label).collect()
 }
 
 impl Restart {
@@ -296,22 +296,9 @@ impl Restart {
                 "{name} has no instance; see `outrigger state -c`"
             )));
         }
-        self.confirm.plan(&plan, client, "Restart?").await?;
         let done = format!("{name}: {} instances were restarted", selected.len());
-        self.follow.run(client, Task::RollingRestart(selected)).await?.print(client, &done)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::state::tests::sample_clusters;
-    use super::*;
-
-    #[test]
-    fn a_stop_knows_the_instances_that_run_without_their_agent() {
-        let mut state = sample_clusters::healthy();
-        assert_eq!(instances_without_agent(&state), Vec::<String>::new());
-        state.hosts.iter_mut().for_each(|at| at.agent_connected = at.host.name != "sdw2");
-        assert_eq!(instances_without_agent(&state), ["dbid 4 (sdw2:8000)", "dbid 3 (sdw2:6001)"]);
+        let task = client.check(Task::RollingRestart(selected)).await?;
+        self.confirm.plan(&plan, client, "Restart?").await?;
+        self.follow.run(client, task).await?.print(client, &done)
     }
 }

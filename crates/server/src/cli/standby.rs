@@ -19,6 +19,7 @@ use super::layout::{add_instances, existing_layout, new_row, place_of, with_dbid
 use super::operations::Follow;
 use super::page::Page;
 use super::state::replicas::{CATALOG, Pair, pairs};
+use crate::launcher::host_survey::HostSurvey;
 use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -48,7 +49,7 @@ pub(super) struct RemoveStandby {
 #[derive(Debug, Args)]
 pub(super) struct ActivateStandby {
     /// Address of the standby; with --force also of a coordinator that has lost its majority
-    /// [default: the standby of the cluster's file or context]
+    /// [default: the standby that the agents report]
     #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
     standby: String,
     /// Activate it even if it may lack changes; the possible loss is reported
@@ -165,8 +166,9 @@ impl RemoveStandby {
 impl ActivateStandby {
     pub(super) async fn run(mut self) -> Result<Verdict, Error> {
         if self.standby.is_empty() {
-            // A file does not know who has which role by now, so nothing is forced on its word.
-            let known = self.client.address.standby.clone().filter(|_| !self.force);
+            let survey = HostSurvey::ask(&self.client.cluster, self.client.address.agents()).await;
+            // The agents that answer may have missed a change of roles, so force needs an address.
+            let known = survey.standby().filter(|_| !self.force);
             let cause = "give the address of the process to activate".to_owned();
             self.standby = known.ok_or(Error::Option { option: "--standby", cause })?;
         }

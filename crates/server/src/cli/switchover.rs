@@ -25,9 +25,10 @@ pub(super) struct Switchover {
 impl Switchover {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let (shard, mut plan) = (ShardId(self.shard), Page::default());
+        let task = self.client.check(Task::Switchover(shard)).await?;
         plan.line(format!("plan: the primary and the mirror of content {shard} swap their roles"));
         self.confirm.plan(&plan, &self.client, "Switch over?").await?;
-        let report = self.follow.run(&self.client, Task::Switchover(shard)).await?;
+        let report = self.follow.run(&self.client, task).await?;
         report.print(&self.client, &format!("content {shard} has switched over"))
     }
 }

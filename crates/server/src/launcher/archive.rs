@@ -1,19 +1,17 @@
-//! The checks of an archive: it is free, then restorable, and complete after a stop.
+//! The checks of an archive: it is free, and then restorable.
 
 use std::time::Duration;
 
 use outrigger_archive::{Archive, ArchiveError, Location, detached};
-use outrigger_cluster::admin::{Answer, ClusterState, Request};
+use outrigger_cluster::admin::{Answer, Request};
 use outrigger_cluster::admin_rpc;
 use outrigger_cluster::archive::ArchiveReport;
 use outrigger_net::rpc::RpcClient;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::host_survey::HostSurvey;
-use crate::output::print_error;
+use crate::Error;
 use crate::wait_progress::WaitProgress;
-use crate::{Error, Verdict};
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,18 +78,4 @@ pub(crate) async fn wait_restorable(
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Says what the archive lacks of a cluster that had this state, and is stopped now.
-pub(crate) async fn check_complete(
-    client: &RpcClient,
-    before: &ClusterState,
-    max_wait: Duration,
-) -> Verdict {
-    let hosts = before.hosts.iter().map(|at| at.host.clone()).collect();
-    let lacks = HostSurvey::ask_within(client, hosts, max_wait).await.unarchived();
-    for lack in &lacks {
-        print_error(format_args!("warning: {lack}; see `state -e` after `outrigger start`"));
-    }
-    Verdict::good_if(lacks.is_empty())
 }

@@ -84,8 +84,11 @@ impl HostSurvey {
                 "no agent has sent the catalog, so an archive may lack commits".to_owned(),
             ];
         }
-        let instances: Vec<_> = self.hosts.iter().flat_map(|(_, found)| found).flatten().collect();
-        outrigger_cluster::archive::unarchived(&self.backup.rows, &instances)
+        outrigger_cluster::archive::unarchived(&self.backup.rows, &Vec::from_iter(self.instances()))
+    }
+
+    pub(crate) fn instances(&self) -> impl Iterator<Item = &InstanceInventory> {
+        self.hosts.iter().flat_map(|(_, found)| found).flatten()
     }
 
     /// Returns the coordinator and the standby, as far as their agents answer.
@@ -106,6 +109,14 @@ impl HostSurvey {
         let newest = configs.max_by_key(|config| config.version);
         self.coordinators()
             .find(|(_, at)| newest.is_none_or(|config| config.primary == at.spec.instance))
+    }
+
+    /// Returns the addresses of the standby, if its agent answers.
+    pub(crate) fn standby(&self) -> Option<String> {
+        let acting = self.acting().map(|(_, at)| at.dbid);
+        Some(
+            self.coordinators().find(|(_, at)| Some(at.dbid) != acting)?.1.spec.addresses.join(","),
+        )
     }
 
     /// Returns whether the coordinator's process has exited by itself.
@@ -129,8 +140,7 @@ impl HostSurvey {
             ));
         }
         let Some((host, coordinator)) = self.acting() else {
-            let standby = self.coordinators().next()?.1.spec.addresses.first()?;
-            let activate = format!("`outrigger activate-standby --standby {standby}`");
+            let activate = format!("`outrigger activate-standby --standby {}`", self.standby()?);
             return Some(if silent.is_empty() {
                 format!("no agent has the coordinator any more: {activate}")
             } else {

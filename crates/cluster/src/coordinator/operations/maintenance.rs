@@ -165,6 +165,9 @@ impl Coordinator {
             {
                 turn.changes.push(self.order(*dbid, row, DesiredState::Up));
                 return Err(format!("{name} keeps running, because its content needs it by now"));
+            } else if !self.agents.is_connected(host) && self.is_reachable(row.shard, row.instance)
+            {
+                turn.waits.push(self.replica_wait(state, *dbid, row));
             } else if self.agents.may_have_process(*dbid, row, self.now) {
                 turn.wait(format!("{name}: it is still running"));
             } else if self.is_in_sync(state, row) {

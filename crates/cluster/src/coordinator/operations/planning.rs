@@ -10,14 +10,14 @@ use crate::coordinator::commands::no_shard;
 use crate::coordinator::{CATALOG, Coordinator, expansion};
 use crate::placement::Role;
 
-pub(super) struct Plan {
+pub(crate) struct Plan {
     pub(super) kind: OperationKind,
     pub(super) title: String,
     pub(super) steps: Vec<Step>,
 }
 
 impl Coordinator {
-    pub(super) fn plan(&mut self, state: &CatalogState, task: Task) -> Result<Plan, String> {
+    pub(crate) fn plan(&mut self, state: &CatalogState, task: Task) -> Result<Plan, String> {
         use OperationKind::{Expansion, Maintenance, Replicas, Start, Stop};
         let needs_service = match &task {
             Task::Start | Task::Stop | Task::Restart => false,
@@ -182,7 +182,17 @@ impl Coordinator {
         Ok(steps)
     }
 
+    /// Returns whether this is the catalog, with too few voters for an unforced activation (S8).
+    fn lacks_voters(&self, shard: ShardId) -> bool {
+        shard == CATALOG && matches!(self.catalog.voters().len(), 1 | 2)
+    }
+
     fn switchover_away(&self, state: &CatalogState, shard: ShardId) -> Result<Step, String> {
+        if self.lacks_voters(shard) {
+            return Err("the coordinator needs three voting agents to switch over; see \
+                        `outrigger votes`, or stop the whole cluster"
+                .to_owned());
+        }
         let config = self.catalog.config_in(state, shard).ok_or_else(|| no_shard(shard))?;
         let runs = |at| state.row_of(at).is_some_and(|(_, row)| row.desired_state.should_run());
         let mirror = config.in_sync_set().find(|at| *at != config.primary && runs(*at));
@@ -194,6 +204,7 @@ impl Coordinator {
     /// Returns the switchovers to those of these replicas that should be primaries, and are not.
     fn preferred_roles<'a>(&self, rows: impl Iterator<Item = &'a Instance>) -> Vec<Step> {
         rows.filter(|row| row.preferred_role == Role::Primary && !self.is_primary(row))
+            .filter(|row| !self.lacks_voters(row.shard))
             .map(|row| Step::Switchover { to: row.instance, is_optional: true })
             .collect()
     }

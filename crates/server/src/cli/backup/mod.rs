@@ -17,7 +17,7 @@ use outrigger_cluster::archive::Relay;
 use outrigger_node::process;
 
 use super::admin_client::{AdminClient, Confirm, DryRun, answer_error};
-use super::state::archive::check_verified;
+use super::state::archive::verification_warning;
 use crate::{Error, Verdict};
 
 #[derive(Debug, Subcommand)]
@@ -175,11 +175,11 @@ impl Backup {
                 let (request, runtime) = (Request::CreateRestorePoint(name), process::runtime()?);
                 runtime.block_on(dry_run.stop(&client, request.change()))?;
                 let (address, limit) = (&client.address.coordinator, client.timeouts.stall());
-                match runtime.block_on(admin_rpc::ask(&client.cluster, address, &request, limit))? {
-                    Answer::Done { text } => client.print_done(&text)?,
-                    answer => return Err(answer_error(answer)),
-                }
-                return Ok(check_verified(&runtime.block_on(settings::report(&client))?));
+                let answer =
+                    runtime.block_on(admin_rpc::ask(&client.cluster, address, &request, limit))?;
+                let Answer::Done { text } = answer else { return Err(answer_error(answer)) };
+                let warning = verification_warning(&runtime.block_on(settings::report(&client))?);
+                return client.print_outcome(&text, warning.as_slice());
             }
             Self::Delete { name, confirm, source } => {
                 let archive = source.open()?;

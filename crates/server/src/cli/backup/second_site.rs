@@ -61,7 +61,7 @@ impl Promote {
         let Some(FollowSettings { location, mode, .. }) = &before.settings.follow else {
             return Err(Error::refused("this cluster follows no archive"));
         };
-        let failure = before.follow_failure().filter(|it| !it.is_over);
+        let failure = before.shards.iter().flat_map(|it| &it.follow.failure).find(|it| !it.is_over);
         let seen = match failure {
             _ if self.force => None,
             Some(failure) => return Err(needs_force(&failure.cause)),
@@ -135,7 +135,7 @@ async fn change(
 }
 
 fn needs_force(cause: impl std::fmt::Display) -> Error {
-    Error::refused(format!("{cause}. With --force, this site is promoted all the same"))
+    Error::refused(format!("{cause}. --force promotes all the same, and may lose commits"))
 }
 
 /// Returns the source's signs of life, or why the coordinator cannot read them.

@@ -6,9 +6,7 @@ use humantime::format_duration;
 use outrigger_archive::{Failure, Time};
 use outrigger_cluster::archive::ArchiveReport;
 
-use crate::Verdict;
 use crate::cli::page::{Cell, Fact, Page};
-use crate::output::print_error;
 
 /// An archive is late if it is this much older than three of its intervals.
 const GRACE: Duration = Duration::from_secs(60);
@@ -140,11 +138,9 @@ fn unverified(report: &ArchiveReport) -> Option<&Failure> {
     failure.filter(|it| !it.is_over && report.now.since(it.since) > GRACE)
 }
 
-/// Warns if the archive cannot be read back, because complete uploads then prove nothing.
-pub(in crate::cli) fn check_verified(report: &ArchiveReport) -> Verdict {
-    let Some(Failure { cause, .. }) = unverified(report) else { return Verdict::Good };
-    print_error(format_args!("warning: the archive may not be restorable: {cause}"));
-    Verdict::Wrong
+/// Returns why the archive cannot be read back, in which case complete uploads prove nothing.
+pub(in crate::cli) fn verification_warning(report: &ArchiveReport) -> Option<String> {
+    unverified(report).map(|it| format!("the archive may not be restorable: {}", it.cause))
 }
 
 #[cfg(test)]
@@ -197,10 +193,10 @@ mod tests {
         report.settings.location = Some(Location::new("file:///backups"));
         report.verification.failure = failure(now);
         assert!(found(&report).is_empty());
-        assert_eq!(check_verified(&report), Verdict::Good);
+        assert!(verification_warning(&report).is_none());
         report.verification.failure = failure(Time(0));
         assert_eq!(found(&report), ["the archive cannot be verified"]);
-        assert_eq!(check_verified(&report), Verdict::Wrong);
+        assert!(verification_warning(&report).is_some());
         report.failure = failure(now);
         assert_eq!(found(&report), ["archiving fails or lags"]);
     }

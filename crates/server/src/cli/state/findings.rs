@@ -225,10 +225,16 @@ impl Evidence<'_> {
         let name = &host.host.name;
         let place = format!("host {name} ({})", host.host.agent_addresses.join(", "));
         let here: Vec<_> = self.replicas().filter(|it| it.host() == name).collect();
-        if host.agent_connected && host.refusal.is_none() && self.is_away(name) {
+        let lacks_vote =
+            !host.agent_connected && self.state.votes.iter().any(|it| it.host == *name);
+        let votes = lacks_vote.then(|| self.state.vote_count().to_string());
+        // A recovery that is given up stops one instance, which must not hide the loss of its host.
+        let mut rows = here.iter().flat_map(|it| it.instance).map(|it| &it.row);
+        let may_be_off = self.is_stopped(name) && !rows.any(|it| it.desired_state.should_run());
+        if (host.agent_connected || may_be_off) && host.refusal.is_none() && self.is_away(name) {
             let next = format!("`outrigger start --host {name}`");
-            let found = finding(format!("host {name} is stopped"), place, STOPPED, next);
-            let found = Finding { effects: self.effects(&here), ..found };
+            let mut found = finding(format!("host {name} is stopped"), place, STOPPED, next);
+            found.effects.extend(self.effects(&here).into_iter().chain(votes));
             return Some(self.explain(&Subject::Instance(here.last()?.dbid()?), found));
         }
         if host.agent_connected {
@@ -257,9 +263,7 @@ impl Evidence<'_> {
             finding(format!("the agent of {name} does not answer"), place, why, start)
         };
         found.why = host.refusal.clone().unwrap_or(found.why);
-        if self.state.votes.iter().any(|vote| vote.host == *name) {
-            found.effects.push(self.state.vote_count().to_string());
-        }
+        found.effects.extend(votes);
         Some(self.explain(&Subject::Host(name.clone()), found))
     }
 

@@ -71,8 +71,14 @@ fn a_host_in_maintenance_is_one_finding() {
         instance(&mut state, dbid).row.desired_state = DesiredState::Down;
         with_replica(&mut state, dbid, |it| it.is_reachable = false);
     }
-    let steps = Vec::from_iter(assess(&state).findings.into_iter().map(|it| it.next));
-    assert_eq!(steps, ["`outrigger start --host sdw2`"]);
+    for is_on in [true, false] {
+        state.hosts.iter_mut().for_each(|it| it.agent_connected = is_on || it.host.name != "sdw2");
+        let steps = Vec::from_iter(assess(&state).findings.into_iter().map(|it| it.next));
+        assert_eq!(steps, ["`outrigger start --host sdw2`"]);
+    }
+    // A recovery that was given up stops only its own instance, and must not hide a lost host.
+    instance(&mut state, 3).row.desired_state = DesiredState::Up;
+    assert_eq!(assess(&state).findings[0].what, "host sdw2 does not answer");
 }
 
 #[test]
