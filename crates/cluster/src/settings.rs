@@ -34,8 +34,7 @@ outrigger_node::settings! {
         coordinator_failover: CoordinatorFailover = CoordinatorFailover::Manual;
         /// How long the coordinator may be silent before an automatic failover.
         coordinator_takeover: Duration = ms(2_000), in ms(200)..=DAY;
-        /// The most bytes of rows that an expansion copies per second; 0 is no limit. It takes
-        /// effect when a coordinator starts.
+        /// The most bytes of rows that an expansion copies per second; 0 is no limit.
         expand_rate_bytes: u64 = 64 << 20;
         /// How long an instance may take to start before it counts as failed.
         first_heartbeat: Duration = ms(2_000), in ms(100)..=DAY;

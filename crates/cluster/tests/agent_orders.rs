@@ -627,3 +627,16 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         assert_eq!(AgentRequest::decode(&ask.encode().unwrap()).unwrap(), ask);
     }
 }
+
+#[test]
+fn a_running_rebuild_is_stopped_for_the_next_order() {
+    for next in [DesiredState::Down, DesiredState::Removed, DesiredState::Rebuild(Rebuild::Full)] {
+        let mut host = Host::claimed();
+        host.want(3, DesiredState::Rebuild(Rebuild::Full), 1);
+        host.step(Input::RebuildProgress { dbid: ONE, done_bytes: 5, total_bytes: 10 });
+        host.save();
+        assert_eq!(host.asked(), ["start 2 Rebuild(Full)"]);
+        host.want(3, next, 2);
+        assert_eq!(host.asked(), ["stop 2"], "{next:?}");
+    }
+}

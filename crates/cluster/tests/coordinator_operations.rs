@@ -269,3 +269,21 @@ fn the_stop_of_a_host_names_the_agent_that_it_waits_for() {
     fleet.restore_host(&host);
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
 }
+
+#[test]
+fn a_replica_that_is_to_be_rebuilt_does_not_rejoin_with_its_old_data() {
+    let (mut fleet, dbid) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+    fleet.kill(dbid);
+    fleet.settle();
+    let host = fleet.host_of(dbid);
+    fleet.fake(0, true).process = ProcessState::Running { pid: 7 };
+    fleet.status(&host);
+    // The agent stays connected, but is slow to carry out its orders.
+    fleet.hosts.insert(host.clone(), false);
+    let id = fleet.submit(Task::Recover(RecoverMode::Full));
+    fleet.run(1000);
+    assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    fleet.restore_host(&host);
+    assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
+    assert!(fleet.orders.iter().any(|it| matches!(it.1, DesiredState::Rebuild(_))));
+}

@@ -555,7 +555,7 @@ fn write_status_answer(replica: &Replica, write_status: WriteStatus) -> Answer {
     }
 }
 
-fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
+pub(crate) fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
     let too_long = |error: outrigger_net::codec::CodecError| {
         Answer::Failed { text: error.to_string() }.encode()
     };

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_kv::store::{
     ClientId, MAX_KEY_BYTES, MemoryStore, Op, Rows, SessionLimits, Write, WriteStatus,
-    session_range,
 };
 use outrigger_replica::store::{KeyRange, StateStore, StoreError};
 use outrigger_wal::Lsn;
@@ -297,14 +296,9 @@ fn sessions_survive(kind: Kind) -> Outcome {
     apply(&store, &mut log, settle(CLIENT, 2))?;
     let outcomes = [1, 2].map(|sequence| store.state.write_status(CLIENT, sequence));
     let at = store.state.checkpoint()?;
-    let windows = store.state.hash(&session_range())?;
+    let before = store.state.hash(&KeyRange::all())?;
     let store = kind.crash(store)?;
-    assert_eq!(
-        store.state.hash(&session_range())?,
-        windows,
-        "hash of the client sessions after a \
-        crash"
-    );
+    assert_eq!(store.state.hash(&KeyRange::all())?, before, "rows and sessions after a crash");
     let replica = kind.create()?;
     replica.state.restore(at, &mut store.state.snapshot(&KeyRange::all())?)?;
     for store in [&store, &replica] {

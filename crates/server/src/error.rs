@@ -10,8 +10,8 @@ use std::{fmt, io};
 
 use outrigger_archive::ArchiveError;
 use outrigger_node::Error as LibraryError;
+use outrigger_wal::Lsn;
 use outrigger_wal::disk::lock::LockError;
-use outrigger_wal::{Lsn, ShardId};
 
 /// The result of a completed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,14 +106,6 @@ pub enum Error {
         path: PathBuf,
         /// The cause.
         refusal: Box<outrigger_cluster::placement::PlacementError>,
-    },
-    /// The coordinator or a primary refused a request.
-    #[error("content {shard}: refused: {text}")]
-    Refused {
-        /// The shard that was asked for.
-        shard: ShardId,
-        /// The reason, as the peer gave it.
-        text: String,
     },
     /// No primary answered a request for rows in time.
     #[error("no primary answered: {text}; see `outrigger state`")]

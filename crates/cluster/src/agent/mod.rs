@@ -87,7 +87,7 @@ pub enum Input {
     },
     /// The pause after [`Action::StartAgain`] is over.
     StartAgain { dbid: Dbid },
-    /// A rebuild has made progress.
+    /// A rebuild has started, or has made progress.
     RebuildProgress {
         dbid: Dbid,
         /// The number of bytes copied.
@@ -248,11 +248,7 @@ impl Agent {
         match event {
             Input::Request { op, request } => self.handle_request(op, request, out),
             Input::Saved { number } => self.last_durable_save = self.last_durable_save.max(number),
-            Input::Started { dbid, pid } => {
-                let local = self.processes.entry(dbid).or_default();
-                local.busy = false;
-                self.set_process(dbid, ProcessState::Running { pid });
-            }
+            Input::Started { dbid, pid } => self.set_process(dbid, ProcessState::Running { pid }),
             Input::Exited { dbid, cause, text } => {
                 if self.process_exited(dbid, cause, text) {
                     out.push(Action::StartAgain { dbid });
@@ -269,12 +265,7 @@ impl Agent {
             Input::RebuildProgress { dbid, done_bytes, total_bytes } => {
                 self.set_process(dbid, ProcessState::Rebuilding { done_bytes, total_bytes });
             }
-            Input::Removed { dbid } => {
-                if let Some(local) = self.processes.get_mut(&dbid) {
-                    local.busy = false;
-                }
-                self.set_process(dbid, ProcessState::Removed);
-            }
+            Input::Removed { dbid } => self.set_process(dbid, ProcessState::Removed),
             Input::DataDirsChecked { op, unusable } => out.push(Action::Respond {
                 op,
                 response: AgentResponse::DataDirsChecked { unusable },
@@ -533,7 +524,6 @@ impl Agent {
         let rebuilding =
             spec.is_some_and(|spec| matches!(spec.desired_state, DesiredState::Rebuild(_)));
         let Some(local) = self.processes.get_mut(&dbid) else { return false };
-        local.busy = false;
         let was_stopping = std::mem::take(&mut local.stopping);
         let rebuilt = rebuilding
             && cause.is_success()
@@ -550,8 +540,10 @@ impl Agent {
         has_exited && is_wanted
     }
 
+    /// Records what the driver reports, which also answers its last action.
     fn set_process(&mut self, dbid: Dbid, process: ProcessState) {
         let local = self.processes.entry(dbid).or_default();
+        local.busy = false;
         if local.process != process {
             local.process = process;
             self.generation = self.generation.saturating_add(1);

@@ -85,12 +85,7 @@ impl ClientConnection {
     }
 
     pub(super) fn answer(&self, op: u64, answer: &Answer) {
-        let too_long = |error: outrigger_net::codec::CodecError| {
-            Answer::Failed { text: error.to_string() }.encode()
-        };
-        if let Ok(body) = answer.encode().or_else(too_long) {
-            self.connection.respond(op, body);
-        }
+        crate::service::respond(&self.connection, op, answer);
     }
 
     pub(super) fn hang_up(&self) {

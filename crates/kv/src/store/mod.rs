@@ -61,12 +61,6 @@ pub fn row_range() -> KeyRange {
     KeyRange::prefix(ROW_PREFIX)
 }
 
-/// Returns the range of all client sessions in the exported state.
-#[must_use]
-pub fn session_range() -> KeyRange {
-    KeyRange::prefix(SESSION_PREFIX)
-}
-
 /// Returns an error unless the store is empty, as a restore requires.
 pub(crate) const fn check_empty(applied: Lsn, no_rows: bool) -> Result<(), StoreError> {
     if applied.0 == 0 && no_rows { Ok(()) } else { Err(StoreError::NotEmpty { applied }) }

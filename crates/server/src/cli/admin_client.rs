@@ -14,7 +14,6 @@ use outrigger_cluster::catalog::tables::HistoryEntry;
 use outrigger_net::rpc::RpcClient;
 use outrigger_node::identity::{Certificates, ProcessKind};
 use outrigger_replica::config::{Denial, DenialReason};
-use outrigger_wal::ShardId;
 use serde_json::json;
 
 use super::context::{ClusterOptions, Context};
@@ -225,18 +224,9 @@ impl AdminClient {
 
 /// Turns an answer other than the expected one into an error.
 pub(super) fn answer_error(answer: Answer) -> Error {
-    Error::refused(answer_text(answer))
-}
-
-/// Like [`answer_error`], for a single shard.
-pub(super) fn shard_answer_error(shard: ShardId, answer: Answer) -> Error {
-    Error::Refused { shard, text: answer_text(answer) }
-}
-
-fn answer_text(answer: Answer) -> String {
     match answer {
-        Answer::Denied(Denial { text, .. }) => text,
-        _ => UNEXPECTED_ANSWER.to_owned(),
+        Answer::Denied(Denial { text, .. }) => Error::refused(text),
+        _ => Error::refused(UNEXPECTED_ANSWER),
     }
 }
 

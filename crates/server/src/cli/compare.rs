@@ -46,8 +46,7 @@ impl Compare {
         let named = |pair: &&Pair<'_>| self.shard.is_none_or(|at| at == pair.shard.0);
         let pairs: Vec<_> = pairs.iter().filter(named).collect();
         if let (Some(shard), true) = (self.shard, pairs.is_empty()) {
-            let text = "there is no such content".to_owned();
-            return Err(Error::Refused { shard: ShardId(shard), text });
+            return Err(Error::refused(format!("there is no content {shard}")));
         }
         let (mut rows, mut remarks, mut wrong) = (Vec::new(), Vec::new(), false);
         for pair in pairs {

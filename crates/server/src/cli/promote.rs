@@ -7,7 +7,7 @@ use outrigger_cluster::admin::{Answer, InstanceState, LossPolicy, Request};
 use outrigger_wal::ShardId;
 use serde_json::json;
 
-use super::admin_client::{AdminClient, Confirm, shard_answer_error};
+use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::page::Page;
 use super::state::replicas::data_pairs;
 use crate::output::{print_json, print_line};
@@ -77,7 +77,7 @@ impl Promote {
                     "content {shard}: {primary} is the primary, epoch {epoch}"
                 ))?;
             }
-            answer => return Err(shard_answer_error(shard, answer)),
+            answer => return Err(answer_error(answer)),
         }
         Ok(Verdict::Good)
     }

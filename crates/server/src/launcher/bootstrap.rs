@@ -460,7 +460,7 @@ impl<'a> ClusterCreation<'a> {
     pub(super) async fn execute(&self, address: &str, request: &Request) -> Result<(), Error> {
         match admin_rpc::ask(&self.client, address, request, self.timeout).await? {
             Answer::Done { .. } => Ok(()),
-            Answer::Denied(Denial { text, .. }) => Err(Error::Refused { shard: CATALOG, text }),
+            Answer::Denied(Denial { text, .. }) => Err(Error::refused(text)),
             _ => Err(Error::Partial("the coordinator sent an unexpected answer".to_owned())),
         }
     }

@@ -42,6 +42,8 @@ impl Coordinator {
         let in_sync = self.is_in_sync(state, row);
         let config = self.catalog.config_in(state, row.shard);
         let is_excluded = config.is_some_and(|config| config.is_excluded(instance));
+        let rebuilds = recovery.mode != RecoverMode::Auto && row.shard != CATALOG;
+        let must_stop = rebuilds && is_excluded && self.pid_of(row).is_some();
         match recovery.stage {
             RecoveryStage::Hung { pid } if self.pid_of(row) == Some(pid) => {
                 self.ask_to_restart(row, pid, turn);
@@ -52,6 +54,11 @@ impl Coordinator {
                 && self.loss_epoch(row) != recovery.loss_epoch =>
             {
                 return Err("data loss was accepted since, so its content is left alone");
+            }
+            // ORDER: a process that still ran when it was readmitted would join with its old data.
+            RecoveryStage::Hung { .. } | RecoveryStage::Planned if must_stop => {
+                let stop = self.order(dbid, row, DesiredState::Down);
+                turn.changes.extend(row.desired_state.should_run().then_some(stop));
             }
             RecoveryStage::Hung { .. } | RecoveryStage::Planned => {
                 self.readmit(recovery, dbid, row, turn);

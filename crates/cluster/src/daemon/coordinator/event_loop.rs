@@ -368,26 +368,16 @@ impl EventLoop {
                     let text = format!("{administrator} asked to {change}");
                     self.step_coordinator(Input::Note { dbid: Dbid(0), text });
                 }
-                tokio::spawn(async move {
-                    let result = work.await.map_err(|error| error.to_string().into());
-                    reply.send(&result.map_or_else(Answer::Denied, Answer::Archive));
-                });
+                tokio::spawn(async move { answer_with(reply, work.await.map(Answer::Archive)) });
                 return true;
             }
             (Request::CreateRestorePoint(name), _) => {
                 let Some(creation) = self.archive.create_point(name.clone()) else { return false };
                 let text = format!("{administrator} asked to create the restore point {name}");
                 self.step_coordinator(Input::Note { dbid: Dbid(0), text });
-                tokio::spawn(async move {
-                    reply.send(&match creation.await {
-                        Ok(time) => Answer::Done {
-                            text: format!(
-                                "the restore point {name} has every commit before {time}"
-                            ),
-                        },
-                        Err(error) => Answer::Denied(error.to_string().into()),
-                    });
-                });
+                let done =
+                    move |at| format!("the restore point {name} has every commit before {at}");
+                tokio::spawn(async move { answer_with(reply, creation.await.map(done)) });
                 return true;
             }
             (Request::Diagnostics, _) if is_serving => {
@@ -399,10 +389,7 @@ impl EventLoop {
             }
             (Request::ReadSource(location), _) => {
                 let Some(read) = self.archive.read_source(location) else { return false };
-                tokio::spawn(async move {
-                    let activity = read.await.map_err(|error| error.to_string().into());
-                    reply.send(&activity.map_or_else(Answer::Denied, Answer::Source));
-                });
+                tokio::spawn(async move { answer_with(reply, read.await.map(Answer::Source)) });
                 return true;
             }
             (Request::HeartbeatKey { key }, Some(PeerIdentity::Instance { id, .. }))
@@ -633,6 +620,10 @@ impl MapRequests {
             self.waiting.clear();
         }
     }
+}
+
+fn answer_with(reply: Reply<Request>, result: Result<impl Into<Answer>, impl ToString>) {
+    reply.send(&result.map_or_else(|error| Answer::Denied(error.to_string().into()), Into::into));
 }
 
 #[cfg(test)]
