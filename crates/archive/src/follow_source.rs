@@ -56,6 +56,8 @@ pub struct SourceActivity {
     pub silence_limit: Duration,
     /// When all primaries were stopped in order, if a follower can reach their last commits.
     pub stopped_at: Option<Time>,
+    /// Why the site cannot go on to the last layout of the source, if it cannot.
+    pub obstacle: Option<String>,
 }
 
 impl FollowSource {
@@ -123,6 +125,7 @@ impl FollowSource {
             uptimes: manifests().map(|it| it.uptime).collect(),
             silence_limit: interval.saturating_add(SILENCE_MARGIN),
             stopped_at: manifests().map(|it| it.current.complete).max().filter(|_| is_stopped),
+            obstacle: None,
         })
     }
 }

@@ -283,6 +283,9 @@ fn a_replica_that_is_to_be_rebuilt_does_not_rejoin_with_its_old_data() {
     let id = fleet.submit(Task::Recover(RecoverMode::Full));
     fleet.run(1000);
     assert!(!fleet.config(0).is_in_sync(instance_of(0, true)));
+    fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
+    fleet.run(1000);
+    assert!(fleet.config(0).is_excluded(instance_of(0, true)), "without its agent");
     fleet.restore_host(&host);
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
     assert!(fleet.orders.iter().any(|it| matches!(it.1, DesiredState::Rebuild(_))));

@@ -211,6 +211,23 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
 }
 
 #[test]
+fn a_site_that_is_forced_without_the_new_contents_reads_all_before_the_expansion() {
+    let (shared, mut old) = source(4, ARCHIVED);
+    let mut second = site(&shared, 2, 2, "follow = 'file:///backups/prod'");
+    second.ask("init site2.toml -a").ok();
+    second.ask("stop -a").ok();
+    old.write(2000);
+    old.write_cluster_file("four.toml", 4, PATIENT);
+    old.ask("expand four.toml -a").ok();
+    old.ask("backup create expanded").ok();
+    second.ask("start --cluster site2.toml").ok();
+    let plan = second.ask("backup promote --force -a").ok();
+    assert!(plan.contains("read only in part: the source was expanded"), "{plan}");
+    second.rows.clone_from(&old.rows);
+    second.assert_all_rows();
+}
+
+#[test]
 fn retention_deletes_old_objects_and_keeps_restore_points() {
     let (_shared, mut cluster) = source(2, &format!("{ARCHIVED}\narchive_keep = '2s'"));
     cluster.ask("backup create kept").ok();

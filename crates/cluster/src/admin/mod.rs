@@ -110,8 +110,7 @@ pub enum Request {
     Archive(ArchiveRequest),
     /// Set the first partition map of a restored cluster. Nothing changes if it has one.
     RestorePartitionMap(PartitionMap),
-    /// Return the signs of life of a second site's source, from the archive at this location. If
-    /// the site follows that archive, it is denied while the site cannot reach its last layout.
+    /// Return the signs of life of a second site's source, from the archive at this location.
     ReadSource(Location),
     /// Register the key for an instance's heartbeats, sent over TLS. The coordinator's process uses
     /// it from now on.

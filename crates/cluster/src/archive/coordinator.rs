@@ -155,10 +155,9 @@ impl ClusterArchive {
         let (follow, shards) = (settings.follow.clone()?, catalog.read(|it| it.shards.len()));
         Some(detached(move || {
             let source = Inventory::read(&Archive::open(&location)?)?;
-            if location == follow.location {
-                follow.next_source(shards, &source)?;
-            }
-            follow.source.activity(&source)
+            let mut activity = follow.source.activity(&source)?;
+            activity.obstacle = follow.next_source(shards, &source).err().map(|it| it.to_string());
+            Ok(activity)
         }))
     }
 

@@ -19,7 +19,7 @@ use super::page::Page;
 use super::readdress::{Machines, readdress};
 use super::state::archive::verification_warning;
 use super::state::findings;
-use super::state::replicas::{CATALOG, ReplicaEntry, data_pairs};
+use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
 use crate::launcher::host_survey::{EXITED_PROCESS_TIMEOUT, HostSurvey};
 use crate::output::print_error;
 use crate::wait_progress::WaitProgress;
@@ -258,10 +258,11 @@ async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
     is_confirmed
 }
 
-/// Returns the replicas that answered `before` the stop, and that no agent reports as stopped.
+/// Returns the segments and the standby that answered `before`, unless they are reported stopped.
 fn instances_left(before: &ClusterState, survey: &HostSurvey) -> Vec<String> {
-    let pairs = data_pairs(before);
+    let pairs = pairs(before);
     let replicas = pairs.iter().flat_map(|pair| &pair.replicas).filter(|at| at.is_alive());
+    let replicas = replicas.filter(|at| at.shard != CATALOG || !at.is_primary());
     let stopped = survey.instances().filter(|it| !runs(&it.process));
     let stopped = Vec::from_iter(stopped.map(|it| it.spec.instance));
     replicas.filter(|at| !stopped.contains(&at.id())).map(ReplicaEntry::label).collect()

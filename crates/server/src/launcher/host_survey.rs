@@ -111,12 +111,11 @@ impl HostSurvey {
             .find(|(_, at)| newest.is_none_or(|config| config.primary == at.spec.instance))
     }
 
-    /// Returns the addresses of the standby, if its agent answers.
+    /// Returns the standby's addresses, or else those of a coordinator that may have been replaced.
     pub(crate) fn standby(&self) -> Option<String> {
         let acting = self.acting().map(|(_, at)| at.dbid);
-        Some(
-            self.coordinators().find(|(_, at)| Some(at.dbid) != acting)?.1.spec.addresses.join(","),
-        )
+        let (_, standby) = self.coordinators().min_by_key(|(_, at)| Some(at.dbid) == acting)?;
+        Some(standby.spec.addresses.join(","))
     }
 
     /// Returns whether the coordinator's process has exited by itself.

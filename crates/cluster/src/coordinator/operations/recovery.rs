@@ -43,7 +43,8 @@ impl Coordinator {
         let config = self.catalog.config_in(state, row.shard);
         let is_excluded = config.is_some_and(|config| config.is_excluded(instance));
         let rebuilds = recovery.mode != RecoverMode::Auto && row.shard != CATALOG;
-        let must_stop = rebuilds && is_excluded && self.pid_of(row).is_some();
+        let runs = self.pid_of(row).is_some() || self.is_reachable(row.shard, instance);
+        let must_stop = rebuilds && is_excluded && runs;
         match recovery.stage {
             RecoveryStage::Hung { pid } if self.pid_of(row) == Some(pid) => {
                 self.ask_to_restart(row, pid, turn);

@@ -62,15 +62,23 @@ impl Promote {
             return Err(Error::refused("this cluster follows no archive"));
         };
         let failure = before.shards.iter().flat_map(|it| &it.follow.failure).find(|it| !it.is_over);
-        let seen = match failure {
+        let source = read_source(client, location).await;
+        let skips_rest =
+            self.force && (failure.is_some() || *mode != FollowMode::Follow || source.is_err());
+        let obstacle = source.as_ref().ok().and_then(|it| it.obstacle.clone());
+        let seen = match failure.map(|it| &it.cause).or(obstacle.as_ref()) {
             _ if self.force => None,
-            Some(failure) => return Err(needs_force(&failure.cause)),
-            None => Some(watch_source(client, location).await.map_err(needs_force)?),
+            Some(cause) => return Err(needs_force(cause)),
+            None => Some(source.map_err(needs_force)?),
         };
-        let skips_rest = self.force
-            && (failure.is_some()
-                || *mode != FollowMode::Follow
-                || read_source(client, location).await.is_err());
+        if let Some(first) = seen.as_ref().filter(|it| it.stopped_at.is_none()) {
+            let _bar = WaitProgress::new("watching whether the source still runs", !client.json);
+            let began = Instant::now();
+            while began.elapsed() < first.silence_limit {
+                sleep(5 * POLL_INTERVAL).await;
+                check_silent(client, location, Some(first)).await.map_err(needs_force)?;
+            }
+        }
         let mut plan = Page::default();
         plan.line(format!("plan: stop following {} for good", location.url));
         if skips_rest {
@@ -78,6 +86,8 @@ impl Promote {
             plan.line(format!(
                 "the rest of the archive is not read; the last moment here is {until}"
             ));
+        } else if let Some(obstacle) = &obstacle {
+            plan.line(format!("the archive is read only in part: {obstacle}"));
         }
         let stopped_at = seen.as_ref().and_then(|it| it.stopped_at);
         plan.line(stopped_at.map_or(
@@ -89,6 +99,7 @@ impl Promote {
         change(client, |follow| {
             let mode = match follow.mode {
                 _ if skips_rest => FollowMode::PromoteNow,
+                _ if obstacle.is_some() => FollowMode::Promote,
                 FollowMode::Follow => FollowMode::PreparePromotion,
                 begun => begun,
             };
@@ -156,15 +167,4 @@ async fn check_silent(
         return Err(Error::refused("the source still writes to its archive; stop it first"));
     }
     Ok(())
-}
-
-/// Fails if the source is seen to run.
-async fn watch_source(client: &AdminClient, location: &Location) -> Result<SourceActivity, Error> {
-    let _progress = WaitProgress::new("watching whether the source still runs", !client.json);
-    let (first, began) = (read_source(client, location).await?, Instant::now());
-    while first.stopped_at.is_none() && began.elapsed() < first.silence_limit {
-        sleep(5 * POLL_INTERVAL).await;
-        check_silent(client, location, Some(&first)).await?;
-    }
-    Ok(first)
 }
