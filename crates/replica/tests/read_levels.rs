@@ -161,5 +161,11 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
     let gone = block_on(b.readable(token, TIMEOUT));
     assert!(matches!(gone, Err(ReplicaError::LostWrite { .. })), "{gone:?}");
     assert!(b_rows.get(b"lost").is_none());
+
+    // A restored cluster has the writes of its source without their epochs, so a client that was
+    // told of a loss would write twice.
+    let of_source = ReadToken { epoch: Epoch { nonce: !epoch.nonce, ..epoch }, end };
+    let unknown = block_on(b.readable(ReadLevel::Token(of_source), TIMEOUT));
+    assert!(matches!(unknown, Err(ReplicaError::UnknownWrite { .. })), "{unknown:?}");
     b.close().expect("closes");
 }
