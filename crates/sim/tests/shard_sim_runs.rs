@@ -49,6 +49,18 @@ fn an_accepted_loss_removes_only_what_was_announced() {
     assert!(losses > 0);
 }
 
+/// After an accepted loss, one mirror is rolled back to before the loss and rejoins, which puts the
+/// floor back in force. The other holds lost commits, so it cannot stand in if the first one dies.
+#[test]
+fn a_replica_that_needs_a_rebuild_is_not_expected_to_fill_the_floor() {
+    for seed in [528, 1565] {
+        let outcome = Runner::new(Suite::Shard).run_seed(seed);
+        let has_both = outcome.stats.losses > 0 && outcome.stats.rollbacks > 0;
+        assert!(has_both, "seed {seed} no longer leads to this situation");
+        assert_eq!(outcome.violation, None, "seed {seed}");
+    }
+}
+
 fn assert_detected(suite: Suite, rule: Rule, seeds: u64) {
     let summary =
         Runner { rules: Rules::without(rule), ..Runner::new(suite) }.run_seeds(0..seeds, 1);

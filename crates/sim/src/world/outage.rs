@@ -103,13 +103,13 @@ impl<C: ControlPlane> World<C> {
         (!C::can_record(self, primary)).then_some("the primary cannot record changes in its epoch")
     }
 
-    /// Returns whether enough replicas can start for the floor of the in-sync set, one of them in
-    /// that set. With a floor that is a majority, the first implies the second.
+    /// Returns whether enough replicas are able to fill the floor of the in-sync set, one of them
+    /// in that set. With a floor that is a majority, the first implies the second.
     pub(crate) fn has_live_replicas(&self, config: &ShardConfig) -> bool {
         let is_intact = |number: usize| {
             let node = &self.nodes[number];
             matches!(node.state, NodeState::Up | NodeState::Down)
-                && node.shadow.corrupt_block.is_none()
+                && !C::may_lag(self, number)
                 && node.shadow.rolled_back_from == Lsn::ZERO
                 && !self.dead.contains(&number)
         };
