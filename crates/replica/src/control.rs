@@ -174,6 +174,7 @@ impl ControlFile {
             durable: Some(self.durable),
             commit: Some(self.commit),
             in_sync: self.in_sync,
+            accepted_epoch: self.accepted_epoch().number,
             epochs: self.epochs.clone(),
         }
     }

@@ -142,6 +142,23 @@ fn surviving_later_block_proves_corruption_only_if_sealed_here() {
     }
 }
 
+// R7
+#[test]
+fn own_blocks_that_a_later_primary_sends_back_prove_nothing() {
+    let mut log = Sealer::begun_by(HERE);
+    let torn = log.data(5_000);
+    log.durable = log.at;
+    log.data(100);
+    let mut disk = MemoryDisk::new();
+    log.write(&mut disk);
+    zero(&mut disk, torn.lsn(), torn.end());
+    let mut control = log.control();
+    control.accepted_epoch = control.epochs[0].epoch.number;
+    assert_eq!(corrupt_lsn(&refused(&mut disk, &options(HERE, control.clone()))), torn.lsn());
+    control.accepted_epoch += 1;
+    assert_eq!(recovered(&mut disk, &options(HERE, control)).end, torn.lsn());
+}
+
 // R8
 #[test]
 fn commit_lsn_after_the_end_binds_only_in_sync_replicas() {

@@ -3,7 +3,7 @@
 //!
 //! - A durable mark counts at most up to the start of the next epoch, and up to a pending
 //!   truncation.
-//! - A durable LSN in a block counts only for the instance that sealed the block.
+//! - A durable LSN in a block counts only for its sealer, and until that accepts a later epoch.
 //! - A commit LSN counts only while this replica was in sync.
 
 use super::tail::{TailScan, WatermarksByEpoch};
@@ -44,6 +44,9 @@ pub struct DurabilityEvidence {
     pub commit: Option<DurableMark>,
     /// Whether this replica was in the in-sync set. Only then were committed records durable here.
     pub in_sync: bool,
+    /// Highest epoch that this replica has accepted. `durable` covers the blocks that it sealed in
+    /// earlier epochs, which a primary may send back to it after its disk was rolled back.
+    pub accepted_epoch: u64,
     /// Start and primary of each epoch. An instance records its own epochs here before it serves in
     /// them.
     pub epochs: Vec<EpochEntry>,
@@ -94,7 +97,7 @@ impl DurabilityBounds<'_> {
         }
         for (epoch, carried) in self.chain_watermarks.iter().chain(&self.tail.watermarks) {
             let cap = |lsn| self.cap_at_next_epoch(DurableMark { epoch: *epoch, lsn });
-            if self.sealed_here(*epoch) {
+            if *epoch >= self.evidence.accepted_epoch && self.sealed_here(*epoch) {
                 count(cap(carried.durable), "the durable LSN in a block that this instance sealed");
             }
             if self.evidence.in_sync {
