@@ -477,8 +477,12 @@ impl PaxosProposer {
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
             (replica.in_sync, replica.kind) = (true, ReplicaKind::Full);
         }
+        // An interrupted forced round has made this replica in sync, which proves nothing.
+        let loss = config.accepted_loss.filter(|loss| loss.instance == me);
+        let is_unproved = loss.zip(self.position).is_some_and(|(loss, at)| at.epoch < loss.epoch);
+        let was_in_sync = was_in_sync && !is_unproved;
         let value = RegisterValue { config, voters };
-        self.outcome = Some(outcome);
+        self.outcome = Some(ElectionOutcome { was_in_sync, ..outcome });
         self.forced_quorum = short.then_some(answered);
         if !self.rules.enforces(Rule::S8Again) {
             let recorded = Some(value.clone());
