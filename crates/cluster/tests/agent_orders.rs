@@ -182,6 +182,22 @@ fn the_reason_of_an_exit_outlasts_the_next_start() {
 }
 
 #[test]
+fn a_late_order_does_not_undo_a_stop_with_the_same_run_number() {
+    let mut host = Host::claimed();
+    for (number, wanted) in [(8, DesiredState::Down), (7, DesiredState::Up)] {
+        host.ask(AgentRequest::SetDesiredStates {
+            number,
+            cluster: CLUSTER,
+            coordinator_epoch: 3,
+            specs: vec![(ONE, order(wanted, 1))],
+            catalog_backup: Bytes::from_static(b"catalog"),
+        });
+    }
+    assert_eq!(host.disk.specs[&ONE].desired_state, DesiredState::Down);
+    assert!(host.asked().is_empty());
+}
+
+#[test]
 fn a_repeated_order_is_executed_once() {
     let mut host = Host::claimed();
     assert_eq!(host.want(3, DesiredState::New, 1), Some(AgentResponse::Accepted { number: 7 }));

@@ -302,7 +302,7 @@ impl Agent {
                 cluster,
                 coordinator_epoch,
                 specs,
-                catalog_backup: kept,
+                catalog_backup: body,
             } => {
                 if let Err(denied) = self.fence(cluster, coordinator_epoch) {
                     return out
@@ -310,13 +310,15 @@ impl Agent {
                 }
                 let before = self.state.clone();
                 self.state.coordinator_epoch = coordinator_epoch;
-                self.store_catalog_backup(StoredCatalogBackup {
-                    coordinator_epoch,
-                    number,
-                    body: kept,
-                });
+                // Only the orders of a coordinator have a catalog backup, and a number that counts.
+                let stored = &mut self.state.catalog_backup;
+                let newest = (stored.coordinator_epoch, stored.number);
+                let is_late = !body.is_empty() && (coordinator_epoch, number) < newest;
+                if !body.is_empty() && (coordinator_epoch, number) > newest {
+                    *stored = StoredCatalogBackup { coordinator_epoch, number, body };
+                }
                 for (dbid, spec) in specs {
-                    self.accept_spec(dbid, spec);
+                    self.accept_spec(dbid, spec, is_late);
                 }
                 if before == self.state {
                     out.push(Action::Respond { op, response: AgentResponse::Accepted { number } });
@@ -401,9 +403,9 @@ impl Agent {
         }
     }
 
-    /// Stores a specification. A lower number is a late message. A different instance may take the
-    /// number of a removed one, and starts with fresh state.
-    fn accept_spec(&mut self, dbid: Dbid, spec: InstanceSpec) {
+    /// Stores a specification unless it is outdated. A stop of the cluster keeps the run number, so
+    /// `is_late` breaks a tie. A different instance may take the dbid of a removed one.
+    fn accept_spec(&mut self, dbid: Dbid, spec: InstanceSpec, is_late: bool) {
         let Some(known) = self.state.specs.get(&dbid) else {
             self.state.specs.insert(dbid, spec);
             return;
@@ -419,16 +421,8 @@ impl Agent {
             self.processes.remove(&dbid);
             self.state.done.remove(&dbid);
             self.state.specs.insert(dbid, spec);
-        } else if known.run <= spec.run {
+        } else if known.run < spec.run || (known.run == spec.run && !is_late) {
             self.state.specs.insert(dbid, spec);
-        }
-    }
-
-    /// Stores a catalog backup if it is newer than the present one.
-    fn store_catalog_backup(&mut self, backup: StoredCatalogBackup) {
-        let age = |backup: &StoredCatalogBackup| (backup.coordinator_epoch, backup.number);
-        if !backup.body.is_empty() && age(&backup) > age(&self.state.catalog_backup) {
-            self.state.catalog_backup = backup;
         }
     }
 

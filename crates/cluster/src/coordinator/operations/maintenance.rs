@@ -125,7 +125,8 @@ impl Coordinator {
             self.ask_to_restart(row, pid, turn);
             "its old process has not exited yet"
         };
-        if self.now.since(turn.since) < RESTART_MICROS {
+        let has_failed_over = row.shard != CATALOG && self.is_primary(row);
+        if self.now.since(turn.since) < RESTART_MICROS && !has_failed_over {
             turn.wait(format!("{}: {obstacle}", row.label(dbid)));
         } else {
             turn.fail(format!("{} was not restarted: {obstacle}", row.label(dbid)));
