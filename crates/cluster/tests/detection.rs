@@ -95,6 +95,29 @@ fn more_retries_take_more_refusals() {
 }
 
 #[test]
+fn a_process_that_has_connected_is_not_dead_for_the_exit_of_the_one_before() {
+    let mut world = World::of(2);
+    world.set(0, Answers::Refuses);
+    world.tell(Input::Exited { instance: A, incarnation: None });
+    world.run(200);
+    world.up(0, 2);
+    world.tell(Input::Connected { instance: A });
+    assert!(!world.health(A).is_dead(), "{:?}", world.health(A));
+}
+
+#[test]
+fn a_silent_instance_is_asked_as_soon_as_it_connects() {
+    let mut world = World::of(2);
+    world.set(0, Answers::Silent);
+    world.run(1_020);
+    world.up(0, 2);
+    world.tell(Input::Connected { instance: A });
+    assert_eq!(reason(world.health(A)), FailureReason::Silent);
+    world.run(1);
+    assert_eq!(world.health(A), Health::Up);
+}
+
+#[test]
 fn a_lost_connection_alone_proves_nothing() {
     let mut world = World::of(2);
     world.tell(Input::Disconnected { instance: A });

@@ -83,6 +83,7 @@ impl Detector {
             Input::ConnectionRefused { instance } => self.record_refusal(instance, out),
             Input::Connected { instance } => {
                 self.with_monitor(instance, |monitor, _| monitor.record_connected());
+                self.ping(instance, out);
             }
             Input::Disconnected { instance } => {
                 self.with_monitor(instance, InstanceMonitor::record_disconnected);

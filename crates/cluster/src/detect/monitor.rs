@@ -237,8 +237,9 @@ impl InstanceMonitor {
         self.last_heard.is_some() && !self.is_refused(options) && !self.health.is_dead()
     }
 
+    /// A connection shows that a process runs, whatever became of the one before.
     pub(super) const fn record_connected(&mut self) {
-        self.connection_lost = None;
+        (self.connection_lost, self.exited, self.refused, self.refusals) = (None, None, None, 0);
     }
 
     pub(super) const fn record_disconnected(&mut self, now: Micros) {
