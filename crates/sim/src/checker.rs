@@ -451,6 +451,10 @@ impl Checker {
         let names = &self.write_positions;
         self.client_answers.retain(|name, _| names.contains_key(name));
         self.visible_ends.values_mut().for_each(|end| *end = top.min(*end));
+        // A replica that is forced back brings along the commits that an earlier loss gave up.
+        if next.holds_lost_commits && next.commit > top {
+            self.commit_up_to(next.commit, next);
+        }
     }
 
     /// Records what the readers of a serving replica can see.

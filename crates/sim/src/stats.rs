@@ -105,7 +105,6 @@ counters! {
     failovers [] "failovers";
     rebuilds [] "rebuilds";
     refused_rebuilds [] "rebuilds refused by the primary";
-    repeated_rebuilds [] "partly streamed replicas rebuilt again";
     activations [] "activations of the standby";
     refused_activations [] "activations refused";
     forced_activations [] "activations by force";

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use outrigger_cluster::agent::{ExitCause, Input, InstanceSpec};
 use outrigger_cluster::catalog::tables::{Dbid, DesiredState};
 use outrigger_replica::core::Input as CoreInput;
-use outrigger_wal::{Lsn, Micros};
+use outrigger_wal::Micros;
 
 use super::coordinator_links::CoordinatorLink;
 use super::coordinator_runtime::CoordinatorRuntime;
@@ -89,7 +89,9 @@ impl ClusterSim {
         (started.incarnation, started.pid) = (self.rng.next_u64(), pid);
         if matches!(order.desired_state, DesiredState::Rebuild(_)) {
             if !self.start_rebuild(node, order.run) {
-                return fail("no primary grants a base backup");
+                let text = "no primary grants a base backup".to_owned();
+                let cause = ExitCause::SourceUnavailable;
+                return Input::Exited { dbid: dbid(node), cause, text };
             }
             return Input::RebuildProgress { dbid: dbid(node), done_bytes: 0, total_bytes: 0 };
         }
@@ -128,21 +130,10 @@ impl ClusterSim {
     }
 
     fn open_replica(&mut self, node: usize) {
-        // A rebuilt replica streams blocks that it may have sealed itself before the rebuild.
-        // Recovery then takes their watermarks for durable marks of the new log and refuses it. The
-        // production rebuild avoids this: it makes these blocks durable before the replica opens.
-        // Here the replica is rebuilt once more. A rolled-back replica streams its own blocks too,
-        // in production as well. An in-sync replica must never be refused.
-        let may_stream_own_blocks = !self.control.instances[node].executed_rebuilds.is_empty()
-            || self.nodes[node].shadow.rolled_back_from > Lsn::ZERO;
         match self.open_log(node) {
             Ok(()) => {}
             Err(OpenError::Disk(_)) => self.exit(node, Exit::Failed("its disk failed")),
             Err(OpenError::Corrupt(_)) => self.exit(node, Exit::Failed("its log is corrupt")),
-            Err(OpenError::Unrecoverable(_)) if may_stream_own_blocks && !self.is_in_sync(node) => {
-                self.stats.repeated_rebuilds += 1;
-                self.exit(node, Exit::Failed("its log is corrupt"));
-            }
             Err(error) => self.record_violation(format!("node {node}: {error}")),
         }
     }

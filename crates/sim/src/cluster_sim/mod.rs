@@ -22,6 +22,7 @@ mod votes;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use outrigger_cluster::catalog::tables::DesiredState;
 use outrigger_cluster::coordinator;
 use outrigger_replica::core::{Action, Event as CoreEvent, LinkId, Role};
 use outrigger_wal::Lsn;
@@ -122,7 +123,11 @@ impl ControlPlane for Cluster {
     }
 
     fn may_lag(world: &ClusterSim, node: usize) -> bool {
-        world.shard_of(node).config.replica(instance(node)).is_none()
+        let catalog = world.primary(0).and_then(|node| world.nodes[node].store.catalog());
+        let row = catalog
+            .and_then(|it| it.read(|state| state.instances.get(&instances::dbid(node)).cloned()));
+        row.is_some_and(|row| row.desired_state == DesiredState::Removed)
+            || world.shard_of(node).config.replica(instance(node)).is_none()
     }
 
     fn must_progress(world: &ClusterSim, shard: usize) -> bool {

@@ -330,7 +330,8 @@ impl ClusterSim {
         // A log of equal length can have another history, from a coordinator that was forced
         // earlier.
         let shadow = &self.nodes[node].shadow;
-        if self.shards[0].checker.has_all_commits(shadow) && election.had_majority {
+        let is_complete = self.shards[0].checker.has_all_commits(shadow) && election.had_majority;
+        if is_complete && !self.control.has_lost_catalog_records {
             return;
         }
         let end = shadow.durable;

@@ -129,9 +129,6 @@ pub(crate) enum OpenError {
     /// The node has found corruption that an injected fault explains.
     #[error("{0}")]
     Corrupt(String),
-    /// Recovery refuses a log that no injected fault has corrupted.
-    #[error("recovery failed: {0}")]
-    Unrecoverable(Box<Error>),
     /// Recovery broke a guarantee.
     #[error("{0}")]
     Violation(String),
@@ -216,7 +213,7 @@ impl Node {
             Ok(None) => Err(OpenError::Violation("the directory contains no log".to_owned())),
             Err(Error::Io(fault)) => Err(OpenError::Disk(fault)),
             Err(error) if may_refuse => Err(OpenError::Corrupt(error.to_string())),
-            Err(error) => Err(OpenError::Unrecoverable(Box::new(error))),
+            Err(error) => Err(OpenError::Violation(format!("recovery failed: {error}"))),
         }
     }
 
