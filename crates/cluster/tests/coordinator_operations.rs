@@ -290,3 +290,27 @@ fn a_replica_that_is_to_be_rebuilt_does_not_rejoin_with_its_old_data() {
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
     assert!(fleet.orders.iter().any(|it| matches!(it.1, DesiredState::Rebuild(_))));
 }
+
+#[test]
+fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_moment() {
+    let (mut fleet, dbid) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+    fleet.kill(dbid);
+    fleet.settle();
+    let mirror = fleet.fake(0, true);
+    mirror.process = ProcessState::Running { pid: mirror.starts };
+    (mirror.silent, mirror.connects) = (true, false);
+    fleet.status(&fleet.host_of(dbid));
+    let recovered = [false, true].map(|mirror| (instance_of(0, mirror), RecoverMode::Auto));
+    let (recovered, hung) = (recovered.to_vec(), vec![instance_of(0, true)]);
+    // The primary is heard and the mirror restarts while the catalog records the first step.
+    fleet.applies = false;
+    fleet.begin(&Request::Submit(ReplicaPlan { recovered, hung, ..ReplicaPlan::default() }.into()));
+    for _ in 0..10 {
+        fleet.run(500);
+        fleet.world.apply_waiting();
+    }
+    let mirror = fleet.fake(0, true);
+    (mirror.silent, mirror.connects) = (false, true);
+    fleet.applies = true;
+    assert_eq!(fleet.finish(OperationId(1)).outcome, Some(Outcome::Done));
+}

@@ -541,15 +541,11 @@ fn a_process_that_never_started_is_reported_by_its_agent() {
 }
 
 #[test]
-fn a_lost_agent_proves_nothing_and_is_shown() {
+fn a_lost_agent_proves_nothing() {
     let mut world = World::of(2);
-    assert_eq!(world.known(A).unwrap().agent_connected, None);
     world.asked.clear();
     world.tell(Input::AgentDisconnected { instance: A });
     assert_eq!((world.asked[&A].len(), world.health(A)), (1, Health::Up));
-    assert_eq!(world.known(A).unwrap().agent_connected, Some(false));
-    world.tell(Input::AgentReportsRunning { instance: A });
-    assert_eq!(world.known(A).unwrap().agent_connected, Some(true));
 }
 
 #[test]

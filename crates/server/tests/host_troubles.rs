@@ -77,6 +77,8 @@ fn recover_restarts_processes_that_hang() {
         output.contains("dbid 3 runs, but counts as dead") && !output.contains(" full "),
         "{output}"
     );
+    // A mirror that is back in sync before the old primary has exited takes over from it.
+    wait_until(|| cluster.ask("recover -r -a").code == Some(0));
     cluster.wait_in_sync();
     cluster.assert_all_rows();
 }

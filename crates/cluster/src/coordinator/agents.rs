@@ -178,9 +178,6 @@ impl Agents {
             let instance = seen.instance;
             let known = before.get(&seen.dbid).map(|seen| &seen.process);
             match &seen.process {
-                ProcessState::Running { .. } => {
-                    Some(detect::Input::AgentReportsRunning { instance })
-                }
                 // The agent is still saving the first order of this instance, so nothing has
                 // exited.
                 ProcessState::Stopped if seen.run == 0 => None,

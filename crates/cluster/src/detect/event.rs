@@ -35,8 +35,6 @@ pub enum Input {
     },
     /// The connection to the agent of an instance exited.
     AgentDisconnected { instance: InstanceId },
-    /// The agent of an instance is connected and reports that the process runs.
-    AgentReportsRunning { instance: InstanceId },
     /// Time has passed.
     Tick,
 }
@@ -99,6 +97,4 @@ pub struct Observation {
     pub last_heartbeat: Option<Heartbeat>,
     /// The highest LSN that its recovery has reached since it was last open.
     pub recovered_to: Option<Lsn>,
-    /// Whether its agent is connected; `None` if it never was.
-    pub agent_connected: Option<bool>,
 }

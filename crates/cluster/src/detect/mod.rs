@@ -92,13 +92,7 @@ impl Detector {
             Input::Exited { instance, incarnation } => {
                 self.with_monitor(instance, |monitor, now| monitor.record_exit(incarnation, now));
             }
-            Input::AgentDisconnected { instance } => {
-                self.with_monitor(instance, |monitor, _| monitor.agent_connected = Some(false));
-                self.ping(instance, out);
-            }
-            Input::AgentReportsRunning { instance } => {
-                self.with_monitor(instance, |monitor, _| monitor.agent_connected = Some(true));
-            }
+            Input::AgentDisconnected { instance } => self.ping(instance, out),
             Input::Tick => {}
         }
         self.run_due(out);
@@ -133,7 +127,6 @@ impl Detector {
                 .map(|(heard, age)| Micros(heard.0.saturating_sub(age))),
             last_heartbeat: monitor.last_heartbeat,
             recovered_to: monitor.recovered_to(),
-            agent_connected: monitor.agent_connected,
         })
     }
 

@@ -85,7 +85,6 @@ pub(super) struct InstanceMonitor {
     recovery: Option<RecoveryProgress>,
     idle: Option<IdleSpan>,
     stuck: Option<StuckSpan>,
-    pub(super) agent_connected: Option<bool>,
     /// Whether an identity mismatch was reported since the instance last answered itself.
     pub(super) mismatch_reported: bool,
     pub(super) health: Health,
@@ -112,7 +111,6 @@ impl InstanceMonitor {
             recovery: None,
             idle: None,
             stuck: None,
-            agent_connected: None,
             mismatch_reported: false,
             health: Health::Suspect { since: now },
             health_since: now,

@@ -6,9 +6,9 @@ use outrigger_wal::InstanceId;
 use super::Turn;
 use crate::admin::{Caveat, CaveatKind, RecoverMode, ReplicaResult, Wait};
 use crate::agent::{ExitCause, ProcessState};
-use crate::catalog::CatalogState;
 use crate::catalog::operation::{Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
+use crate::catalog::{CatalogState, Change};
 use crate::coordinator::replica_changes::set_replicas;
 use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
@@ -45,7 +45,10 @@ impl Coordinator {
         let rebuilds = recovery.mode != RecoverMode::Auto && row.shard != CATALOG;
         let runs = self.pid_of(row).is_some() || self.is_reachable(row.shard, instance);
         let must_stop = rebuilds && is_excluded && runs;
+        let swaps = |it: &_| matches!(it, Change::SwapConfig { shard, .. } if *shard == row.shard);
         match recovery.stage {
+            // A second swap of the same version would fail the whole batch, every time.
+            _ if turn.changes.iter().any(swaps) => {}
             RecoveryStage::Hung { pid } if self.pid_of(row) == Some(pid) => {
                 self.ask_to_restart(row, pid, turn);
                 let text = format!("{}: its old process has not exited yet", row.label(dbid));
