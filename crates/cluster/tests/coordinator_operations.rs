@@ -314,3 +314,25 @@ fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_momen
     fleet.applies = true;
     assert_eq!(fleet.finish(OperationId(1)).outcome, Some(Outcome::Done));
 }
+
+#[test]
+fn a_mirror_that_is_promoted_during_its_removal_is_still_replaced_when_it_fails() {
+    let mut races = 0;
+    for records in 0..6 {
+        let (mut fleet, mirror) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
+        fleet.add(&[(Dbid(100), Instance { instance: NEW, ..row(0, true, "sdw3") })]);
+        fleet.settle();
+        fleet.applies = false;
+        fleet.begin(&crate::support::operations::removal(instance_of(0, true)));
+        (0..records).for_each(|_| fleet.world.apply_waiting());
+        fleet.kill(dbid_of(0, false));
+        fleet.applies = true;
+        fleet.settle();
+        let is_promoted = fleet.primary(0) == instance_of(0, true);
+        races += u32::from(is_promoted && fleet.row(mirror).desired_state == DesiredState::Removed);
+        fleet.lose_host("sdw2");
+        fleet.settle();
+        assert_eq!(fleet.primary(0), NEW, "after {records} records");
+    }
+    assert!(races > 0);
+}
