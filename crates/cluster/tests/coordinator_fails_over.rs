@@ -3,12 +3,12 @@
 use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
 use outrigger_cluster::catalog::Change;
 use outrigger_cluster::coordinator::{Action, Input};
-use outrigger_net::message::{Envelope, Role};
+use outrigger_net::message::{Envelope, Message, Role};
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::Denial;
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::core::LinkId;
-use outrigger_wal::ShardId;
+use outrigger_wal::{Lsn, ShardId};
 
 use crate::support::fleet::{Fleet, cluster_spec, dbid_of, instance_of, loss_in, own};
 use crate::support::{self, create, epoch, hello, next};
@@ -708,4 +708,32 @@ fn instances_that_are_slow_to_start_for_the_first_time_are_no_double_fault_in_th
     }
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
     assert_eq!(fleet.history("double fault"), 0);
+}
+
+/// The forced catalog may have committed this version itself, from the end of a log that a later
+/// coordinator had discarded.
+#[test]
+fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reported() {
+    let mut fleet = pair();
+    fleet.shrinks = false;
+    [false, true].into_iter().for_each(|mirror| fleet.fake(0, mirror).silent = true);
+    fleet.restart(4, true);
+    fleet.run(100);
+    let (link, config) = (LinkId(9_000), fleet.config(0));
+    let version = ConfigVersion(config.version.0 - 1);
+    let envelope = Envelope { version, coordinator_epoch: 4, ..fleet.world.envelope(link) };
+    let at = Lsn(4096);
+    for message in [
+        hello(Role::Instance, instance_of(0, true)),
+        Message::ReadConfig { op: 0 },
+        Message::CompareAndSwap { op: 1, expected: version, new: config.clone() },
+        Message::Report { durable: at, commit: at, applied: at, truncated_to: None },
+    ] {
+        fleet.world.frame(link, envelope, message);
+    }
+    assert_eq!(fleet.world.pushed(link), [0]);
+    assert_eq!(fleet.world.swapped(link, 1).unwrap().1.version, ConfigVersion(0));
+    fleet.fake(0, false).silent = false;
+    fleet.run(100);
+    assert_eq!(fleet.world.pushed(link), [0, config.version.0]);
 }

@@ -262,7 +262,7 @@ pub enum Message {
     ConfigUpdate {
         /// Id of the request; 0 if sent unasked.
         op: u64,
-        /// The configuration; `None` if the shard is unknown.
+        /// `None` if the shard is unknown. Version 0 only announces the epoch of the coordinator.
         config: Option<ShardConfig>,
     },
     /// Asks the configuration store to replace the configuration if its version is still

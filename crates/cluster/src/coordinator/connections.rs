@@ -21,6 +21,7 @@ pub(super) struct Peer {
     pub(super) shard: ShardId,
     pub(super) instance: InstanceId,
     pub(super) session: SessionId,
+    pub(super) version: ConfigVersion,
 }
 
 /// A request on a connection, to which the answer belongs.
@@ -151,9 +152,10 @@ impl Connections {
         out.push(Action::Send { link, envelope, message });
     }
 
-    /// Sends each instance the newest configuration of its shard, once.
+    /// Sends each instance the newest configuration of its shard, once that is verified.
     pub(super) fn push_configs(
         &mut self,
+        is_verified: impl Fn(ShardId) -> bool,
         catalog: &ServedCatalog,
         now: Micros,
         out: &mut Vec<Action>,
@@ -166,8 +168,10 @@ impl Connections {
             instances.collect()
         });
         for (link, config) in due {
-            let update = Message::ConfigUpdate { op: 0, config: Some(config) };
-            self.send(link, update, catalog, now, out);
+            if self.peer(link).is_some_and(|it| it.shard == CATALOG || is_verified(it.shard)) {
+                let update = Message::ConfigUpdate { op: 0, config: Some(config) };
+                self.send(link, update, catalog, now, out);
+            }
         }
     }
 

@@ -104,7 +104,7 @@ impl Coordinator {
         };
         let chosen = check_hello(&me, &envelope, &message)
             .map_err(|(reason, text)| (reason, text, false))?;
-        let peer = Peer { role, shard, instance: from, session };
+        let peer = Peer { role, shard, instance: from, session, version: envelope.version };
         fence(&self.catalog, &peer, &envelope)?;
         if role == Role::Instance {
             // Only the newest connection of an instance counts.

@@ -6,7 +6,7 @@ use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::core::LinkId;
-use outrigger_wal::{InstanceId, ShardId};
+use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use super::connections::{Peer, Requester};
 use super::event::{Action, Event};
@@ -152,7 +152,17 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn send(&mut self, link: LinkId, message: Message, out: &mut Vec<Action>) {
+    pub(super) fn send(&mut self, link: LinkId, mut message: Message, out: &mut Vec<Action>) {
+        // S8: a forced activation may have committed a configuration that a later coordinator had
+        // discarded. No replica may learn it before all have shown that they know no other.
+        if let Message::ConfigUpdate { config: Some(config), .. }
+        | Message::CompareAndSwapResult { current: config, .. } = &mut message
+            && let Some(peer) = self.connections.peer(link).filter(|it| it.shard != CATALOG)
+            && peer.version < config.version
+            && !self.is_verified(peer.shard)
+        {
+            (config.version, config.epoch) = (ConfigVersion(0), Epoch::NONE);
+        }
         self.connections.send(link, message, &self.catalog, self.now, out);
     }
 

@@ -268,7 +268,8 @@ impl Coordinator {
         // ORDER: the catalog may have applied more meanwhile. The answer to a compare-and-swap
         // contains the new configuration, so it comes before the updates, which then omit it.
         self.take_outcomes(out);
-        self.connections.push_configs(&self.catalog, self.now, out);
+        let verified = |shard| self.verification.is_verified(shard, &self.catalog, &self.reports);
+        self.connections.push_configs(verified, &self.catalog, self.now, out);
         // ORDER: keepalives come last, because every other message makes one unnecessary.
         self.send_keepalives(out);
     }

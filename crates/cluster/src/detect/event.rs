@@ -65,17 +65,11 @@ pub enum Action {
 /// Counters of a detector since its creation.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Counters {
-    /// Heartbeat requests sent.
-    pub pings: u64,
-    /// Heartbeats accepted.
-    pub heartbeats: u64,
     /// Heartbeats that were late or duplicates.
     pub late: u64,
     /// Heartbeats of another cluster, shard or instance, to a request that was never sent, or from
     /// a replaced process.
     pub mismatches: u64,
-    /// Refused connections.
-    pub refusals: u64,
     /// Processes that replaced another one.
     pub restarts: u64,
     /// How often the coordinator itself was suspended.

@@ -58,15 +58,7 @@ impl Detector {
             next_due: None,
             suspended_micros: 0,
             counter: 0,
-            counters: Counters {
-                pings: 0,
-                heartbeats: 0,
-                late: 0,
-                mismatches: 0,
-                refusals: 0,
-                restarts: 0,
-                own_stalls: 0,
-            },
+            counters: Counters { late: 0, mismatches: 0, restarts: 0, own_stalls: 0 },
         }
     }
 
@@ -209,13 +201,8 @@ impl Detector {
         };
         let counters = &mut self.counters;
         match heard {
-            HeartbeatOutcome::Accepted => {
-                counters.heartbeats = counters.heartbeats.saturating_add(1)
-            }
-            HeartbeatOutcome::Restarted => {
-                counters.heartbeats = counters.heartbeats.saturating_add(1);
-                counters.restarts = counters.restarts.saturating_add(1);
-            }
+            HeartbeatOutcome::Accepted => {}
+            HeartbeatOutcome::Restarted => counters.restarts = counters.restarts.saturating_add(1),
             HeartbeatOutcome::Late => counters.late = counters.late.saturating_add(1),
             HeartbeatOutcome::Mismatch => {
                 counters.mismatches = counters.mismatches.saturating_add(1);
@@ -229,7 +216,6 @@ impl Detector {
 
     fn record_refusal(&mut self, instance: InstanceId, out: &mut Vec<Action>) {
         let now = self.awake();
-        self.counters.refusals = self.counters.refusals.saturating_add(1);
         let Some(monitor) = self.monitors.get_mut(&instance) else { return };
         if monitor.record_refusal(now, &self.options) {
             self.ping(instance, out);
@@ -240,7 +226,6 @@ impl Detector {
         let now = self.awake();
         let Some(monitor) = self.monitors.get_mut(&instance) else { return };
         self.counter = self.counter.saturating_add(1);
-        self.counters.pings = self.counters.pings.saturating_add(1);
         monitor.record_ping(self.counter, now, &self.options);
         out.push(Action::Ping { instance, shard: monitor.shard, counter: self.counter });
     }

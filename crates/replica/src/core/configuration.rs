@@ -18,11 +18,17 @@ impl ReplicaCore {
     /// Accepts a configuration that the configuration store sent: as an answer, a push, or the
     /// outcome of a compare-and-swap.
     pub(super) fn on_config_recorded(&mut self, config: ShardConfig, coordinator_epoch: u64) {
-        if coordinator_epoch < self.control.coordinator_epoch {
+        // S8: following a catalog that has given this version another meaning would verify it.
+        let own = self.control.config.as_ref().filter(|own| own.version == config.version);
+        let is_rival = own.is_some_and(|own| {
+            own.epoch != config.epoch || own.in_sync_set().ne(config.in_sync_set())
+        });
+        let accepted = self.control.coordinator_epoch;
+        if coordinator_epoch < accepted || (coordinator_epoch > accepted && is_rival) {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return;
         }
-        if coordinator_epoch > self.control.coordinator_epoch {
+        if coordinator_epoch > accepted {
             // This holds even if the version is known already: all earlier coordinators are deposed
             // from now on.
             self.control.coordinator_epoch = coordinator_epoch;
@@ -32,7 +38,8 @@ impl ReplicaCore {
         let newest =
             self.pending_configs.back().map(|(_, config)| config).or(self.config.as_deref());
         let known = newest.map(|config| config.version);
-        if known == Some(config.version) && self.rules.enforces(Rule::S0Version) {
+        let is_known = known == Some(config.version) && self.rules.enforces(Rule::S0Version);
+        if is_known || config.version.0 == 0 {
             return;
         }
         let stale = config.version < known.unwrap_or(self.control.version);

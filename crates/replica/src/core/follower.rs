@@ -97,8 +97,12 @@ impl ReplicaCore {
         if self.control.epoch != envelope.epoch || self.control.version < envelope.version {
             self.control.epoch = envelope.epoch;
             self.control.version = self.control.version.max(envelope.version);
-            let coordinator = self.control.coordinator_epoch.max(envelope.coordinator_epoch);
-            self.control.coordinator_epoch = coordinator;
+            // S8: its coordinator may have given a version that is known here another meaning.
+            let own = self.control.config.as_ref().filter(|own| own.version == envelope.version);
+            if own.is_none_or(|own| own.epoch == envelope.epoch) {
+                let coordinator = self.control.coordinator_epoch.max(envelope.coordinator_epoch);
+                self.control.coordinator_epoch = coordinator;
+            }
         }
         // This voids a truncation that an earlier `Start` requested and that has not begun.
         self.control.truncation = None;
