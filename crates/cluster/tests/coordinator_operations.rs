@@ -322,6 +322,7 @@ fn a_mirror_that_is_promoted_during_its_removal_is_still_replaced_when_it_fails(
         let (mut fleet, mirror) = (Fleet::with_cluster(1, 2, true), dbid_of(0, true));
         fleet.add(&[(Dbid(100), Instance { instance: NEW, ..row(0, true, "sdw3") })]);
         fleet.settle();
+        let run = fleet.row(mirror).run;
         fleet.applies = false;
         fleet.begin(&crate::support::operations::removal(instance_of(0, true)));
         (0..records).for_each(|_| fleet.world.apply_waiting());
@@ -329,7 +330,7 @@ fn a_mirror_that_is_promoted_during_its_removal_is_still_replaced_when_it_fails(
         fleet.applies = true;
         fleet.settle();
         let is_promoted = fleet.primary(0) == instance_of(0, true);
-        races += u32::from(is_promoted && fleet.row(mirror).desired_state == DesiredState::Removed);
+        races += u32::from(is_promoted && fleet.row(mirror).run > run);
         fleet.lose_host("sdw2");
         fleet.settle();
         assert_eq!(fleet.primary(0), NEW, "after {records} records");

@@ -124,8 +124,6 @@ impl Coordinator {
             let Some(pending) = self.records.take(outcome.ticket) else { continue };
             if result.is_ok() {
                 self.note_recorded(outcome.shard, &pending, out);
-            } else {
-                self.counters.conflicts = self.counters.conflicts.saturating_add(1);
             }
             match pending {
                 PendingRecord::RecordClusterId | PendingRecord::Reports => {}
@@ -162,7 +160,6 @@ impl Coordinator {
         else {
             return;
         };
-        self.counters.recorded = self.counters.recorded.saturating_add(1);
         if matches!(pending, PendingRecord::Promote { .. } | PendingRecord::FailOver { .. }) {
             self.counters.promotions = self.counters.promotions.saturating_add(1);
         }

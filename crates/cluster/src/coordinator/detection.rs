@@ -105,13 +105,12 @@ impl Detection {
         out: &mut Vec<Action>,
     ) {
         let wanted: BTreeMap<InstanceId, ShardId> = catalog.read(|state| {
-            let rows = state.instances.values();
-            let rows = rows.filter(|row| state.run_state.is_running() && row.shard.0 >= 0);
+            let rows = state.instances.values().filter(|row| {
+                state.run_state.is_running() && row.shard.0 >= 0 && row.desired_state.should_run()
+            });
             let named = rows.filter(|row| {
-                let Some(config) = catalog.config_in(state, row.shard) else { return false };
-                // A replica that was promoted just as it was to be removed keeps running.
-                config.primary == row.instance
-                    || (row.desired_state.should_run() && config.replica(row.instance).is_some())
+                let config = catalog.config_in(state, row.shard);
+                config.is_some_and(|config| config.replica(row.instance).is_some())
             });
             named.map(|row| (row.instance, row.shard)).collect()
         });

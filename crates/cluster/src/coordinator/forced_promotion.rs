@@ -90,8 +90,9 @@ impl Coordinator {
         if loss != LossPolicy::AcceptedAndFenced {
             return Err(format!(
                 "the catalog may lack the newest configuration of content {shard}: of its \
-                 replicas, {} have not reported. Start them. If they will never serve again, use \
-                 --old-primary-is-fenced",
+                 replicas, {} have not reported. Start them. If they run and are connected, they \
+                 know a configuration that this catalog lacks, so rebuild the catalog. If they \
+                 will never serve again, use --old-primary-is-fenced",
                 named.join(", ")
             )
             .into());

@@ -136,7 +136,6 @@ impl Coordinator {
         text: String,
         out: &mut Vec<Action>,
     ) {
-        self.counters.refusals = self.counters.refusals.saturating_add(1);
         out.push(Action::Event(Event::Refused { text: text.clone() }));
         let envelope = self.catalog.envelope(envelope.shard, envelope.session);
         out.push(Action::Send { link, envelope, message: Message::Refuse { reason, text } });

@@ -118,9 +118,6 @@ impl Coordinator {
             })
         });
         if let Some(won) = settled {
-            if !won {
-                self.counters.conflicts = self.counters.conflicts.saturating_add(1);
-            }
             self.send_swap_result(requester, shard, won, out);
             return;
         }

@@ -154,14 +154,8 @@ pub struct CoordinatorIdentity {
 /// Counters of a coordinator since its creation.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Counters {
-    /// Recorded configurations.
-    pub recorded: u64,
     /// Recorded promotions.
     pub promotions: u64,
-    /// Compare-and-swap requests that lost.
-    pub conflicts: u64,
-    /// Refused peers and messages.
-    pub refusals: u64,
     /// Denied requests.
     pub denials: u64,
     /// Ignored reports.

@@ -137,6 +137,10 @@ fn deletions(catalog: &ServedCatalog, agents: &Agents, state: &CatalogState) -> 
     gone.filter_map(|(dbid, row)| {
         let config = catalog.config_in(state, row.shard)?;
         match config.replica(row.instance) {
+            // It was promoted just as its removal was recorded, so it stays.
+            Some(_) if config.primary == row.instance => {
+                Some(reissue(*dbid, row, DesiredState::Up))
+            }
             Some(replica) if replica.in_sync => None,
             Some(_) => {
                 let mut replicas = config.replicas.clone();

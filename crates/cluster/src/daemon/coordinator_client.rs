@@ -49,6 +49,7 @@ struct State {
     connection: Option<CoordinatorConnection>,
     last_op: u64,
     version: ConfigVersion,
+    held_version: ConfigVersion,
     coordinator_epoch: u64,
     /// The coordinator epoch that was accepted durably. Reports carry this one.
     durable_coordinator_epoch: u64,
@@ -66,12 +67,12 @@ impl CoordinatorClient {
     /// coordinator epoch that this instance has accepted. A coordinator with an older catalog must
     /// not count this replica as its follower (S8).
     pub(crate) fn new(identity: Identity, accepted: AcceptedVersion) -> Arc<Self> {
-        let AcceptedVersion { version, coordinator_epoch } = accepted;
-        let obeys = coordinator_epoch;
+        let AcceptedVersion { version, held_version, coordinator_epoch } = accepted;
         let state = State {
             version,
+            held_version,
             coordinator_epoch,
-            durable_coordinator_epoch: obeys,
+            durable_coordinator_epoch: coordinator_epoch,
             ..State::default()
         };
         Arc::new(Self { identity, state: Mutex::new(state), heartbeats: OnceLock::new() })
@@ -141,7 +142,7 @@ impl CoordinatorClient {
             shard: self.identity.shard,
             epoch: Epoch::NONE,
             coordinator_epoch: state.coordinator_epoch,
-            version: state.version,
+            version: state.held_version,
             session,
         };
         let hello = Message::Hello {
@@ -251,6 +252,7 @@ impl CoordinatorClient {
         let sink = {
             let mut state = self.state.lock();
             state.version = state.version.max(config.version);
+            state.held_version = state.held_version.max(config.version);
             state.coordinator_epoch = state.coordinator_epoch.max(envelope.coordinator_epoch);
             if state
                 .truncation

@@ -220,8 +220,10 @@ pub struct BaseBackupNeed {
 /// The newest configuration and coordinator that an instance has accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct AcceptedVersion {
-    /// The configuration version of its shard.
+    /// The configuration version of its shard. A primary may have told it only this number.
     pub version: ConfigVersion,
+    /// The version of the configuration that it holds, which its `Hello` to a coordinator names.
+    pub held_version: ConfigVersion,
     pub coordinator_epoch: u64,
 }
 

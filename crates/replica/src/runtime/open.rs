@@ -101,8 +101,9 @@ pub(super) fn identity(data_dir: &Path) -> Result<Identity, ReplicaError> {
 }
 
 pub(super) fn accepted(data_dir: &Path) -> Result<AcceptedVersion, ReplicaError> {
-    let ControlFile { version, coordinator_epoch, .. } = control(data_dir)?;
-    Ok(AcceptedVersion { version, coordinator_epoch })
+    let ControlFile { version, coordinator_epoch, config, .. } = control(data_dir)?;
+    let held_version = config.map(|config| config.version).unwrap_or_default();
+    Ok(AcceptedVersion { version, held_version, coordinator_epoch })
 }
 
 pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {

@@ -80,6 +80,7 @@ impl ClusterSim {
         if self.core(coordinator).is_none() || !self.can_connect(node, coordinator) {
             return;
         }
+        let held_version = control.config.as_ref().map(|it| it.version).unwrap_or_default();
         // The accepted version survives a restart, so that a coordinator with an older catalog
         // learns about it.
         if !self.control.has_bug(Bug::ForgetVersion) {
@@ -90,6 +91,7 @@ impl ClusterSim {
         self.connect(node, link, coordinator, link);
         let Identity { cluster, shard, instance, log, .. } = self.nodes[node].identity;
         let CoordinatorLink { version, coordinator_epoch, .. } = *self.link_of(node);
+        let version = version.min(held_version);
         let (session, epoch) = (SessionId(self.rng.next_u64()), Epoch::NONE);
         let envelope = Envelope { cluster, shard, epoch, coordinator_epoch, version, session };
         let hello = Message::Hello {
