@@ -348,23 +348,24 @@ impl ClusterSim {
     pub(super) fn record_shard_configs(&mut self, node: usize) {
         let (store, shadow) = (&self.nodes[node].store, &self.nodes[node].shadow);
         let is_new = !shadow.holds_lost_commits && store.applied() > self.control.catalog_end;
-        let Some(catalog) = store.catalog().filter(|_| is_new).cloned() else { return };
-        self.control.catalog_end = store.applied();
+        // A coordinator that was replaced without a majority goes on until it learns of that.
+        let is_rival = shadow.holds_lost_commits && self.coordinator_epoch(node).is_some();
+        let Some(catalog) = store.catalog().filter(|_| is_new || is_rival).cloned() else { return };
+        self.control.catalog_end = if is_new { store.applied() } else { self.control.catalog_end };
         // The last records of a forced coordinator may be older than this check. They must not
         // count as recorded again.
-        let is_tail = std::mem::take(&mut self.control.is_log_tail_unread);
+        let is_tail = is_new && std::mem::take(&mut self.control.is_log_tail_unread);
         let coordinator_epoch = self.shards[0].config.epoch.number;
         for number in DATA_SHARDS {
             let shard = &self.shards[number];
             let config = catalog.read(|it| it.shards.get(&shard.id)?.register.config().cloned());
-            let Some(config) = config else { continue };
+            let is_known = |config: &_| shard.history.iter().any(|it| it.config == *config);
+            let Some(config) = config.filter(|it| is_new || !is_known(it)) else { continue };
             if config_order(&shard.config) < config_order(&config) {
                 self.record_config(number, coordinator_epoch, config);
             } else if is_tail {
                 self.shards[number].history.push(RecordedConfig { coordinator_epoch, config });
-            } else if self.control.has_lost_catalog_records
-                && shard.history.iter().all(|recorded| recorded.config != config)
-            {
+            } else if is_new && self.control.has_lost_catalog_records && !is_known(&config) {
                 self.replace_lost_config(number, coordinator_epoch, config);
             }
         }
