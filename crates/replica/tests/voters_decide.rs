@@ -4,11 +4,13 @@
 //! Three of them replay counterexamples that the model checker found in earlier drafts of the
 //! rules.
 
+mod forced_activation;
+
 use outrigger_net::shard_config::{ConfigVersion, ShardConfig};
 use outrigger_replica::config::register::Initiator;
 use outrigger_replica::config::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
-    ReplicaPosition, VoterChange, VoterId, VoterList, VoterReply, VoterRequest,
+    VoterChange, VoterId, VoterList, VoterReply, VoterRequest,
 };
 use outrigger_replica::rules::Rules;
 use outrigger_wal::{Epoch, InstanceId, Micros};
@@ -572,43 +574,6 @@ fn with_two_voters_activation_needs_force_and_later_changes_succeed() {
     quorum.swap(&mut b, &config, &without(&config, A));
     quorum.deliver(&mut b, &[1]);
     assert!(!b.recorded().unwrap().is_in_sync(A), "it serves alone");
-}
-
-#[test]
-fn force_activates_an_out_of_sync_standby_and_reports_it() {
-    let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
-    let config = quorum.start(&mut a, 42, &ALL).unwrap();
-    quorum.swap(&mut a, &config, &without(&config, B));
-    quorum.deliver(&mut a, &ALL);
-    quorum.step(&mut b, FORCE);
-    quorum.deliver(&mut b, &ALL);
-    let (config, text) = b.activated().unwrap();
-    assert!(text.contains("holds every commit"));
-    assert!(config.is_in_sync(B) && config.primary == B);
-    assert_eq!(
-        config.accepted_loss.map(|loss| (loss.instance, loss.epoch)),
-        Some((B, config.epoch.number))
-    );
-}
-
-#[test]
-fn a_forced_activation_that_is_repeated_still_reports_the_possible_loss() {
-    let mut quorum = TestQuorum::new(3);
-    let (mut a, mut b) = (quorum.candidate(A), quorum.candidate(B));
-    let config = quorum.start(&mut a, 42, &ALL).unwrap();
-    quorum.swap(&mut a, &config, &without(&config, B));
-    quorum.deliver(&mut a, &ALL);
-    quorum.step(&mut b, FORCE);
-    quorum.deliver(&mut b, &ALL);
-    // The voters hold the forced configuration, but the standby never began its epoch.
-    let mut b = quorum.candidate(B);
-    let epoch = config.epoch.number;
-    b.client.set_position(ReplicaPosition { epoch, ..ReplicaPosition::default() });
-    quorum.step(&mut b, FORCE);
-    quorum.deliver(&mut b, &ALL);
-    let (_, text) = b.activated().unwrap();
-    assert!(text.contains("holds every commit"), "{text}");
 }
 
 #[test]
