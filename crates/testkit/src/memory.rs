@@ -26,6 +26,11 @@ pub struct MemorySampler {
 impl MemorySampler {
     /// Starts a sampler that watches no process yet.
     pub fn start() -> Self {
+        Self::with_interval(SAMPLE_INTERVAL)
+    }
+
+    /// Like [`Self::start`]. A shorter interval catches shorter peaks, and disturbs a benchmark more.
+    pub fn with_interval(interval: Duration) -> Self {
         let watched: Arc<Mutex<Peaks>> = Arc::default();
         let stop = Arc::new(AtomicBool::new(false));
         let (sampled, stopping) = (Arc::clone(&watched), Arc::clone(&stop));
@@ -34,7 +39,7 @@ impl MemorySampler {
                 for ((_, pid), peak) in sampled.lock().iter_mut() {
                     *peak = (*peak).max(resident_bytes(*pid).unwrap_or(0));
                 }
-                std::thread::sleep(SAMPLE_INTERVAL);
+                std::thread::sleep(interval);
             }
         };
         let thread = std::thread::Builder::new().name("memory".to_owned()).spawn(sample).ok();

@@ -21,7 +21,9 @@ use tokio::task;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{Cluster, Error, POLL_INTERVAL, admin};
+use super::admin;
+use crate::wait::POLL_INTERVAL;
+use crate::{Cluster, Error};
 
 /// A key and its value.
 pub type Row = (Bytes, Bytes);

@@ -1,8 +1,16 @@
 //! A cluster of real processes: its hosts, their agents, and the instances that the agents run.
 
+pub(crate) mod admin;
+pub(crate) mod files;
+pub(crate) mod load;
+pub(crate) mod namespaces;
+pub(crate) mod verify;
+
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -14,9 +22,11 @@ use outrigger_net::rpc::RpcClient;
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};
 
-use crate::files::{PORTS, host_name, write_agent_file, write_cluster_file};
-use crate::process::{Process, configured_by, signal};
-use crate::{Error, LoopbackNetwork, Namespaces, POLL_INTERVAL, ensure, error_at, retry};
+use self::files::{PORTS, host_name, write_agent_file, write_cluster_file};
+use crate::wait::POLL_INTERVAL;
+use crate::{
+    CommandResult, Error, LoopbackNetwork, Namespaces, Process, ensure, error_at, retry, signal,
+};
 
 /// Time limit for processes to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -169,7 +179,8 @@ impl Cluster {
 
     /// Like [`Self::run`], for a command that may exit with any code.
     pub async fn output(&self, arguments: &[&str]) -> Result<String, Error> {
-        Ok(Process::run(self.command(arguments)).await?.1)
+        let result = run_to_end(&mut self.command(arguments)).await?;
+        Ok(printed(&result))
     }
 
     /// Returns the shards that hold data.
@@ -293,10 +304,45 @@ fn data_shards(layout: &Layout) -> Vec<ShardId> {
     layout.segments(Role::Primary).iter().map(|placed| placed.shard).collect()
 }
 
-async fn succeed(command: Command) -> Result<String, Error> {
-    let verb = command.get_args().next().unwrap_or_default().display().to_string();
-    let (status, output) = Process::run(command).await?;
+/// Returns the processes whose option `--config` names a wanted file. The files of a cluster lie in
+/// its own directory, so this never finds the processes of another cluster.
+fn configured_by(is_wanted: impl Fn(&Path) -> bool) -> Vec<Pid> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+        .filter(|pid| config_file(*pid).is_some_and(|file| is_wanted(&file)))
+        .collect()
+}
+
+fn config_file(pid: Pid) -> Option<PathBuf> {
+    let command_line = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_pid())).ok()?;
+    let arguments = command_line.split(|byte| *byte == 0);
+    let file = arguments.skip_while(|argument| *argument != b"--config").nth(1)?;
+    Some(OsStr::from_bytes(file).into())
+}
+
+/// Runs a command that must succeed, and returns what it has printed.
+async fn succeed(mut command: Command) -> Result<String, Error> {
+    let result = run_to_end(&mut command).await?;
+    let output = printed(&result);
+    let status = match result.code {
+        Some(0) => return Ok(output),
+        Some(code) => format!("exit code {code}"),
+        None => "killed".to_owned(),
+    };
+
+    let verb = command.get_args().next().unwrap_or_default().display();
     let last_line = output.lines().next_back().unwrap_or_default();
-    ensure(status.success(), &format!("`outrigger {verb}` failed ({status}): {last_line}"))?;
-    Ok(output)
+    Err(format!("`outrigger {verb}` failed ({status}): {last_line}").into())
+}
+
+async fn run_to_end(command: &mut Command) -> Result<CommandResult, Error> {
+    // Ctrl-C is for the caller to handle, so the command gets a process group of its own.
+    let mut process = Process::capture(command.process_group(0))?;
+    process.exited().await?;
+    Ok(process.finish())
+}
+
+fn printed(result: &CommandResult) -> String {
+    result.out.lines().chain(result.err.lines()).collect::<Vec<_>>().join("\n")
 }
