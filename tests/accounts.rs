@@ -1,8 +1,5 @@
 //! The accounts example as real processes, which are killed and stopped under load: no money
 //! appears or disappears, and no acknowledged transfer is lost.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
-
-mod support;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -13,7 +10,9 @@ use std::thread;
 use std::time::Duration;
 
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
-use support::{Group, TIMEOUT, eventually};
+use outrigger_testkit::{TIMEOUT, eventually};
+
+use crate::support::Group;
 
 const WRITERS: usize = 4;
 /// A writer goes to the next node after this time.

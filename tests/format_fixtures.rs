@@ -2,8 +2,7 @@
 //! still write exactly the same bytes.
 //!
 //! `v1/*.txt` describes each log, with one line per block and record. `OUTRIGGER_WRITE_FIXTURES=1
-//! cargo test --test format_fixtures` writes missing fixtures and never changes existing ones.
-#![expect(clippy::unwrap_used, reason = "a fixture that cannot be read fails the test")]
+//! cargo test --test all format_fixtures` writes missing fixtures and never changes existing ones.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

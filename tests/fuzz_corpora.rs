@@ -2,12 +2,7 @@
 //!
 //! `crates/net/tests` does the same for frames, `crates/cluster/tests` for heartbeats, and
 //! `crates/wal/tests` for log directories.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::cast_possible_truncation,
-    reason = "a failed check panics"
-)]
+#![allow(clippy::cast_possible_truncation, reason = "the targets derive small numbers from bytes")]
 
 #[path = "../fuzz/bodies/block.rs"]
 mod block;

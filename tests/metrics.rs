@@ -1,15 +1,14 @@
 //! What a recorder gets from the nodes of two groups in one process, compared with docs/metrics.md.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-mod support;
 
 use std::collections::BTreeSet;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger::{Node, NodeConfig, StateMachine};
 use outrigger_node::identity::dev_ca::{CertificateAuthority, Subject};
+use outrigger_testkit::{TIMEOUT, eventually};
 use serde::{Deserialize, Serialize};
-use support::{TIMEOUT, eventually, unused_addresses};
+
+use crate::support::unused_addresses;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Nothing;
@@ -70,7 +69,7 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     let table = include_str!("../docs/metrics.md").lines().filter(|it| it.starts_with("| `"));
     let listed: BTreeSet<_> = table.map(|it| it.rsplitn(3, '|').last().unwrap().into()).collect();
     for row in &listed {
-        let is_reported = || rows(&recorder.render()).contains(row).then_some(());
+        let is_reported = || rows(&recorder.render()).contains(row);
         eventually(&format!("{row} is reported"), is_reported);
     }
     assert_eq!(rows(&recorder.render()), listed);

@@ -1,8 +1,5 @@
 //! The queue example as real processes, which are killed under load: no job is lost or done twice,
 //! and leases hold and end across failovers.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
-
-mod support;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -10,8 +7,10 @@ use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
+use outrigger_testkit::{TIMEOUT, eventually};
 use serde_json::{Value, json};
-use support::{Group, NODES, TIMEOUT, eventually};
+
+use crate::support::{Group, NODES};
 
 type Lease = (u64, String);
 
@@ -81,7 +80,7 @@ fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
     let await_progress = || {
         let done = || jobs.lock().unwrap().done.len();
         let goal = done() + 20;
-        eventually("more jobs are done", || (done() >= goal).then_some(()));
+        eventually("more jobs are done", || done() >= goal);
     };
     for _ in 0..3 {
         await_progress();
@@ -92,7 +91,7 @@ fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
     }
     jobs.lock().unwrap().is_draining = true;
     for worker in workers {
-        eventually("every job is done", || worker.is_finished().then_some(()));
+        eventually("every job is done", || worker.is_finished());
         worker.join().unwrap();
     }
     assert!(!jobs.lock().unwrap().reported.contains(&held), "a lease has ended early");
@@ -106,8 +105,9 @@ fn a_long_poll_gets_the_job_whose_lease_ends_after_a_failover() {
     group.kill(primary);
     let address = &group.clients[(primary + 1) % NODES];
     eventually("the job returns", || {
-        let (_, taken) = take(address, 2_000, u32::MAX)?.expect("the poll has ended without a job");
-        (taken == job).then_some(())
+        let Some(reply) = take(address, 2_000, u32::MAX) else { return false };
+        let (_, taken) = reply.expect("the poll has ended without a job");
+        taken == job
     });
     assert_eq!(eventually("the node answers", || ask(address, &json!({ "Done": lease }))), None);
 }

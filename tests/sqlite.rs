@@ -1,15 +1,14 @@
 //! The SQLite example as real processes, which are killed under load.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
-
-mod support;
 
 use std::io::Write;
 use std::net::TcpStream;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
+use outrigger_testkit::{TIMEOUT, eventually};
 use serde_json::{Value, json};
-use support::{Group, TIMEOUT, eventually};
+
+use crate::support::Group;
 
 /// Returns the rows, or the fault of the statement; `None` if the request is in doubt.
 fn post(address: &str, path: &str, request: &Value) -> Option<Result<Value, String>> {

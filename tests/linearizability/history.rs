@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use todc_utils::{Action, Specification, WGLChecker};
 
-use crate::server::{Outcome, Request, ask};
+use super::server::{Outcome, Request, ask};
 use crate::support::NODES;
 
 #[derive(Clone, Debug)]

@@ -1,30 +1,26 @@
 //! A group of three real processes, all with the data, which a test kills, pauses and restarts.
-//!
-//! It is not part of `outrigger-testkit`, so that testing the library builds none of the programs.
-#![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
 
 use outrigger_node::group::admin::GroupState;
-use rustix::process::{Pid, Signal, kill_process};
+use outrigger_testkit::{Process, eventually};
+use rustix::process::{Pid, Signal};
 
-/// Time limit of everything that a test waits for.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const NODES: usize = 3;
 
 type NodeCommand = Box<dyn Fn(&Group, usize) -> Command + Send + Sync>;
 
 /// Nodes are named by their position. Their processes are killed when this is dropped.
 pub(crate) struct Group {
+    /// Dropped before the directory in which they write.
+    nodes: [Option<Process>; NODES],
     pub(crate) dir: tempfile::TempDir,
     pub(crate) peers: [String; NODES],
     /// The addresses at which the nodes serve clients.
     pub(crate) clients: [String; NODES],
     command: NodeCommand,
-    nodes: [Option<Child>; NODES],
 }
 
 impl Group {
@@ -68,29 +64,33 @@ impl Group {
     }
 
     pub(crate) fn pid(&self, at: usize) -> Pid {
-        Pid::from_child(self.nodes[at].as_ref().unwrap())
+        self.process(at).pid()
+    }
+
+    fn process(&self, at: usize) -> &Process {
+        self.nodes[at].as_ref().expect("the node was started")
     }
 
     /// Sends SIGKILL, and waits until the process has exited.
     pub(crate) fn kill(&mut self, at: usize) {
         if let Some(node) = &mut self.nodes[at] {
-            // Both fail only if it is gone already.
-            drop((node.kill(), node.wait()));
+            node.kill();
         }
     }
 
     /// Starts a node again, after killing it if it still runs.
     pub(crate) fn restart(&mut self, at: usize) {
         self.kill(at);
-        self.nodes[at] = Some((self.command)(self, at).stdin(Stdio::null()).spawn().unwrap());
+        let mut command = (self.command)(self, at);
+        self.nodes[at] = Some(Process::spawn(&mut command).unwrap());
     }
 
     pub(crate) fn pause(&self, at: usize) {
-        kill_process(self.pid(at), Signal::STOP).unwrap();
+        self.process(at).signal(Signal::STOP);
     }
 
     pub(crate) fn resume(&self, at: usize) {
-        kill_process(self.pid(at), Signal::CONT).unwrap();
+        self.process(at).signal(Signal::CONT);
     }
 
     /// Waits until all nodes run and are in sync, so that any one may be lost, and returns the
@@ -109,29 +109,10 @@ impl Group {
     }
 }
 
-impl Drop for Group {
-    fn drop(&mut self) {
-        (0..NODES).for_each(|at| self.kill(at));
-    }
-}
-
 /// The host belongs to this process, and the ports are counted, because a port that the kernel has
 /// drawn can be drawn again while its node does not run.
 pub(crate) fn unused_addresses() -> [String; NODES] {
     static PORT: AtomicU16 = AtomicU16::new(7430);
     let [_, _, high, low] = std::process::id().to_be_bytes();
     std::array::from_fn(|_| format!("127.78.{high}.{low}:{}", PORT.fetch_add(1, Ordering::Relaxed)))
-}
-
-/// Repeats an attempt until it returns something.
-#[track_caller]
-pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(found) = attempt() {
-            return found;
-        }
-        assert!(Instant::now() < until, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }

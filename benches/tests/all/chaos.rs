@@ -1,45 +1,36 @@
 //! Faults are injected into a cluster of real processes under load, from a fixed seed: on loopback,
 //! and in network namespaces.
 
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 
+use outrigger_testkit::run;
 use serde_json::Value;
 
-fn chaos(arguments: &[&str]) -> Output {
+/// Runs eight cycles of faults, checks that nothing was lost, and returns the report.
+fn chaos_loses_nothing(arguments: &[&str]) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger-bench"));
-    command.args(["chaos", "--json"]).args(arguments).stdin(Stdio::null());
-    command.output().unwrap()
-}
-
-fn assert_no_loss(done: &Output) -> Value {
-    let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert_eq!(done.status.code(), Some(0), "{stderr}\n{}", String::from_utf8_lossy(&done.stdout));
-    let found: Value = serde_json::from_slice(&done.stdout).unwrap();
-    assert!(found["acked"].as_u64().unwrap() > 0, "{found}");
-    assert!(found["acked_by_replicas"].as_u64().unwrap() > 0, "{found}");
-    for nothing in ["lost", "out_of_turn", "requests_failed"] {
-        assert_eq!(found[nothing], 0, "{found}");
+    command.args(["chaos", "--json", "--cycles", "8", "--longest-stop-ms", "1500"]).args(arguments);
+    let report: Value = serde_json::from_str(&run(&mut command).ok()).unwrap();
+    assert!(report["acked"].as_u64().unwrap() > 0, "{report}");
+    assert!(report["acked_by_replicas"].as_u64().unwrap() > 0, "{report}");
+    for counter in ["lost", "out_of_turn", "requests_failed"] {
+        assert_eq!(report[counter], 0, "{report}");
     }
-    assert_eq!((&found["compared"], &found["equal"]), (&4.into(), &4.into()), "{found}");
-    assert_eq!(found["sound"], found["logs"], "{found}");
-    found
+    assert_eq!((&report["compared"], &report["equal"]), (&4.into(), &4.into()), "{report}");
+    assert_eq!(report["sound"], report["logs"], "{report}");
+    report
 }
 
 #[test]
 fn acknowledged_rows_survive_killed_and_stopped_processes() {
-    assert_no_loss(&chaos(&["--cycles", "8", "--seed", "1", "--longest-stop-ms", "1500"]));
+    chaos_loses_nothing(&["--seed", "1"]);
 }
 
 #[test]
 fn acknowledged_rows_survive_hosts_that_are_cut_off() {
-    let done =
-        chaos(&["--cycles", "8", "--seed", "24", "--networks", "2", "--longest-stop-ms", "1500"]);
-    let stderr = String::from_utf8_lossy(&done.stderr);
-    if stderr.contains("no network namespaces") {
-        // Nothing was tested, which the output has to show.
-        eprintln!("SKIPPED: hosts in network namespaces: {stderr}");
-        return;
-    }
-    let found = assert_no_loss(&done);
-    assert!(found["faults"]["network"].as_u64() >= Some(1), "a whole network is lost too: {found}");
+    let report = chaos_loses_nothing(&["--seed", "24", "--networks", "2"]);
+    assert!(
+        report["faults"]["network"].as_u64() >= Some(1),
+        "a whole network is lost too: {report}"
+    );
 }

@@ -2,18 +2,12 @@
 
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
-use outrigger_testkit::{ensure, retry, signal};
-use rustix::process::{Pid, Signal};
+use outrigger_testkit::{Process, eventually, run};
+use rustix::process::Signal;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_outrigger-bench");
-
-fn wait_until(mut holds: impl FnMut() -> bool) {
-    let waiting = retry(Duration::from_secs(60), async || ensure(holds(), "it does not hold"));
-    outrigger_node::process::runtime().unwrap().block_on(waiting).unwrap();
-}
 
 /// Interrupts a benchmark once it is running, judged by its temporary directory.
 fn assert_interruptible(arguments: &str, mut is_running: impl FnMut(&Path) -> bool) {
@@ -21,17 +15,22 @@ fn assert_interruptible(arguments: &str, mut is_running: impl FnMut(&Path) -> bo
     let scratch = || Some(std::fs::read_dir(&dir).ok()?.next()?.ok()?.path());
     let mut command = Command::new(BINARY);
     command.args(arguments.split(' ')).arg("--dir").arg(dir.path());
-    let bench = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    wait_until(|| scratch().is_some_and(|scratch| is_running(&scratch)));
-    let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", bench.id()));
-    signal(&[Pid::from_child(&bench)], Signal::INT);
-    let output = bench.wait_with_output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(130), "{arguments}: {stderr}");
-    assert!(stderr.contains("interrupted; "), "{arguments}: {stderr}");
+    let bench = Process::capture(&mut command).unwrap();
+    eventually("the benchmark is running", || {
+        scratch().is_some_and(|scratch| is_running(&scratch))
+    });
+    let children =
+        std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", bench.pid().as_raw_pid()));
+
+    bench.signal(Signal::INT);
+    let result = bench.finish();
+    assert_eq!(result.code, Some(130), "{arguments}: {}", result.err);
+    assert!(result.err.contains("interrupted; "), "{arguments}: {}", result.err);
     assert_eq!(scratch(), None, "{arguments}");
     let children = children.unwrap_or_default();
-    wait_until(|| children.split_whitespace().all(|id| !Path::new("/proc").join(id).exists()));
+    eventually("the children of the benchmark have exited", || {
+        children.split_whitespace().all(|id| !Path::new("/proc").join(id).exists())
+    });
 }
 
 #[test]
@@ -54,6 +53,6 @@ fn a_benchmark_can_be_interrupted_while_its_peer_is_silent() {
 
 #[test]
 fn no_command_of_the_server_hides_a_benchmark() {
-    let help = Command::new(BINARY).args(["group", "--help"]).output().unwrap().stdout;
-    assert!(String::from_utf8_lossy(&help).contains("--rounds"));
+    let help = run(Command::new(BINARY).args(["group", "--help"])).ok();
+    assert!(help.contains("--rounds"));
 }

@@ -1,10 +1,10 @@
 //! Real processes on other addresses than one IPv4 address for each host.
 
 use std::fs;
-use std::net::TcpListener;
+
+use outrigger_testkit::eventually;
 
 use crate::support::hosts::Hosts;
-use crate::support::wait_until;
 
 const KEYS: &str = "fts_probe_timeout = \"10s\"\nmirroring = \"none\"";
 
@@ -20,10 +20,6 @@ fn ip_of(cluster: &Hosts, host: &str) -> String {
 
 #[test]
 fn a_cluster_works_with_ipv6_alone() {
-    if TcpListener::bind("[::1]:0").is_err() {
-        // Some containers have no IPv6.
-        return;
-    }
     let mut cluster = Hosts::new(1, 1, KEYS);
     // All tests share `::1`, so the ports follow from the IPv4 network that this one has reserved.
     let ip = ip_of(&cluster, "sdw1");
@@ -42,7 +38,7 @@ fn a_cluster_works_with_ipv6_alone() {
     ask("kv put a 1").ok();
     assert_eq!(ask("kv get a --direct --content 0").ok(), "1\n");
     // Heartbeats that arrive only over TCP would be a finding.
-    wait_until(|| ask("state -e").code == Some(0));
+    eventually("the cluster is healthy", || ask("state -e"));
 }
 
 #[test]

@@ -9,10 +9,11 @@ use outrigger_cluster::placement::CATALOG;
 use outrigger_net::message::Role;
 use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
 use outrigger_replica::config::voters::{Acceptor, PaxosRequest, VoterRequest};
+use outrigger_testkit::eventually;
 use outrigger_wal::{Epoch, InstanceId};
 
+use crate::support::BINARY;
 use crate::support::hosts::{Hosts, PATIENT};
-use crate::support::{BINARY, wait_until};
 
 /// Sends a request to the agent of `sdw2`.
 fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {
@@ -48,12 +49,13 @@ fn forge(cluster: &Hosts, dbid: u16, change: impl FnOnce(&mut InstanceSpec)) -> 
     let mut spec = instances().remove(0).spec;
     change(&mut spec);
     instruct(cluster, 0, vec![(Dbid(dbid), spec)]);
-    let mut process = ProcessState::Stopped;
-    wait_until(|| {
-        process = instances().into_iter().find(|it| it.dbid == Dbid(dbid)).unwrap().process;
-        matches!(process, ProcessState::Removed | ProcessState::Exited { .. })
-    });
-    process
+    eventually("the forged instance is removed or has exited", || {
+        let forged = instances().into_iter().find(|instance| instance.dbid == Dbid(dbid)).unwrap();
+        match forged.process {
+            ProcessState::Removed | ProcessState::Exited { .. } => Some(forged.process),
+            _ => None,
+        }
+    })
 }
 
 #[test]
@@ -89,7 +91,7 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
         AgentResponse::Voted { body } => Acceptor::decode(&body).unwrap(),
         other => panic!("{other:?}"),
     };
-    wait_until(|| voter().promised().number > 0);
+    eventually("the voter has promised an epoch", || voter().promised().number > 0);
     let before = voter();
     let request = VoterRequest {
         cluster: before.cluster(),
@@ -120,7 +122,7 @@ fn an_agent_that_follows_a_forged_epoch_is_named_and_can_be_reset() {
     cluster.kill_host(2);
     cluster.shell("mv /data/sdw2/agent/agent-? /data/sdw2/etc/").ok();
     cluster.start_agent(2);
-    wait_until(|| {
+    eventually("the cluster is recovered", || {
         cluster.ask("recover -a");
         cluster.ask("recover -r -a");
         cluster.ask("state -e").code == Some(0)
@@ -135,8 +137,10 @@ fn a_coordinator_that_waits_for_a_forged_epoch_can_be_forced_past_it() {
     let mut cluster = Hosts::cluster(2, 2, PATIENT);
     instruct(&cluster, 1000, Vec::new());
     cluster.kill(1);
-    wait_until(|| cluster.ask("activate-standby --standby sdw1:7000 --force -a").code == Some(0));
-    wait_until(|| !cluster.ask("state -e").out.contains("refuses"));
+    cluster.ask_until_ok("activate-standby --standby sdw1:7000 --force -a");
+    eventually("every agent obeys the coordinator", || {
+        !cluster.ask("state -e").out.contains("refuses")
+    });
     cluster.ask("restart -a").ok();
     cluster.write(20);
     cluster.assert_all_rows();

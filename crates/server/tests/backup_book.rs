@@ -1,11 +1,11 @@
 //! Real processes: every command of `docs/backup.md` and `docs/second-site.md`.
 
 use outrigger_archive::Time;
+use outrigger_testkit::eventually;
 use tempfile::TempDir;
 
 use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
 use crate::support::runbook::{SECOND_SITE_PAGE, backup_page, situation, situations};
-use crate::support::wait_until;
 
 pub(crate) const ARCHIVED: &str = "archive = 'file:///backups/prod'\narchive_interval = '200ms'";
 
@@ -33,7 +33,7 @@ pub(crate) fn source(agents: u8, keys: &str) -> (TempDir, Hosts) {
 /// Waits until a time in the state has passed the present one, and returns that.
 fn wait_for_time(cluster: &Hosts, pointer: &str) -> String {
     let now = Time::now().to_string();
-    wait_until(|| {
+    eventually(&format!("{pointer} has reached {now}"), || {
         cluster.state().unwrap_or_default().pointer(pointer).and_then(|it| it.as_str())
             >= Some(&now)
     });
@@ -135,7 +135,9 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     let (shared, mut old) = source(2, ARCHIVED);
     wait_archived(&old);
     // The cluster has read its archive once, and leaves the corruption below to the commands.
-    wait_until(|| old.state().unwrap_or_default()["archive"]["read_at"].is_string());
+    eventually("the cluster has read its archive", || {
+        old.state().unwrap_or_default()["archive"]["read_at"].is_string()
+    });
     let mut book = situation("Verify the archive");
     book.run(&mut old, "verify");
     book.run(&mut old, "--deep");
@@ -179,7 +181,7 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     // A cleaning job deletes the snapshots. The cluster notices that, and takes a new one.
     old.shell("rm -f /backups/prod/shards/0/state/*").ok();
     old.wait_for_state("-e", "shards/0/state/");
-    wait_until(|| old.ask("backup export").code == Some(0));
+    old.ask_until_ok("backup export");
     old.assert_rows_of("backup export");
 }
 
@@ -268,7 +270,7 @@ fn an_archive_that_fails_is_shown_and_catches_up() {
     cluster.ask("stop -a").ok();
     cluster.shell("rm /backups/prod").ok();
     cluster.ask("start --cluster cluster.toml").ok();
-    wait_until(|| {
+    eventually("the coordinator misses the archive", || {
         cluster.shell("grep 'has vanished' data/sdw1/agent/instances/1.log").code == Some(0)
     });
     cluster.shell("test ! -e /backups/prod").ok();
@@ -312,7 +314,9 @@ fn a_second_site_follows_through_failovers_and_is_promoted() {
     second.ask("recover -r -a").ok();
     (0..8).for_each(|key| second.expect_refusal(&format!("kv put {key} x"), "read-only"));
     // On a slow machine the source may be silent for a whole watch.
-    wait_until(|| second.ask("backup promote --dry-run").err.contains("still writes"));
+    eventually("the second site sees its source write", || {
+        second.ask("backup promote --dry-run").err.contains("still writes")
+    });
     second.expect_refusal("backup follow file:///backups/moved -a", "no archive");
     second.shell("ln -s prod /backups/moved").ok();
     situation("Follow a moved archive").run(&mut second, "follow");

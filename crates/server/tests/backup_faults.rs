@@ -1,17 +1,17 @@
 //! Real processes: archives and restores under faults.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use outrigger_archive::{Archive, ArchiveError, Inventory, Location, Target, Time, verify};
+use outrigger_testkit::{Process, eventually};
 use outrigger_wal::disk::FileId;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use crate::backup_book::{ARCHIVED, fail_over, site, source, wait_archived};
 use crate::support::hosts::{Hosts, PATIENT};
-use crate::support::wait_until;
 
 const RESTORE: &str = "restore --from file:///backups/prod --to latest new.toml -a";
 
@@ -85,7 +85,7 @@ fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
     cluster.ask("restart --cluster cluster.toml -a").ok();
     cluster.wait_in_sync();
     wait_archived(&cluster);
-    wait_until(|| lag_bytes(&cluster) == Some(0.0));
+    eventually("the archive has no lag", || lag_bytes(&cluster) == Some(0.0));
     let inventory = || Inventory::read(&open(&shared.path().join("prod"))).unwrap();
     let needed = FileId::Segment(inventory().shards().next().unwrap().end.lsn >> 20).name();
     let needed = ["sdw1/primary", "sdw2/mirror"]
@@ -97,11 +97,11 @@ fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
     let [own, pipe] = ["0", "pipe"].map(|name| shared.path().join("prod/shards").join(name));
     let swap = || renameat_with(CWD, &own, CWD, &pipe, RenameFlags::EXCHANGE).unwrap();
     swap();
-    wait_until(|| {
+    eventually("the unarchived segment is recycled", || {
         cluster.write(5000);
         !needed.iter().any(|segment| segment.exists())
     });
-    wait_until(|| lag_bytes(&cluster) > Some(f64::from(1 << 20)));
+    eventually("the gauge shows the lag", || lag_bytes(&cluster) > Some(f64::from(1 << 20)));
     swap();
     cluster.shell(": <> /backups/prod/shards/pipe/manifest").ok();
     wait_archived(&cluster);
@@ -122,13 +122,13 @@ fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
     // The restore of content 0 hangs at a pipe in the place of its log.
     let object = new.shell("ls /backups/prod/shards/0/log/* | head -n 1").ok().trim().to_owned();
     new.shell(&format!("cp {object} saved && mkfifo pipe && mv pipe {object}")).ok();
-    let command = new.shell(&format!("outrigger {RESTORE} > out 2>&1 & echo $!")).ok();
-    wait_until(|| {
+    let mut restore = new.begin(RESTORE);
+    eventually("both replicas have begun to restore", || {
         ["sdw1/primary", "sdw2/mirror"]
             .iter()
             .all(|it| new.path(&format!("data/{it}/gpseg0/restore/store")).exists())
     });
-    new.shell(&format!("kill -9 {command}")).ok();
+    restore.kill();
     (1..=3).for_each(|host| new.kill_host(host));
     new.shell(&format!("mv saved {object}")).ok();
     old.write(50);
@@ -146,7 +146,7 @@ fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
 }
 
 fn wait_expanded(cluster: &Hosts) {
-    wait_until(|| {
+    eventually("the expansion has ended", || {
         let history = cluster.ask("catalog gp_configuration_history").out;
         history.contains("expansion ended")
     });
@@ -162,15 +162,15 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     old.ask("config --set expand_rate_bytes=3000").ok();
     old.ask("restart --cluster cluster.toml -a").ok();
     old.write_cluster_file("four.toml", 4, PATIENT);
-    let expand = old.shell("outrigger expand four.toml -a > out 2>&1 & echo $!").ok();
+    let mut expand = old.begin("expand four.toml -a");
     let inventory = || Inventory::read(&open(&shared.path().join("prod"))).unwrap();
     let is_moving = |target: Target| {
         let map = inventory().plan(&target).unwrap().layout.map.unwrap();
         map.moves.is_some_and(|(moved, _)| moved > 0)
     };
-    wait_until(|| is_moving(Target::Latest));
+    eventually("the archive has moved rows", || is_moving(Target::Latest));
     old.ask("backup create moving").ok();
-    old.shell(&format!("kill -9 {expand}"));
+    expand.kill();
     (1..=4).for_each(|host| old.kill_host(host));
     // On a slow machine, the moves may have ended by now.
     let was_moving = is_moving(Target::Latest);
@@ -237,7 +237,7 @@ fn retention_deletes_old_objects_and_keeps_restore_points() {
         wait_archived(&cluster);
     }
     let later = cluster.shell("ls /backups/prod/shards/0/log/* | grep -v '#' | tail -n 1").ok();
-    wait_until(|| {
+    eventually("retention deletes the object", || {
         cluster.write(5);
         !Path::new(later.trim()).exists()
     });
@@ -248,28 +248,14 @@ fn retention_deletes_old_objects_and_keeps_restore_points() {
     cluster.assert_rows_of("backup export --from file:///backups/prod --to kept");
 }
 
-/// An S3 server that keeps its objects in a directory. It is killed when this is dropped.
-struct S3Server(Child);
-
-impl S3Server {
-    fn start(dir: &Path) -> Self {
-        let python = std::env::var("OUTRIGGER_MOTO_PYTHON").expect("set by .ci/soak");
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/s3_server.py");
-        let mut server =
-            Self(Command::new(python).arg(script).arg(dir).stdout(Stdio::piped()).spawn().unwrap());
-        BufReader::new(server.0.stdout.take().unwrap())
-            .lines()
-            .next()
-            .expect("it listens")
-            .unwrap();
-        server
-    }
-}
-
-impl Drop for S3Server {
-    fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).ok();
-    }
+/// Starts an S3 server that keeps its objects in a directory.
+fn start_s3_server(dir: &Path) -> Process {
+    let python = std::env::var("OUTRIGGER_MOTO_PYTHON").expect("set by .ci/soak");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/s3_server.py");
+    let mut server =
+        Process::spawn(Command::new(python).arg(script).arg(dir).stdout(Stdio::piped())).unwrap();
+    server.next_line().expect("the server says that it listens");
+    server
 }
 
 #[test]
@@ -277,7 +263,7 @@ impl Drop for S3Server {
 fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
     let dir = tempfile::tempdir().unwrap();
     let set_mode = |mode| std::fs::write(dir.path().join("mode"), mode).unwrap();
-    let server = S3Server::start(dir.path());
+    let server = start_s3_server(dir.path());
     let (shared, mut old) = source(2, "");
     set_mode("unconditional");
     assert!(
@@ -293,7 +279,7 @@ fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
     fail_over(&mut old, 2);
     old.wait_for_state("-e", "archiving fails");
     old.write(5000);
-    let _server = S3Server::start(dir.path());
+    let _server = start_s3_server(dir.path());
     set_mode("");
     wait_archived(&old);
     old.ask("backup create last").ok();

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::process::Command;
 
 use outrigger_cluster::daemon::INIT_VARIABLE;
+use outrigger_testkit::{Process, eventually, is_alive};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support;
-use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY, is_alive};
-use crate::support::{run, wait_until};
+use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
+use crate::support::{BINARY, run};
 
 /// The data directories of primary and mirror, by shard.
 const REPLICAS: [[&str; 2]; 2] =
@@ -72,7 +73,7 @@ fn every_acknowledged_row_is_in_both_logs() {
     assert_eq!(kv("get z").ok(), "{\"id\":\"z\",\"name\":\"1\"}\n");
     kv("delete z").ok();
 
-    assert_eq!(cluster.replicas(0).iter().filter(|it| it["in_sync"] == true).count(), 2);
+    assert_eq!(cluster.in_sync(0), 2);
     cluster.expect_refusal("promote --content 0", "alive");
     cluster.expect_refusal(&format!("store dump {PRIMARY}"), "in use by process");
 
@@ -106,10 +107,12 @@ fn a_failed_load_still_records_every_acknowledged_row() {
     let rows: String = (0..150).map(|n| format!("{n},{pad}\n")).collect();
     std::fs::write(&file, format!("id,pad\n{rows}")).unwrap();
     let load = cluster.begin("kv load rows.csv --key id --ack-log acks --rate 20");
-    wait_until(|| std::fs::read_to_string(&acks).is_ok_and(|text| !text.is_empty()));
+    eventually("a row is acknowledged", || {
+        std::fs::read_to_string(&acks).is_ok_and(|text| !text.is_empty())
+    });
     let mut bad = std::fs::File::options().append(true).open(&file).unwrap();
     bad.write_all(b"no second field\n").unwrap();
-    let error = load.end().error(2);
+    let error = load.finish().error(2);
     assert!(error.contains("line 152: column 2"), "{error}");
     // Every row before the bad line is committed, and so is in the acknowledgement log.
     assert_eq!(std::fs::read_to_string(&acks).unwrap().lines().count(), 150);
@@ -141,7 +144,7 @@ fn a_store_failure_stops_the_instance() {
     let rows: String = (0..200).map(|n| format!("{n},{pad}\n")).collect();
     std::fs::write(cluster.path("rows.csv"), format!("id,pad\n{rows}")).unwrap();
     cluster.ask("kv load rows.csv --key id --timeout 30").ok();
-    wait_until(|| !is_alive(primary));
+    eventually("the primary exits", || !is_alive(primary));
     cluster.wait_for_state("-e", "Roles Switched");
     assert_eq!(cluster.ask("kv count").ok(), "200\n");
 }
@@ -166,7 +169,7 @@ fn all_processes_killed_at_once_come_back_with_every_row() {
     (1..=2).for_each(|host| cluster.kill_host(host));
     (1..=2).for_each(|host| cluster.start_agent(host));
     cluster.assert_all_rows();
-    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    cluster.ask_until_ok("recover -a");
 }
 
 #[test]
@@ -257,15 +260,12 @@ fn a_full_disk_for_log_lines_does_not_stop_the_process() {
     let (dir, text) = (home.path().join("agent"), "log = \"debug\"\nlisten = ");
     std::fs::write(&config, format!("data_dir = {dir:?}\n{text}[\"{free}\"]\n")).unwrap();
     let nowhere = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let mut agent = std::process::Command::new(support::BINARY)
-        .args(["agent", "--config", config.to_str().unwrap()])
-        .stderr(nowhere)
-        .spawn()
-        .unwrap();
-    wait_until(|| {
-        assert_eq!(agent.try_wait().unwrap(), None, "it has exited");
-        std::net::TcpStream::connect(free).is_ok()
+    let mut agent = Process::spawn(
+        Command::new(BINARY).args(["agent", "--config"]).arg(config).stderr(nowhere),
+    )
+    .unwrap();
+    eventually("the agent listens", || {
+        assert!(agent.is_running(), "the agent has exited");
+        std::net::TcpStream::connect(free)
     });
-    agent.kill().unwrap();
-    agent.wait().unwrap();
 }

@@ -1,9 +1,9 @@
 //! What all commands share: naming a cluster, dry runs, JSON, and their trace in the history.
 
+use outrigger_testkit::CommandResult;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::support::CommandResult;
 use crate::support::hosts::{Hosts, PATIENT};
 
 /// Runs a command without addresses in its environment.

@@ -1,10 +1,7 @@
 //! Real processes: a standby takes over from a lost coordinator without an administrator, if the
 //! cluster is set up so.
 
-use serde_json::Value;
-
 use crate::support::hosts::Hosts;
-use crate::support::wait_until;
 
 const KEYS: &str = "coordinator_failover = 'automatic'\n\
                     standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
@@ -26,8 +23,7 @@ fn a_coordinator_whose_disk_fails_makes_way_for_its_standby() {
     cluster.ask("stop -a").ok();
     cluster.shell("cd data/sdw1/coordinator && rm probe && mkdir probe").ok();
     cluster.ask("start --cluster cluster.toml");
-    let is_active = |it: &Value| it["host"] == "sdw2" && it["role"] == "primary";
-    wait_until(|| cluster.replicas(-1).iter().any(is_active));
+    cluster.wait_for_primary(-1, "sdw2");
     cluster.write(50);
     cluster.assert_all_rows();
 }

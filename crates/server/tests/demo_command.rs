@@ -2,20 +2,23 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
+use outrigger_testkit::{Process, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::support::{BINARY, Running, begin, run, wait_until};
+use crate::support::{BINARY, run};
 
 /// A small cluster, which also starts quickly on a busy machine.
 const SMALL: [&str; 4] = ["--hosts", "3", "--segments-per-host", "1"];
 
 /// Starts a demo in a new directory, two levels below an existing one.
-fn demo(home: &Path, more: &[&str]) -> (Running, PathBuf) {
+fn demo(home: &Path, more: &[&str]) -> (Process, PathBuf) {
     let dir = home.join("new/demo");
-    let path = dir.display().to_string();
-    (begin(&[&["demo", "--dir", &path], more].concat(), home), dir)
+    let mut command = Command::new(BINARY);
+    command.args(["demo", "--dir"]).arg(&dir).args(more).env("TMPDIR", home);
+    (Process::capture(&mut command).unwrap(), dir)
 }
 
 /// Returns the processes of the demo in this directory: the demo itself, agents and instances.
@@ -32,11 +35,11 @@ fn processes(dir: &Path) -> Vec<u32> {
 
 /// Interrupts a demo with at least this many processes, and checks that neither they nor its
 /// directory remain.
-fn assert_interrupt_cleans_up(demo: Running, dir: &Path, at_least: usize) {
+fn assert_interrupt_cleans_up(demo: Process, dir: &Path, at_least: usize) {
     // One count may miss a process, because its command line is empty during `exec`.
-    wait_until(|| processes(dir).len() > at_least);
-    demo.interrupt();
-    let ran = demo.end();
+    eventually("the demo has started its processes", || processes(dir).len() > at_least);
+    demo.signal(Signal::INT);
+    let ran = demo.finish();
     assert_eq!(ran.code, Some(130), "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("everything was stopped and cleared away"), "{}", ran.err);
     assert_eq!(processes(dir), [0_u32; 0]);
@@ -53,7 +56,7 @@ fn run_disturbed_demo(more: &[&str], disturb: impl FnOnce(&Path)) -> Value {
     let home = tempfile::tempdir().unwrap();
     let (demo, dir) = demo(home.path(), &[&SMALL[..], &["--json"], more].concat());
     disturb(&dir);
-    let ran = demo.end();
+    let ran = demo.finish();
     assert_eq!(ran.code, Some(0), "{}{}", ran.out, ran.err);
     assert_eq!(processes(&dir), [0_u32; 0]);
     assert!(!dir.parent().unwrap().exists(), "the directories that it made are gone");
@@ -88,7 +91,7 @@ fn ctrl_c_during_startup_cleans_up() {
 fn ctrl_c_during_a_failover_cleans_up() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &SMALL);
-    demo.wait_for("is killed");
+    demo.read_until("is killed");
     assert_interrupt_cleans_up(demo, &dir, 7);
 }
 
@@ -96,18 +99,18 @@ fn ctrl_c_during_a_failover_cleans_up() {
 fn a_demo_that_is_killed_takes_its_processes_with_it() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &SMALL);
-    demo.wait_for("instances run below");
+    demo.read_until("instances run below");
     drop(demo);
-    wait_until(|| processes(&dir).is_empty());
+    eventually("all processes of the demo have exited", || processes(&dir).is_empty());
 }
 
 #[test]
 fn keep_leaves_the_files_and_says_where() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &[&SMALL[..], &["--keep"]].concat());
-    demo.wait_for("instances run below");
-    demo.interrupt();
-    let ran = demo.end();
+    demo.read_until("instances run below");
+    demo.signal(Signal::INT);
+    let ran = demo.finish();
     assert_eq!(ran.code, Some(130));
     assert!(ran.err.contains(&format!("kept in {}", dir.display())), "{}", ran.err);
     assert!(dir.join("h1/coordinator").is_dir());
@@ -149,7 +152,7 @@ fn a_lost_host_loses_no_row_and_the_kept_logs_verify() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &[&SMALL[..], &["--json", "--keep"]].concat());
     // It stays up until it is interrupted.
-    let line = demo.lines.next().unwrap().unwrap();
+    let line = demo.next_line().unwrap();
     let found: Value = serde_json::from_str(&line).unwrap();
     assert_eq!((&found["kill"], &found["mirroring"]), (&"host".into(), &"group".into()));
     assert_eq!(number(&found, "rows_lost"), 0, "{found}");
@@ -163,8 +166,8 @@ fn a_lost_host_loses_no_row_and_the_kept_logs_verify() {
     run(&["kv", "get", key, "--coordinator", coordinator, "--tls", tls]).ok();
     let refused = run(&["kv", "get", key, "--coordinator", coordinator]).error(2);
     assert!(refused.contains("certificate"), "{refused}");
-    demo.interrupt();
-    let ran = demo.end();
+    demo.signal(Signal::INT);
+    let ran = demo.finish();
     assert_eq!(ran.code, Some(0), "{}{}", ran.out, ran.err);
     assert_eq!(processes(&dir), [0_u32; 0]);
     let replicas = [("h1", "primaries", 0), ("h2", "mirrors", 0), ("h3", "primaries", 2)];
@@ -184,7 +187,7 @@ fn a_lost_primary_loses_no_row_with_spread_mirrors() {
 #[test]
 fn the_story_fits_on_a_screen_and_warns_of_nothing() {
     let home = tempfile::tempdir().unwrap();
-    let ran = demo(home.path(), &[]).0.end();
+    let ran = demo(home.path(), &[]).0.finish();
     assert_eq!((ran.code, &*ran.err), (Some(0), ""), "{}", ran.out);
     assert!(ran.out.lines().count() <= 35, "{}", ran.out);
     assert!(ran.out.contains("commits per second"), "{}", ran.out);
@@ -195,7 +198,7 @@ fn the_story_fits_on_a_screen_and_warns_of_nothing() {
 fn a_disaster_is_undone_from_the_archive() {
     let home = tempfile::tempdir().unwrap();
     let (demo, _) = demo(home.path(), &[&SMALL[..], &["--disaster", "--json"]].concat());
-    let found = demo.end().json().remove(0);
+    let found = demo.finish().json().remove(0);
     assert_eq!((&found["ok"], number(&found, "rows_lost")), (&true.into(), 0), "{found}");
 }
 
@@ -215,7 +218,7 @@ fn a_lost_coordinator_is_replaced_by_its_standby_and_comes_back_as_one() {
 #[test]
 fn a_lost_standby_blocks_nothing_and_returns_like_a_mirror_that_fails_meanwhile() {
     let found = run_disturbed_demo(&["--kill", "standby"], |dir| {
-        wait_until(|| dir.join("acks.jsonl").exists());
+        eventually("the load has begun", || dir.join("acks.jsonl").exists());
         let text = fs::read_to_string(dir.join("h3/agent/instances/6.pid")).unwrap();
         let mirror = Pid::from_raw(text.split(' ').next().unwrap().parse().unwrap()).unwrap();
         kill_process(mirror, Signal::KILL).unwrap();
@@ -240,7 +243,7 @@ fn every_input_row_is_loaded_despite_the_kill() {
     let file = file.display().to_string();
     let more = ["--input", &file, "--key", "id", "--kill", "primary", "--json"];
     let (demo, _) = demo(home.path(), &[&SMALL[..], &more].concat());
-    let ran = demo.end();
+    let ran = demo.finish();
     assert_eq!(ran.code, Some(0), "{}{}", ran.out, ran.err);
     let found: Value = serde_json::from_str(ran.out.lines().last().unwrap()).unwrap();
     assert!(number(&found, "rows_acked") > 900, "{found}");

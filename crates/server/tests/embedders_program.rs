@@ -6,10 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
+use outrigger_testkit::eventually;
 use serde_json::Value;
 
+use crate::support::BINARY;
 use crate::support::hosts::Hosts;
-use crate::support::{BINARY, wait_until};
 
 /// Adds to the counter at a replica, and returns the total; `None` if this is not the primary.
 fn add(replica: &Value, number: u64) -> Option<u64> {
@@ -24,12 +25,9 @@ fn add(replica: &Value, number: u64) -> Option<u64> {
 }
 
 fn total(cluster: &Hosts) -> u64 {
-    let mut total = None;
-    wait_until(|| {
-        total = cluster.replicas(0).iter().find_map(|replica| add(replica, 0));
-        total.is_some()
-    });
-    total.unwrap_or_default()
+    eventually("a primary answers", || {
+        cluster.replicas(0).iter().find_map(|replica| add(replica, 0))
+    })
 }
 
 #[test]
@@ -38,10 +36,7 @@ fn an_embedders_program_fails_over_and_is_rebuilt() {
     assert!(program.exists(), "{} is missing: cargo build --examples", program.display());
     // After a failover that a busy machine has caused, the cluster would not get in sync by itself.
     let keys = format!("program = [{program:?}]\nfts_probe_timeout = '10s'");
-    let mut cluster = Hosts::new(3, 3, &keys);
-    (1..=3).for_each(|host| cluster.start_agent(host));
-    cluster.ask("init cluster.toml -a").ok();
-    cluster.wait_in_sync();
+    let cluster = Hosts::empty_cluster(3, 3, &keys);
     let primary = cluster.replicas(0).into_iter().find(|one| add(one, 5) == Some(5));
     let dbid = primary.expect("a primary")["dbid"].as_u64().expect("a number");
     cluster.kill(u16::try_from(dbid).expect("a small number"));

@@ -2,10 +2,11 @@
 
 use outrigger_node::group::{Node, NodeConfig};
 use outrigger_node::state_machine::StateMachine;
+use outrigger_testkit::eventually;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::support::{run, wait_until};
+use crate::support::run;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter(u64);
@@ -35,7 +36,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     // The witness names the other nodes.
     let group = |verb: &[&str]| run(&[&["group", "--peers", &peers[2]], verb].concat());
     let wait_for_roles = |roles: [&str; 3]| {
-        wait_until(|| {
+        eventually(&format!("the roles are {roles:?}"), || {
             let state = group(&["state", "--json"]);
             let json: Value = serde_json::from_str(&state.out).unwrap_or_default();
             state.code == Some(0) && (0..3).all(|at| json["nodes"][at]["role"] == roles[at])

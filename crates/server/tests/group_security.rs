@@ -14,8 +14,9 @@ use std::sync::{Arc, LazyLock};
 
 use outrigger_node::group::{Node, NodeConfig};
 use outrigger_node::state_machine::StateMachine;
+use outrigger_testkit::eventually;
 use serde::{Deserialize, Serialize};
-use support::{open_to_others, run, wait_until};
+use support::{open_to_others, run};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter(u64);
@@ -57,7 +58,7 @@ impl Group {
         config.archive = Some(format!("file://{}", path("archive")));
         let node = Node::open_blocking(config).unwrap();
         node.init_blocking().unwrap();
-        wait_until(|| node.write_blocking(1).is_ok());
+        eventually("the node takes a write", || node.write_blocking(1).is_ok());
         Self { node, address, home }
     }
 
@@ -75,7 +76,7 @@ fn a_node_refuses_clients_other_authorities_and_plaintext() {
         let tls = GROUP.home.join(identity).display().to_string();
         run(&["group", "--peers", &GROUP.address, "state", "--tls", &tls]).code
     };
-    wait_until(|| ask("tls/operator-ann") == Some(0));
+    eventually("the operator is served", || ask("tls/operator-ann") == Some(0));
     assert_eq!(ask("tls/client-app"), Some(2));
     assert_eq!(ask("other/operator-ann"), Some(2));
     assert_eq!(run(&["group", "--peers", &GROUP.address, "state"]).code, Some(2));
@@ -92,7 +93,7 @@ fn strangers_cannot_flood_the_log_of_an_embedder() {
     let written = || GROUP.log().matches("rejecting a peer").count();
     assert!((1..STRANGERS / 2).contains(&written()), "{} lines", written());
     // The rest is counted, although no further stranger comes.
-    wait_until(|| {
+    eventually("every stranger is logged or counted", || {
         let log = GROUP.log();
         let counts = log.split_whitespace().filter_map(|it| it.strip_prefix("suppressed="));
         written() + counts.map(|it| it.parse::<usize>().unwrap()).sum::<usize>() >= STRANGERS
@@ -103,7 +104,7 @@ fn strangers_cannot_flood_the_log_of_an_embedder() {
 #[test]
 fn only_the_owner_can_read_the_files_of_a_node_under_any_umask() {
     let [data, archive] = ["data", "archive"].map(|name| GROUP.home.join(name));
-    wait_until(|| archive.join("shards/0/index").exists());
+    eventually("the archive has an index", || archive.join("shards/0/index").exists());
     assert_eq!([data, archive].map(|dir| open_to_others(&dir)).concat(), "");
 }
 

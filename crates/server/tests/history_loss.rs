@@ -1,7 +1,8 @@
 //! Real processes: no command gives up history of an archive without showing that and asking.
 
+use outrigger_testkit::eventually;
+
 use crate::backup_book::{ARCHIVED, source};
-use crate::support::wait_until;
 
 #[test]
 fn history_is_given_up_only_after_a_plan_and_a_confirmation() {
@@ -24,7 +25,9 @@ fn history_is_given_up_only_after_a_plan_and_a_confirmation() {
     assert!(cluster.ask("backup configure --keep 30d").ok().contains("it keeps 30days"));
     cluster.ask("backup configure --keep 1h -a").ok();
     assert_eq!(keep_seconds(), 3600);
-    wait_until(|| cluster.ask("catalog gp_configuration_history").ok().contains("keeping 1h"));
+    eventually("the history has the change", || {
+        cluster.ask("catalog gp_configuration_history").ok().contains("keeping 1h")
+    });
 
     // It may be an earlier archive of this cluster, which only the hosts can read.
     let refused = cluster.ask("backup configure --archive file:///backups/earlier");

@@ -5,13 +5,14 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use outrigger_testkit::{Process, eventually};
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, renameat_with};
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::Signal;
 
+use crate::support::BINARY;
 use crate::support::hosts::Hosts;
-use crate::support::{BINARY, wait_until};
 
 const KEYS: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"\nmirroring = \"group\"";
 /// The mirror of content 0 in a cluster of two hosts; its dbid is 4.
@@ -32,9 +33,11 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
         std::thread::scope(|scope| {
             let recovery = scope.spawn(|| {
                 let says = "8000: cannot be listened on: the port is taken by";
-                wait_until(|| cluster.ask(&line).out.contains(says));
+                eventually("the recovery names the taken port", || {
+                    cluster.ask(&line).out.contains(says)
+                });
             });
-            wait_until(|| {
+            eventually("the recovery has finished", || {
                 cluster.shell("for key in a b c d e f; do outrigger kv delete $key; done").ok();
                 recovery.is_finished()
             });
@@ -42,17 +45,19 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
         assert_eq!(witness.metadata().unwrap().ino(), inode, "{way}");
     }
     drop(taken);
-    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    cluster.ask_until_ok("recover -a");
     cluster.assert_all_rows();
 }
 
 #[test]
 fn an_idle_primary_whose_directory_is_deleted_fails_over_and_is_recovered() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
-    wait_until(|| fs::remove_dir_all(cluster.path("data/sdw2/primary/gpseg1")).is_ok());
+    eventually("the directory is deleted", || {
+        fs::remove_dir_all(cluster.path("data/sdw2/primary/gpseg1")).is_ok()
+    });
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(20);
-    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    cluster.ask_until_ok("recover -a");
     cluster.ask("recover -r -a").ok();
     cluster.assert_all_rows();
 }
@@ -71,14 +76,16 @@ fn recover_restarts_processes_that_hang() {
     cluster.write(20);
     // That primary, the mirror of content 0, and the standby.
     [3, 5, 8].into_iter().for_each(|dbid| suspend(&cluster, dbid));
-    wait_until(|| cluster.ask("state -e").out.matches("= dead: no heartbeat").count() == 3);
+    eventually("three instances count as dead", || {
+        cluster.ask("state -e").out.matches("= dead: no heartbeat").count() == 3
+    });
     let output = cluster.ask("recover -a").ok();
     assert!(
         output.contains("dbid 3 runs, but counts as dead") && !output.contains(" full "),
         "{output}"
     );
     // A mirror that is back in sync before the old primary has exited takes over from it.
-    wait_until(|| cluster.ask("recover -r -a").code == Some(0));
+    cluster.ask_until_ok("recover -r -a");
     cluster.wait_in_sync();
     cluster.assert_all_rows();
 }
@@ -87,13 +94,15 @@ fn recover_restarts_processes_that_hang() {
 fn a_primary_exits_when_an_old_copy_takes_the_place_of_its_directory() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     let (dir, copy) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("copy"));
-    wait_until(|| cluster.shell("cp -aT data/sdw2/primary/gpseg1 copy").code == Some(0));
+    eventually("the directory is copied", || cluster.shell("cp -aT data/sdw2/primary/gpseg1 copy"));
     cluster.write(20);
     // As with a mount, the path leads to a directory at every moment.
     renameat_with(CWD, &dir, CWD, &copy, RenameFlags::EXCHANGE).unwrap();
     let log = "data/sdw2/agent/instances/3.log";
-    wait_until(|| cluster.shell(&format!("grep mount {log}")).code == Some(0));
-    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    eventually("the primary logs that its directory has changed", || {
+        cluster.shell(&format!("grep mount {log}"))
+    });
+    cluster.ask_until_ok("recover -a");
     cluster.write(20);
     cluster.assert_all_rows();
 }
@@ -126,7 +135,7 @@ fn replaced_data_stays_aside_until_the_replica_is_in_sync() {
     let aside = cluster.path(MIRROR).join("set-aside");
     assert!(aside.join("wal").is_dir());
     cluster.ask("recover -a").ok();
-    wait_until(|| !aside.exists());
+    eventually("the replaced data is deleted", || !aside.exists());
 }
 
 #[test]
@@ -157,21 +166,24 @@ fn a_direct_write_without_a_coordinator_goes_only_to_the_owner_of_the_row() {
 }
 
 /// An agent whose instances outlive it, unless it is dropped.
-struct Service(Child);
+struct Service(Process);
 
 impl Service {
     fn start(cluster: &Hosts, program: &Path) -> Self {
         let mut command = Command::new(program);
         command.args(["agent", "--config"]).arg(cluster.path("data/sdw2/etc/agent.toml"));
-        let service = Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-        wait_until(|| std::net::TcpStream::connect(cluster.localize("sdw2:7070")).is_ok());
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let service = Self(Process::spawn(&mut command).unwrap());
+        eventually("the agent listens", || {
+            std::net::TcpStream::connect(cluster.localize("sdw2:7070")).is_ok()
+        });
         service
     }
 
     fn end(&mut self, signal: Signal) {
-        if self.0.try_wait().unwrap().is_none() {
-            kill_process(Pid::from_child(&self.0), signal).unwrap();
-            wait_until(|| self.0.try_wait().unwrap().is_some());
+        if self.0.is_running() {
+            self.0.signal(signal);
+            eventually("the agent exits", || !self.0.is_running());
         }
     }
 }
@@ -198,13 +210,15 @@ fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() 
     cluster.shell("rm data/sdw2/agent/instances/*.pid data/sdw2/*/*/lock").ok();
     agent.end(Signal::HUP);
     let mut agent = Service::start(&cluster, &program);
-    wait_until(|| processes(&cluster) == before);
+    eventually("the agent has found its instances", || processes(&cluster) == before);
 
     // Without its state, an agent once started second processes and could not stop the first ones.
     agent.end(Signal::HUP);
     cluster.shell("rm data/sdw2/agent/agent-?").ok();
     let _agent = Service::start(&cluster, &program);
-    wait_until(|| cluster.ask("recover -a").code == Some(0) && processes(&cluster) == before);
+    eventually("the agent has adopted its instances", || {
+        cluster.ask("recover -a").code == Some(0) && processes(&cluster) == before
+    });
 
     // An upgrade. Meanwhile no new file can be written, as on a full disk.
     let script = "#!/bin/sh\necho $1 >> /data/upgraded\n";
@@ -220,10 +234,6 @@ fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() 
 
 #[test]
 fn a_rebuild_by_root_leaves_files_of_the_owner() {
-    if !geteuid().is_root() {
-        // Nobody else can give files away.
-        return;
-    }
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
     cluster.write(20);
@@ -259,10 +269,12 @@ fn instances_whose_disks_are_swapped_say_so_and_keep_their_data() {
     let before = inodes();
     swap();
     let says = "holds another instance";
-    wait_until(|| cluster.ask("recover -a --timeout 2").out.matches(says).count() == 2);
+    eventually("both instances report the swap", || {
+        cluster.ask("recover -a --timeout 2").out.matches(says).count() == 2
+    });
     swap();
     cluster.write(20);
-    wait_until(|| cluster.ask("recover -a").code == Some(0));
+    cluster.ask_until_ok("recover -a");
     assert_eq!(inodes(), before);
     cluster.assert_all_rows();
 }

@@ -7,8 +7,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -21,11 +19,11 @@ use outrigger_net::rpc::Service;
 use outrigger_net::shard_config::ConfigVersion;
 use outrigger_replica::control::Identity;
 use outrigger_replica::runtime::Replica;
+use outrigger_testkit::{MemorySampler, eventually};
 use outrigger_wal::{Epoch, InstanceId, LogId, ShardId};
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 
 use crate::support::hosts::{Hosts, PATIENT, PRIMARY};
-use crate::support::wait_until;
 
 /// Limit of the anonymous and shared memory of a process.
 const LIMIT: u64 = 256 << 20;
@@ -37,48 +35,13 @@ const VALUE_BYTES: usize = 960 * 1024;
 /// the server.
 const STUCK: Duration = Duration::from_millis(500);
 
-/// Samples the peak memory of processes until it is dropped.
-struct Peaks {
-    seen: Arc<[(Pid, AtomicU64); 2]>,
-    stop: Arc<AtomicBool>,
-}
-
-impl Peaks {
-    fn of(cluster: &Hosts, dbids: [u16; 2]) -> Self {
-        let seen = dbids.map(|dbid| (cluster.pid(dbid), AtomicU64::new(0)));
-        let (seen, stop) = (Arc::new(seen), Arc::new(AtomicBool::new(false)));
-        let (look, done) = (Arc::clone(&seen), Arc::clone(&stop));
-        thread::spawn(move || {
-            while !done.load(Ordering::Relaxed) {
-                for (id, peak) in &*look {
-                    peak.fetch_max(resident_bytes(*id), Ordering::Relaxed);
-                }
-                thread::sleep(Duration::from_millis(2));
-            }
-        });
-        Self { seen, stop }
+/// Samples the memory of the coordinator, and of the primary and the mirror of shard 0.
+fn sample_memory(cluster: &Hosts) -> MemorySampler {
+    let sampler = MemorySampler::with_interval(Duration::from_millis(2));
+    for (name, dbid) in [("coordinator", 1), ("primary", 2), ("mirror", 4)] {
+        sampler.watch(name, cluster.pid(dbid));
     }
-
-    fn bytes(&self) -> Vec<u64> {
-        self.seen.iter().map(|(_, peak)| peak.load(Ordering::Relaxed)).collect()
-    }
-}
-
-impl Drop for Peaks {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Returns the anonymous and shared memory of a process in bytes.
-fn resident_bytes(process: Pid) -> u64 {
-    let process = process.as_raw_nonzero();
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let kib = |name: &str| -> u64 {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("0 kB");
-        line.trim().trim_end_matches(" kB").parse().unwrap_or(0)
-    };
-    (kib("RssAnon:") + kib("RssShmem:")) << 10
+    sampler
 }
 
 /// The requests that a client sends without end.
@@ -101,11 +64,11 @@ struct Hostile {
 
 impl Hostile {
     /// Connects and sends a `Hello`. Returns `None` if the server refuses.
-    fn greet(address: &str, who: &Identity, shard: ShardId) -> Option<Self> {
+    fn greet(address: &str, identity: &Identity, shard: ShardId) -> Option<Self> {
         let mut stream = TcpStream::connect(address).ok()?;
         stream.set_write_timeout(Some(STUCK)).ok()?;
         let envelope = Envelope {
-            cluster: who.cluster,
+            cluster: identity.cluster,
             shard,
             epoch: Epoch::NONE,
             coordinator_epoch: 0,
@@ -115,7 +78,7 @@ impl Hostile {
         let hello = Message::Hello {
             role: Role::Client,
             from: InstanceId::default(),
-            to: who.instance,
+            to: identity.instance,
             log: LogId::default(),
             capabilities: Capabilities::CURRENT,
             history: History::default(),
@@ -180,24 +143,22 @@ fn put(sequence: u64, key: &str) -> Bytes {
 
 /// Attacks the primary with all clients at once, with the given kinds of flood in turn.
 fn attack(cluster: &Hosts, kinds: &[Flood], bytes: usize) -> Vec<Hostile> {
-    let who = Replica::read_identity(&cluster.path(PRIMARY)).unwrap();
-    flood(&cluster.localize("sdw1:6000"), &who, who.shard, CONNECTIONS, kinds, bytes)
+    let identity = Replica::read_identity(&cluster.path(PRIMARY)).unwrap();
+    flood(&cluster.localize("sdw1:6000"), &identity, identity.shard, CONNECTIONS, kinds, bytes)
 }
 
 fn flood(
     address: &str,
-    who: &Identity,
+    identity: &Identity,
     shard: ShardId,
     count: usize,
     kinds: &[Flood],
     bytes: usize,
 ) -> Vec<Hostile> {
     // Connections of an earlier round may still be closing.
-    let mut clients = Vec::new();
-    wait_until(|| {
-        clients.extend(Hostile::greet(address, who, shard));
-        clients.len() == count
-    });
+    let connect =
+        |_| eventually("a client is admitted", || Hostile::greet(address, identity, shard));
+    let mut clients: Vec<_> = (0..count).map(connect).collect();
     thread::scope(|scope| {
         for (client, kind) in clients.iter_mut().zip(kinds.iter().cycle()) {
             scope.spawn(move || client.flood(*kind, bytes));
@@ -216,19 +177,22 @@ fn cluster() -> Hosts {
     cluster
 }
 
-fn assert_below_limit(peaks: &Peaks, what: &str) {
-    let mib: Vec<_> = peaks.bytes().iter().map(|bytes| bytes >> 20).collect();
-    println!("{what}: primary {} MiB, mirror {} MiB", mib[0], mib[1]);
-    assert!(peaks.bytes().iter().all(|bytes| *bytes < LIMIT), "{what}: {mib:?} MiB");
+fn assert_below_limit(sampler: &MemorySampler, load: &str) {
+    let peaks = sampler.peaks();
+    let figures = ["primary", "mirror", "coordinator"]
+        .map(|name| format!("{name} {} MiB", peaks[name] >> 20))
+        .join(", ");
+    println!("{load}: {figures}");
+    assert!(peaks.values().all(|bytes| *bytes < LIMIT), "{load}: {figures}");
 }
 
 #[test]
 fn instance_memory_is_bounded_with_clients_that_never_read() {
     // The largest number of clients, a third each with reads, writes and invalid requests.
     let cluster = cluster();
-    let peaks = Peaks::of(&cluster, [2, 4]);
+    let sampler = sample_memory(&cluster);
     let clients = attack(&cluster, &[Flood::Gets, Flood::Puts, Flood::Nonsense], 4 << 20);
-    assert_below_limit(&peaks, "all kinds");
+    assert_below_limit(&sampler, "all kinds");
     // Other clients are served meanwhile.
     assert!(!cluster.ask(&format!("kv get {}", large_row())).ok().is_empty());
     drop(clients);
@@ -238,13 +202,12 @@ fn instance_memory_is_bounded_with_clients_that_never_read() {
 fn coordinator_memory_is_bounded_with_clients_that_never_read() {
     // The same through the coordinator's router, which holds the requests and the unread answers.
     let cluster = cluster();
-    let peaks = Peaks::of(&cluster, [1, 2]);
-    let who = Replica::read_identity(&cluster.path("data/sdw1/coordinator")).unwrap();
+    let sampler = sample_memory(&cluster);
+    let identity = Replica::read_identity(&cluster.path("data/sdw1/coordinator")).unwrap();
     let kinds = [Flood::Gets, Flood::Puts, Flood::Nonsense];
-    let clients = flood(&cluster.localize("sdw1:7000"), &who, ShardId(-1), 64, &kinds, 4 << 20);
-    let mib: Vec<_> = peaks.bytes().iter().map(|bytes| bytes >> 20).collect();
-    println!("coordinator {} MiB, primary {} MiB", mib[0], mib[1]);
-    assert!(peaks.bytes().iter().all(|bytes| *bytes < LIMIT), "{mib:?} MiB");
+    let clients =
+        flood(&cluster.localize("sdw1:7000"), &identity, ShardId(-1), 64, &kinds, 4 << 20);
+    assert_below_limit(&sampler, "through the coordinator");
     // Other clients are served meanwhile.
     assert!(cluster.ask("kv put other row --timeout 60").ok().starts_with("committed"));
     assert_eq!(cluster.ask("kv get other --timeout 60").ok(), "row\n");
@@ -262,7 +225,7 @@ fn instance_memory_is_bounded_under_every_load() {
     ] {
         for frozen in [false, true] {
             let cluster = cluster();
-            let peaks = Peaks::of(&cluster, [2, 4]);
+            let sampler = sample_memory(&cluster);
             if frozen {
                 cluster.signal(4, Signal::STOP);
             }
@@ -278,7 +241,7 @@ fn instance_memory_is_bounded_under_every_load() {
                 })
                 .collect();
             assert_below_limit(
-                &peaks,
+                &sampler,
                 &format!("{}, mirror frozen: {frozen}", names.join(" and ")),
             );
         }

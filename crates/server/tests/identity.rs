@@ -11,16 +11,15 @@ use outrigger_cluster::catalog::CatalogBackup;
 use outrigger_cluster::catalog::tables::Dbid;
 use outrigger_net::message::Role;
 use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget, Service};
-use outrigger_testkit::{LoopbackNetwork, PORTS, Process};
+use outrigger_testkit::{LoopbackNetwork, PORTS, Process, eventually};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 use crate::backup_book::{ARCHIVED, site, wait_archived};
-use crate::support::hosts::{Hosts, PATIENT};
+use crate::support::hosts::{Hosts, PATIENT, STANDBY};
 use crate::support::runbook::situation;
-use crate::support::{BINARY, agent, wait_until};
+use crate::support::{BINARY, agent};
 
 const PRODUCTION: &str = "--coordinator sdw1:7000";
-const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
 
 fn production() -> Hosts {
     Hosts::cluster(3, 3, &format!("{PATIENT}\n{STANDBY}"))
@@ -96,7 +95,7 @@ fn boot_copies(cluster: &Hosts) -> (LoopbackNetwork, Vec<Process>) {
         file = file.replace(&old, &new.to_string());
         // The copy is repeated if the agent has replaced a file meanwhile.
         let copy = format!("rm -rf copy{host} && cp -a data/sdw{host}/agent copy{host}");
-        wait_until(|| cluster.shell(&copy).code == Some(0));
+        eventually("the agent's directory is copied", || cluster.shell(&copy));
         cluster.shell(&format!("rm copy{host}/instances/*")).ok();
         let (dir, config) = (cluster.path(&format!("copy{host}")), cluster.path("agent.toml"));
         let text = format!("data_dir = '{}'\nlisten = '{new}:7070'\n", dir.display());
@@ -184,12 +183,9 @@ impl OldAddresses {
         let at = |host| [7070, 7000, 6000, 8000].map(|port| (old.address(host), port));
         let bind = |at: (String, u16)| {
             // The kernel closes the sockets of a killed process in the background.
-            let mut sockets = None;
-            wait_until(|| {
-                sockets = TcpListener::bind(&at).ok().zip(UdpSocket::bind(&at).ok());
-                sockets.is_some()
-            });
-            sockets.unwrap()
+            eventually("the old address is free", || {
+                TcpListener::bind(&at).ok().zip(UdpSocket::bind(&at).ok())
+            })
         };
         Self((0..3).flat_map(at).map(bind).collect())
     }
@@ -224,7 +220,7 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     let mut copy = situation("Copy a cluster");
     copy.run(&mut cluster, "--new-id");
     copy.run(&mut cluster, "recover -a");
-    wait_until(|| cluster.ask("recover -r -a").code == Some(0));
+    cluster.ask_until_ok("recover -r -a");
     cluster.wait_in_sync();
     copy.run(&mut cluster, "state");
     cluster.write(20);

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use outrigger_testkit::CommandResult;
 use serde_json::Value;
 
-use crate::support::{CommandResult, run};
+use crate::support::run;
 
 fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/clusters").join(name)

@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::hosts::Hosts;
-use crate::support::wait_until;
 
 /// Kills the host with the mirror of one shard and the primary of the other.
 fn lose_host(cluster: &mut Hosts) {
@@ -27,7 +26,7 @@ fn writes_wait_for_a_lost_replica_until_it_is_recovered_or_the_floor_is_lowered(
         }
     }
     cluster.start_agent(2);
-    wait_until(|| cluster.ask("recover -a -F").code == Some(0));
+    cluster.ask_until_ok("recover -a -F");
     cluster.write(100);
 
     lose_host(&mut cluster);

@@ -1,17 +1,14 @@
 //! Hosts with two networks, and agents that listen on only one of them: commands and votes use the
 //! first address that answers, and another one when it fails.
 
-use crate::support::{cluster_file, run, start_agent, wait_until};
+use outrigger_testkit::{AGENT_PORT, LoopbackNetwork, PORTS, eventually, write_cluster_file};
+
+use crate::support::{BINARY, agent, run};
 
 const HOSTS: u8 = 3;
-
-fn address(network: u8, host: u8) -> String {
-    format!("127.0.{}.{host}", 10 + network)
-}
-
-fn coordinator(network: u8, host: u8) -> String {
-    format!("{}:7000", address(network, host))
-}
+/// The test counts failed replicas, so a busy machine must cause no failover.
+const KEYS: &str = "name = 'test'\nsegments_per_host = 1\nsegment_bytes = 1048576\n\
+                    fts_probe_timeout = '10s'";
 
 /// Returns whether this many instances are shown as down.
 fn are_down(count: u8, coordinators: &str) -> bool {
@@ -22,55 +19,71 @@ fn are_down(count: u8, coordinators: &str) -> bool {
 
 #[test]
 fn the_cluster_works_with_one_of_two_networks() {
-    let directory = tempfile::tempdir().unwrap();
-    let home = directory.path();
-    let start = |host, network| start_agent(home, host, &address(network, host));
-    // On the second network, so nobody answers at the first address of any agent.
-    let mut agents: Vec<_> = (1..=HOSTS).map(|host| start(host, 2)).collect();
-    let hosts: Vec<_> = (1..=HOSTS).map(|host| vec![address(1, host), address(2, host)]).collect();
-    let file = cluster_file(home, &hosts, Some("h2"));
-    wait_until(|| run(&["init", &file, "-a"]).code == Some(0));
+    let home = tempfile::tempdir().unwrap();
+    let first = &LoopbackNetwork::reserve(HOSTS, &PORTS).unwrap();
+    let second = &LoopbackNetwork::reserve(HOSTS, &PORTS).unwrap();
+    let coordinator = |host, network: &LoopbackNetwork| format!("{}:7000", network.address(host));
+    let start_agent = |host: u8, network: &LoopbackNetwork| {
+        let config = home.path().join(format!("agent{host}.toml"));
+        let data_dir = home.path().join(format!("agent{host}"));
+        let listen = format!("{}:{AGENT_PORT}", network.address(host));
+        std::fs::write(&config, format!("data_dir = {data_dir:?}\nlisten = {listen:?}\n")).unwrap();
+        agent(BINARY, &config)
+    };
+
+    // The agents are on the second network, so none of them answers at its first address.
+    let mut agents: Vec<_> = (0..HOSTS).map(|host| start_agent(host, second)).collect();
+    let hosts: Vec<_> =
+        (0..HOSTS).map(|host| vec![first.address(host), second.address(host)]).collect();
+    let file = write_cluster_file(home.path(), &hosts, Some("h2"), KEYS).unwrap();
+    let file = file.to_str().unwrap();
+    eventually("the cluster is created", || run(&["init", file, "-a"]));
 
     // An instance listens on both of its addresses.
-    let all = (1..=2).flat_map(|host| [1, 2].map(|network| coordinator(network, host)));
-    let all = all.collect::<Vec<_>>().join(",");
-    run(&["kv", "put", "row", "1", "--coordinator", &coordinator(2, 1)]).ok();
-    for network in [1, 2] {
-        run(&["state", "-p", "--coordinator", &coordinator(network, 1)]).ok();
-        let at = (0..3_u8).map(|shard| {
-            let direct = format!("{}:{}", address(network, shard + 1), 6000);
-            let shard = shard.to_string();
-            let ask = ["kv", "count", "--direct", "--content", &shard, "--at", &direct];
-            run(&ask).ok().trim().parse::<u32>().unwrap()
+    run(&["kv", "put", "row", "1", "--coordinator", &coordinator(0, second)]).ok();
+    for network in [first, second] {
+        run(&["state", "-p", "--coordinator", &coordinator(0, network)]).ok();
+        let counts = (0..HOSTS).map(|shard| {
+            let primary = format!("{}:6000", network.address(shard));
+            let count =
+                ["kv", "count", "--direct", "--content", &shard.to_string(), "--at", &primary];
+            run(&count).ok().trim().parse::<u32>().unwrap()
         });
-        assert_eq!(at.sum::<u32>(), 1, "on network {network}");
+        assert_eq!(counts.sum::<u32>(), 1, "on {network:?}");
     }
+
+    let all =
+        [0, 1].map(|host| [coordinator(host, first), coordinator(host, second)]).concat().join(",");
+    let ask = |arguments: &[&str]| run(&[arguments, &["--coordinator", &all]].concat());
 
     // The third host returns on the first network. The coordinator reaches its agent there, which
     // starts the instances.
-    agents.remove(2).kill();
+    agents[2].kill();
     // A mirror that returned within its grace period would never count as down.
-    wait_until(|| are_down(2, &all));
-    agents.push(start(3, 1));
-    wait_until(|| run(&["recover", "-a", "--coordinator", &all]).code == Some(0));
+    eventually("the instances of the third host are down", || are_down(2, &all));
+    agents[2] = start_agent(2, first);
+    eventually("the third host is recovered", || ask(&["recover", "-a"]));
     assert!(are_down(0, &all));
 
     // Without the first host and its coordinator, the majority of the voters is on different
     // networks.
-    agents.remove(0).kill();
-    let activate = ["activate-standby", "-a", "--standby", &coordinator(1, 2)];
-    wait_until(|| run(&activate).code == Some(0));
-    wait_until(|| {
-        run(&["kv", "put", "row", "2", "--coordinator", &coordinator(1, 2)]).code == Some(0)
+    agents[0].kill();
+    let standby = coordinator(1, first);
+    eventually("the standby is activated", || {
+        run(&["activate-standby", "-a", "--standby", &standby])
     });
-    assert_eq!(run(&["kv", "get", "row", "--coordinator", &all]).ok().trim(), "2");
+    eventually("the standby takes a write", || {
+        run(&["kv", "put", "row", "2", "--coordinator", &standby])
+    });
+    assert_eq!(ask(&["kv", "get", "row"]).ok(), "2\n");
 
-    // Stopped, and started again with the cluster file, which lists both addresses of each agent.
-    wait_until(|| are_down(2, &all));
-    agents.push(start(1, 1));
-    wait_until(|| run(&["recover", "-a", "--coordinator", &all]).code == Some(0));
-    run(&["stop", "-a", "--coordinator", &all]).ok();
-    wait_until(|| run(&["start", "--cluster", &file, "--coordinator", &all]).code == Some(0));
-    assert_eq!(run(&["kv", "get", "row", "--coordinator", &all]).ok().trim(), "2");
-    run(&["stop", "-a", "--coordinator", &all]).ok();
+    eventually("the instances of the first host are down", || are_down(2, &all));
+    agents[0] = start_agent(0, first);
+    eventually("the first host is recovered", || ask(&["recover", "-a"]));
+
+    // The cluster file lists both addresses of each agent, so `start` finds them all.
+    ask(&["stop", "-a"]).ok();
+    eventually("the cluster starts", || ask(&["start", "--cluster", file]));
+    assert_eq!(ask(&["kv", "get", "row"]).ok(), "2\n");
+    ask(&["stop", "-a"]).ok();
 }

@@ -1,9 +1,9 @@
 //! What administrators are told when something fails: the reason, and the next command.
 
+use outrigger_testkit::eventually;
 use serde_json::Value;
 
 use crate::support::hosts::Hosts;
-use crate::support::wait_until;
 
 const KEYS: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"\n\
                     standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
@@ -11,15 +11,12 @@ const COORDINATOR_LOG: &str = "data/sdw1/agent/instances/1.log";
 
 /// Waits for a finding of `state -e` that has this text under this key.
 fn finding(cluster: &Hosts, key: &str, text: &str) -> Value {
-    let mut found = None;
-    wait_until(|| {
+    eventually(&format!("a finding has {text:?} under {key:?}"), || {
         let page: Value =
             serde_json::from_str(&cluster.ask("state -e --json").out).unwrap_or_default();
         let mut findings = page["findings"].as_array().into_iter().flatten();
-        found = findings.find(|at| at[key].to_string().contains(text)).cloned();
-        found.is_some()
-    });
-    found.unwrap()
+        findings.find(|finding| finding[key].to_string().contains(text)).cloned()
+    })
 }
 
 /// Waits for a warning with this text in a log, and checks that there is only one.
@@ -28,7 +25,7 @@ fn assert_one_warning(cluster: &Hosts, log: &str, text: &str) {
         let lines = std::fs::read_to_string(cluster.path(log)).unwrap();
         lines.lines().filter(|line| line.contains("WARN") && line.contains(text)).count()
     };
-    wait_until(|| count() > 0);
+    eventually(&format!("{log} warns of {text:?}"), || count() > 0);
     assert_eq!(count(), 1, "{log}: {text}");
 }
 
@@ -58,7 +55,9 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
         assert_one_warning(&cluster, log, failover);
         assert_one_warning(&cluster, log, "dbid 3 (sdw2:6000) left the in-sync set: ");
     }
-    wait_until(|| cluster.ask("catalog gp_configuration_history").ok().contains(failover));
+    eventually("the history has the failover", || {
+        cluster.ask("catalog gp_configuration_history").ok().contains(failover)
+    });
     // The cause is still known when the agent has started the process again.
     let out = finding(&cluster, "what", "runs, but is left out");
     assert_says(&out["where"], "dbid 3 (sdw2:6000)");
@@ -105,14 +104,16 @@ fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
     assert_says(&cluster.ask("state").out, "was stopped; start it with `outrigger start --agent");
 
     cluster.shell("mv data/sdw1/coordinator away").ok();
-    wait_until(|| {
+    eventually("`start` names the missing directory", || {
         let error = cluster.ask("start --cluster cluster.toml --timeout 0.5").err;
         error.contains("(dbid 1 on sdw1) is down") && error.contains("sdw1/coordinator")
     });
     cluster.shell("mv -T away data/sdw1/coordinator").ok();
     (2..=3).for_each(|host| cluster.kill_host(host));
     let start = "start --agent sdw1:7070 --timeout 0.5";
-    wait_until(|| cluster.ask(start).err.contains("needs 2 of 3 voting agents"));
+    eventually("`start` names the missing voters", || {
+        cluster.ask(start).err.contains("needs 2 of 3 voting agents")
+    });
 }
 
 #[test]
@@ -123,7 +124,9 @@ fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
     cluster.kill_host(1);
     cluster.start_agent(2);
     let activate = cluster.localize("activate-standby --standby sdw2:7000");
-    wait_until(|| cluster.ask("config").error(2).contains(&activate));
+    eventually("the error suggests the activation", || {
+        cluster.ask("config").error(2).contains(&activate)
+    });
     cluster.expect_refusal("top", &activate);
     let shown = cluster.ask("state").out;
     assert_says(&shown, "start the agent of sdw1");

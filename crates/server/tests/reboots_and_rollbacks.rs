@@ -1,7 +1,8 @@
 //! Real processes: hosts that are rebooted, replaced in place, or rolled back to disk snapshots.
 
+use outrigger_testkit::eventually;
+
 use crate::support::hosts::Hosts;
-use crate::support::wait_until;
 
 const KEYS: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"\n\
                     standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
@@ -10,7 +11,7 @@ const STANDBY: u16 = 8;
 
 fn wait_for_standby(cluster: &Hosts) {
     cluster.wait_for_state("-f", "streaming");
-    wait_until(|| cluster.replicas(-1).iter().filter(|it| it["in_sync"] == true).count() == 2);
+    eventually("the standby is in sync", || cluster.in_sync(-1) == 2);
 }
 
 #[test]
@@ -31,7 +32,7 @@ fn everything_comes_back_without_a_person() {
 fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vote_back() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     // The catalog has recycled the start of its log, as it does after minutes under load.
-    wait_until(|| {
+    eventually("the catalog has recycled its first segment", || {
         cluster.ask(&format!("config {}", "--set switchover_timeout=1000ms ".repeat(50))).ok();
         !cluster.path("data/sdw1/coordinator/wal/0000000000000000.seg").exists()
     });
@@ -106,13 +107,17 @@ fn an_agent_that_was_rolled_back_lets_no_old_coordinator_start() {
     restore(&mut cluster);
     cluster.start_agent(1);
     let log = cluster.path("data/sdw1/agent/instances/1.log");
-    wait_until(|| std::fs::read_to_string(&log).unwrap().contains("no primary can start"));
+    eventually("the old coordinator is refused", || {
+        std::fs::read_to_string(&log).unwrap().contains("no primary can start")
+    });
     // Now only the agent of sdw2 can tell it, because no coordinator runs.
     cluster.kill_host(1);
     cluster.shell("mv data/sdw2/standby away").ok();
     cluster.start_agent(2);
     restore(&mut cluster);
-    wait_until(|| cluster.shell("cmp snapshot/voter-0 data/sdw3/agent/voter-0").code == Some(1));
+    eventually("the voter has caught up", || {
+        cluster.shell("cmp snapshot/voter-0 data/sdw3/agent/voter-0").code == Some(1)
+    });
     cluster.shell("mv -T away data/sdw2/standby").ok();
     cluster.start_agent(1);
     cluster.write(20);
@@ -125,20 +130,22 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     cluster.kill_host(2);
     cluster.shell("cp -a data/sdw2/standby snapshot").ok();
     // Until its loss is recorded, the state would pass for that of the restarted standby.
-    wait_until(|| cluster.replicas(-1).iter().filter(|it| it["in_sync"] == true).count() == 1);
+    eventually("the standby is out of sync", || cluster.in_sync(-1) == 1);
     cluster.start_agent(2);
     wait_for_standby(&cluster);
     // The first save of the voter may still hold a commit LSN that the snapshot reaches.
     for millis in [1001, 1002] {
         cluster.shell("cp data/sdw3/agent/voter-0 seen").ok();
         cluster.ask(&format!("config --set switchover_timeout={millis}ms")).ok();
-        wait_until(|| cluster.shell("cmp seen data/sdw3/agent/voter-0").code == Some(1));
+        eventually("the voter has saved its state", || {
+            cluster.shell("cmp seen data/sdw3/agent/voter-0").code == Some(1)
+        });
     }
     cluster.kill_host(1);
     cluster.kill_host(2);
     cluster.shell("rm -r data/sdw2/standby && mv snapshot data/sdw2/standby").ok();
     cluster.start_agent(2);
-    wait_until(|| {
+    eventually("the activation is refused", || {
         let ran = cluster.ask("activate-standby --standby sdw2:7000 -a");
         assert_ne!(ran.code, Some(0), "it was activated");
         ran.err.contains("lacks commits")

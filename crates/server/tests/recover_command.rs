@@ -1,20 +1,15 @@
 //! `outrigger recover` recovers a replica from every fault: stopped, diverged, corrupt log or
 //! store, too far behind, wiped. It may be killed any number of times and run again. Each time it
 //! reports the way of recovery and the bytes sent, and afterwards both replicas are equal.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "a test may panic, and say what it saw"
-)]
+#![allow(clippy::print_stdout, reason = "the test shows how each replica was recovered")]
 
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use outrigger_testkit::eventually;
 use serde_json::Value;
 
+use crate::support::flip_bit_at;
 use crate::support::hosts::Hosts;
-use crate::support::wait_until;
 
 const PATIENT: &str = "mirroring = \"group\"\nfts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"";
 
@@ -54,13 +49,6 @@ fn dbid_and_dir(replica: &Value) -> (u16, PathBuf) {
     (u16::try_from(dbid).unwrap(), replica["datadir"].as_str().unwrap().into())
 }
 
-fn flip(path: &Path, at: u64) {
-    let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x08], at).unwrap();
-}
-
 /// Writes until the primary has recycled log that the replica in this directory lacks.
 fn write_past_retained_log(cluster: &mut Hosts, dir: &Path) {
     let segments = |dir: &Path| {
@@ -68,11 +56,9 @@ fn write_past_retained_log(cluster: &mut Hosts, dir: &Path) {
         let names = names.map(|entry| entry.file_name().to_string_lossy().into_owned());
         names.filter(|name| name.ends_with(".seg")).collect::<Vec<_>>()
     };
-    let primaries = cluster.replicas(0);
-    let primary =
-        primaries.iter().find(|replica| replica["role"] == "primary").map(dbid_and_dir).unwrap().1;
+    let (_, primary) = dbid_and_dir(&cluster.replica(0, "primary"));
     let last = segments(dir).into_iter().max().unwrap();
-    wait_until(|| {
+    eventually("the primary has recycled the missing log", || {
         cluster.write(10_000);
         segments(&primary).into_iter().min().is_some_and(|first| first > last)
     });
@@ -81,12 +67,12 @@ fn write_past_retained_log(cluster: &mut Hosts, dir: &Path) {
 fn inject(fault: Fault, dir: &Path) {
     match fault {
         Fault::Stopped | Fault::FellBehind => {}
-        Fault::CorruptLog => flip(&dir.join("wal/0000000000000000.seg"), 20 * 4096 + 150),
+        Fault::CorruptLog => flip_bit_at(&dir.join("wal/0000000000000000.seg"), 20 * 4096 + 150),
         Fault::CorruptStore => {
             // Corrupts the middle of the largest file, which is a table if there is one.
             let path = largest(&dir.join("store"), "").expect("a file of the store");
             let len = path.metadata().unwrap().len();
-            flip(&path, len / 2);
+            flip_bit_at(&path, len / 2);
         }
         Fault::Wiped => std::fs::remove_dir_all(dir).unwrap(),
     }
@@ -101,18 +87,13 @@ fn recover_with_kills(cluster: &Hosts, dbid: u16, kills: u64) -> Value {
         cluster.shell(&format!("timeout -s KILL {after} outrigger recover -a --json"));
         cluster.kill_if_running(dbid);
     }
-    let mut found = Value::Null;
-    wait_until(|| {
-        let ran = cluster.ask("recover -a --json");
-        found = ran
-            .out
-            .lines()
-            .last()
-            .map_or(Value::Null, |line| serde_json::from_str(line).unwrap_or(Value::Null));
-        ran.code == Some(0)
-    });
+    let output = cluster.ask_until_ok("recover -a --json");
     cluster.wait_in_sync();
-    found
+    last_report(&output)
+}
+
+fn last_report(output: &str) -> Value {
+    serde_json::from_str(output.lines().last().unwrap()).unwrap()
 }
 
 fn recovers_from_every_fault(kills: u64) {
@@ -124,10 +105,7 @@ fn recovers_from_every_fault(kills: u64) {
     cluster.ask("start --cluster cluster.toml").ok();
     cluster.wait_in_sync();
     cluster.write(3_000);
-    // The mirror of shard 0.
-    let mirror =
-        cluster.replicas(0).iter().find(|replica| replica["role"] == "mirror").cloned().unwrap();
-    let (dbid, dir) = dbid_and_dir(&mirror);
+    let (dbid, dir) = dbid_and_dir(&cluster.replica(0, "mirror"));
     for fault in
         [Fault::Stopped, Fault::CorruptLog, Fault::CorruptStore, Fault::FellBehind, Fault::Wiped]
     {
@@ -155,9 +133,7 @@ fn recovers_from_every_fault(kills: u64) {
         assert_eq!(compared.code, Some(0), "{fault:?}: {}{}", compared.out, compared.err);
     }
     // An old primary whose mirror took over.
-    let primary =
-        cluster.replicas(0).iter().find(|replica| replica["role"] == "primary").cloned().unwrap();
-    let (dbid, _) = dbid_and_dir(&primary);
+    let (dbid, _) = dbid_and_dir(&cluster.replica(0, "primary"));
     cluster.kill(dbid);
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(200);
@@ -174,20 +150,14 @@ fn recover_switched_with_kills(cluster: &Hosts, dbid: u16, kills: u64) -> Value 
         cluster.shell(&format!("timeout -s KILL {after} outrigger recover -a --json"));
         cluster.kill_if_running(dbid);
     }
-    let mut found = Value::Null;
-    wait_until(|| {
+    eventually("the old primary is back in sync", || {
         let ran = cluster.ask("recover -a --json");
-        found = ran
-            .out
-            .lines()
-            .last()
-            .map_or(Value::Null, |line| serde_json::from_str(line).unwrap_or(Value::Null));
-        let pair = cluster.replicas(0);
-        ran.code == Some(0)
-            && pair.len() == 2
-            && pair.iter().all(|replica| replica["in_sync"] == true)
-    });
-    found
+        if ran.code == Some(0) && cluster.in_sync(0) == 2 {
+            Some(last_report(&ran.out))
+        } else {
+            None
+        }
+    })
 }
 
 #[test]

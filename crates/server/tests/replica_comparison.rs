@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use outrigger_testkit::{CommandResult, eventually};
 use outrigger_wal::disk::plain::{PlainDisk, PlainOptions};
 use outrigger_wal::format::{BlockBuilder, RecordFlag, Seal};
 use outrigger_wal::salvage::salvage;
@@ -13,8 +14,8 @@ use outrigger_wal::{Lsn, RunningHash};
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::support::flip_bit;
 use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
-use crate::support::{CommandResult, flip_bit, wait_until};
 
 /// Returns a cluster whose shard 0 has more than 3 MB of log.
 fn loaded_cluster(keys: &str) -> Hosts {
@@ -44,7 +45,7 @@ fn replicas_are_equal_under_load_and_corruption_is_repaired() {
         assert!(found["state_bytes"].as_u64().unwrap() > 3_000_000, "{found}");
         assert!(found["state_hash"].is_string() && found["running_hash"].is_string(), "{found}");
     }
-    assert_eq!(load.end().code, Some(0));
+    assert_eq!(load.finish().code, Some(0));
 
     for replica in [MIRROR, PRIMARY] {
         flip_bit(&cluster.path(replica), 1);
@@ -53,7 +54,7 @@ fn replicas_are_equal_under_load_and_corruption_is_repaired() {
         let output = json(&ran)["differences"][0].as_str().unwrap().to_owned();
         assert!(output.contains("is corrupt on") && output.contains("LSN 0/1"), "{output}");
         // The comparison has reported the corruption, and the instance repairs it.
-        wait_until(|| compare(&cluster).code == Some(0));
+        eventually("the corruption is repaired", || compare(&cluster));
     }
 }
 
@@ -97,7 +98,7 @@ fn a_lone_primary_repairs_its_log_despite_a_torn_tail() {
     flip_bit(&dir, 0);
     cluster.signal_agent(1, Signal::CONT);
 
-    wait_until(|| cluster.ask("kv count").out == "18020\n");
+    eventually("all rows are served again", || cluster.ask("kv count").out == "18020\n");
     cluster.ask("stop -a").ok();
     cluster.ask(&format!("wal verify {PRIMARY}")).ok();
 }
@@ -112,11 +113,9 @@ fn corruption_on_both_replicas_makes_the_shard_read_only() {
     flip_bit(&cluster.path(MIRROR), 2);
     flip_bit(&cluster.path(PRIMARY), 2);
     assert_eq!(compare(&cluster).code, Some(1));
-    let mut output = String::new();
-    wait_until(|| {
+    let output = eventually("a write is refused", || {
         let ran = cluster.ask(&format!("kv put {key} value --timeout 5"));
-        output = ran.err;
-        ran.code == Some(2)
+        if ran.code == Some(2) { Some(ran.err) } else { None }
     });
     assert!(
         output.contains("read-only") && output.contains("corrupt on every replica"),

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use outrigger_testkit::eventually;
 use serde_json::Value;
 
+use crate::support::flip_bit;
 use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
-use crate::support::{flip_bit, wait_until};
 
 const PRIMARY_FILE: &str = "data/sdw1/agent/instances/2.toml";
 const MIRROR_FILE: &str = "data/sdw2/agent/instances/4.toml";
@@ -72,7 +73,7 @@ fn a_wiped_mirror_is_rebuilt_under_load_and_gets_in_sync() {
     for step in ["fetching", "logging", "verifying", "placing"] {
         assert!(told.iter().any(|line| line["step"] == step), "{step} is not told: {told:?}");
     }
-    load.end().ok();
+    load.finish().ok();
     for gone in ["rebuild", "rebuilding", "set-aside"] {
         assert!(!dir.join(gone).exists(), "{gone} is left");
     }
@@ -116,9 +117,11 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
     let dir = cluster.path(MIRROR);
     let mut slow =
         cluster.begin(&rebuild_command("-a --mode full --progress json --max-rate 600000"));
-    slow.wait_for("fetching");
+    slow.read_until("fetching");
     // More than two ranges.
-    wait_until(|| fetched_bytes(&dir.join("rebuilding")) > 600_000);
+    eventually("the rebuild has fetched some tables", || {
+        fetched_bytes(&dir.join("rebuilding")) > 600_000
+    });
     // SIGKILL.
     drop(slow);
 

@@ -3,17 +3,18 @@
 //! `OUTRIGGER_PREVIOUS` names the program of an earlier commit; `.ci/soak` builds one. Without it,
 //! both programs have the same code. The earlier one is stamped as release 0.0.0 in either case.
 
+use outrigger_testkit::eventually;
 use rustix::process::Signal;
 
+use crate::support::BINARY;
 use crate::support::hosts::Hosts;
 use crate::support::runbook::situation;
-use crate::support::{BINARY, wait_until};
 
 const CURRENT: &str = env!("CARGO_PKG_VERSION");
 
 /// Returns how many processes of the cluster report the current release, once all of them answer.
 fn upgraded(cluster: &Hosts) -> usize {
-    wait_until(|| cluster.ask("version").code == Some(0));
+    cluster.ask_until_ok("version");
     let listed = cluster.ask("version --json").json().remove(0);
     let processes = listed["processes"].as_array().unwrap();
     processes.iter().skip(1).filter(|it| it["release"] == CURRENT).count()
@@ -71,7 +72,7 @@ fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
     assert!(book.run(&mut cluster, "operations").contains("restarting dbid 6"));
     cluster.kill(1);
     cluster.signal_agent(3, Signal::CONT);
-    wait_until(|| cluster.ask("operations").code == Some(0));
+    cluster.ask_until_ok("operations");
     book.run(&mut cluster, "operations follow");
     assert!(book.run(&mut cluster, "operations cancel").contains("is not running"));
     let mut book = situation("Switch over or restart one content");
@@ -99,5 +100,7 @@ fn a_coordinator_logs_its_last_events_before_it_stops() {
     let cluster = Hosts::cluster(2, 2, "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
     let files = "data/sdw1/agent/instances/1";
     cluster.ask(&format!("switchover --content 1 -a && kill $(cut -d' ' -f1 {files}.pid)")).ok();
-    wait_until(|| cluster.shell(&format!("grep 'over from dbid 3' {files}.log")).code == Some(0));
+    eventually("the switchover is logged", || {
+        cluster.shell(&format!("grep 'over from dbid 3' {files}.log"))
+    });
 }

@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use outrigger_testkit::eventually;
 use rustix::process::Signal;
 
 use crate::support::hosts::{Hosts, PATIENT};
 use crate::support::runbook::{page, situation, situations};
-use crate::support::wait_until;
 
 fn mirrored() -> String {
     format!(
@@ -112,7 +112,7 @@ fn lost_replicas_are_recovered() {
     cluster.start_agent(3);
     cluster.wait_in_sync();
     for removed in ["data/sdw3/primary/gpseg2", "data/sdw3/mirror/gpseg1"] {
-        wait_until(|| !cluster.path(removed).exists());
+        eventually(&format!("{removed} is removed"), || !cluster.path(removed).exists());
     }
 }
 
@@ -227,7 +227,7 @@ fn the_standby_takes_over() {
     cluster.assert_all_rows();
     // The old coordinator returns but is not obeyed, and its data is removed.
     cluster.start_agent(1);
-    wait_until(|| !cluster.path("data/sdw1/coordinator").exists());
+    eventually("the old catalog is removed", || !cluster.path("data/sdw1/coordinator").exists());
     cluster.ask("recover -a").ok();
     cluster.ask("recover -r -a").ok();
     cluster.wait_in_sync();
@@ -331,9 +331,9 @@ fn commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(cluster: &Hosts,
     let line = format!("kv put key00000{other} '{}' --direct --content 2", same.trim());
     cluster.ask(&format!("{line} --at sdw3:6000,sdw4:8000")).ok();
     cluster.ask("start --agent sdw1:7070").ok();
-    wait_until(|| put("key000001", 1, "sdw2:6000,sdw3:8000", 10).code == Some(0));
+    eventually("the primary commits again", || put("key000001", 1, "sdw2:6000,sdw3:8000", 10));
     // The primary's request to go on alone may arrive after its mirror is back.
-    wait_until(|| {
+    eventually("the cluster is recovered", || {
         cluster.ask("recover -a");
         cluster.ask("state -e").code == Some(0)
     });
@@ -395,7 +395,7 @@ fn a_standby_can_be_forced_without_a_voter_majority() {
     }
     cluster.ask("recover -a").ok();
     cluster.ask("recover -r -a").ok();
-    wait_until(|| cluster.replicas(-1).len() == 2);
+    eventually("the catalog has two replicas", || cluster.replicas(-1).len() == 2);
     cluster.assert_all_rows();
     cluster.write(20);
     cluster.assert_all_rows();
@@ -412,7 +412,7 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
     cluster.expect_refusal("votes --take sdw2", "activate-standby --force");
     lost.run(&mut cluster, "votes");
     lost.run(&mut cluster, "activate-standby");
-    wait_until(|| cluster.ask("votes").out.contains("2 of 4"));
+    eventually("two of four agents vote", || cluster.ask("votes").out.contains("2 of 4"));
     lost.run(&mut cluster, "votes --take");
     lost.run(&mut cluster, "remove-standby");
     lost.run(&mut cluster, "state -e");
@@ -436,7 +436,9 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
     cluster.kill_host(1);
     std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
     cluster.start_agent(1);
-    wait_until(|| cluster.ask("rebuild-catalog --agent sdw1:7070 -a").code != Some(2));
+    eventually("the rebuild is no longer refused", || {
+        cluster.ask("rebuild-catalog --agent sdw1:7070 -a").code != Some(2)
+    });
     cluster.write(20);
     cluster.assert_all_rows();
 }
@@ -537,7 +539,7 @@ fn a_certificate_that_expires_soon_is_shown_and_renewed_without_a_restart() {
     assert!(!renewal.run(&mut cluster, "state -e").contains("of host sdw1"));
     renewal.run(&mut cluster, "cert tls --host sdw2");
     renewal.run(&mut cluster, "cp ");
-    wait_until(|| cluster.ask("state -e --tls tls/operator-ann").code == Some(0));
+    cluster.ask_until_ok("state -e --tls tls/operator-ann");
     renewal.run(&mut cluster, "state -e");
     assert_eq!(pids(&cluster), before);
 }

@@ -3,9 +3,11 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use outrigger_testkit::eventually;
+
 use crate::backup_book::{ARCHIVED, site};
 use crate::support::hosts::Hosts;
-use crate::support::{open_to_others, wait_until};
+use crate::support::open_to_others;
 
 /// Starts the agent of `sdw1` with these keys in its file, and its pages.
 fn start_with_pages(hosts: &mut Hosts, keys: &str) {
@@ -68,7 +70,9 @@ fn no_key_that_other_users_can_read_is_used() {
     }
     let keys = format!("metrics_tls = {:?}", hosts.path("pages.pem"));
     start_with_pages(&mut hosts, &keys);
-    wait_until(|| hosts.shell("cat data/sdw1/etc/agent.log").ok().contains("chmod 600"));
+    eventually("the agent refuses the key", || {
+        hosts.shell("cat data/sdw1/etc/agent.log").ok().contains("chmod 600")
+    });
     assert!(TcpStream::connect(hosts.localize("sdw1:17070")).is_err());
 }
 
@@ -120,12 +124,14 @@ fn pages_are_served_only_under_the_names_of_their_host() {
             fetch(&hosts, port, path, host).split(' ').nth(1).unwrap_or_default().to_owned()
         };
         for host in [&hosts.localize("sdw1:1"), "localhost", own.trim(), "status.example:80"] {
-            wait_until(|| status("/metrics", host) == "200");
+            eventually("the metrics are served", || status("/metrics", host) == "200");
         }
         for path in ["/metrics", "/status.json", "/targets", "/"] {
             assert_eq!(status(path, "rebound.example"), "421", "{port} {path}");
             assert!(!fetch(&hosts, port, path, "localhost").contains("HUSH"));
         }
-        wait_until(|| status("/health", "load-balancer.example") == "200");
+        eventually("the process is healthy", || {
+            status("/health", "load-balancer.example") == "200"
+        });
     }
 }

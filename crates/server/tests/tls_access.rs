@@ -1,9 +1,9 @@
 //! A cluster under TLS, and clients that may do nothing or only some things.
 
+use outrigger_testkit::eventually;
 use rustix::process::Signal;
 
 use crate::support::hosts::{Hosts, PATIENT};
-use crate::support::wait_until;
 
 fn hosts_with_certificates(keys: &str) -> Hosts {
     let mut cluster = Hosts::new(2, 2, keys);
@@ -73,7 +73,7 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
 
     // Revoked while everything runs, and admitted again with a new certificate.
     cluster.ask("cert tls --revoke client-app").ok();
-    wait_until(|| app("kv get a --timeout 1").code != Some(0));
+    eventually("the revoked client is refused", || app("kv get a --timeout 1").code != Some(0));
     assert!(ann("state -e").out.contains("Roles Switched"));
     cluster.ask("cert tls --client app").ok();
     assert_eq!(app("kv get b").ok(), "2\n");
@@ -87,5 +87,7 @@ fn a_public_port_in_plaintext_needs_the_plaintext_key() {
     hosts.expect_refusal(&format!("agent --config {file}"), "is not a loopback address");
     hosts.shell(&format!("echo 'plaintext = true' >> {file}")).ok();
     hosts.start_agent(1);
-    wait_until(|| hosts.shell("grep PLAINTEXT data/sdw1/etc/agent.log").code == Some(0));
+    eventually("the agent warns of plaintext", || {
+        hosts.shell("grep PLAINTEXT data/sdw1/etc/agent.log")
+    });
 }

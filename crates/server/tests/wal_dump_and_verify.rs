@@ -1,8 +1,7 @@
 //! `wal dump` and `wal verify`: the output from which others can check a log without our code.
 
-use std::io::Read;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -176,15 +175,12 @@ fn a_closed_pipe_ends_a_dump_without_an_error() {
     let home = tempfile::tempdir().unwrap();
     let body = vec![1; 100_000];
     log(home.path(), &[body.as_slice(); 8]);
-    let mut child = Command::new(BINARY)
-        .args(["wal", "dump", home.path().to_str().unwrap(), "--json", "--data"])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    drop(child.stdout.take());
-    let mut err = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut err).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(0));
-    assert_eq!(err, "");
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+
+    let mut dump = Command::new(BINARY);
+    dump.args(["wal", "dump", "--json", "--data"]).arg(home.path()).stdout(writer);
+    let result = outrigger_testkit::run(&mut dump);
+    assert_eq!(result.code, Some(0));
+    assert_eq!(result.err, "");
 }

@@ -9,14 +9,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use outrigger_testkit::{LoopbackNetwork, PORTS, Process};
+use outrigger_testkit::{CommandResult, LoopbackNetwork, PORTS, Process, eventually, is_alive};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{BINARY, CommandResult, Running, agent, begin_command, run_command, wait_until};
+use super::{BINARY, agent};
 
 /// Settings under which a busy machine causes no failover.
 pub(crate) const PATIENT: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"";
+
+/// The key of a cluster file that puts a standby on the second host.
+pub(crate) const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
 
 /// The data directory of shard 0's primary, which is dbid 2, in a cluster of two hosts.
 pub(crate) const PRIMARY: &str = "data/sdw1/primary/gpseg0";
@@ -92,12 +95,17 @@ impl Hosts {
 
     pub(crate) fn write_cluster_file(&self, name: &str, hosts: u8, keys: &str) {
         let [agent, coordinator, primaries, mirrors] = PORTS;
-        let segments =
-            if keys.contains("segment_bytes") { "" } else { "segment_bytes = 1048576\n" };
+        let mut keys = keys.to_owned();
+        for (key, default) in [("segment_bytes", 1 << 20), ("segments_per_host", 1)] {
+            if !keys.contains(key) {
+                keys.push_str(&format!("\n{key} = {default}"));
+            }
+        }
+
         let mut text = format!(
-            "name = \"runbook\"\nsegments_per_host = 1\n\
+            "name = \"runbook\"\n\
              data_dirs = [\"/data/{{host}}/primary\"]\nmirror_data_dirs = [\"/data/{{host}}/mirror\"]\n\
-             port_base = {primaries}\nmirror_port_base = {mirrors}\n{segments}{keys}\n\
+             port_base = {primaries}\nmirror_port_base = {mirrors}\n{keys}\n\
              coordinator = {{ host = \"sdw1\", port = {coordinator}, data_dir = \"/data/sdw1/coordinator\" }}\n"
         );
         for host in 1..=hosts {
@@ -128,12 +136,12 @@ impl Hosts {
 
     /// Runs a shell command in the directory of the cluster files.
     pub(crate) fn shell(&self, line: &str) -> CommandResult {
-        run_command(self.shell_command(line))
+        outrigger_testkit::run(&mut self.shell_command(line))
     }
 
     /// Starts an `outrigger` command.
-    pub(crate) fn begin(&self, line: &str) -> Running {
-        begin_command(self.shell_command(&format!("exec outrigger {line}")))
+    pub(crate) fn begin(&self, line: &str) -> Process {
+        Process::capture(&mut self.shell_command(&format!("exec outrigger {line}"))).unwrap()
     }
 
     fn shell_command(&self, line: &str) -> Command {
@@ -150,6 +158,12 @@ impl Hosts {
     /// Runs an `outrigger` command.
     pub(crate) fn ask(&self, line: &str) -> CommandResult {
         self.shell(&format!("outrigger {line}"))
+    }
+
+    /// Repeats an `outrigger` command until it succeeds, and returns its output.
+    #[track_caller]
+    pub(crate) fn ask_until_ok(&self, line: &str) -> String {
+        eventually(&format!("`outrigger {line}` succeeds"), || self.ask(line))
     }
 
     /// Runs an `outrigger` command and checks that it is refused with this text.
@@ -171,14 +185,36 @@ impl Hosts {
         found["copies"].as_array().cloned().unwrap_or_default()
     }
 
+    /// Returns the replica of a shard that is now its `"primary"` or `"mirror"`, or `Null`.
+    pub(crate) fn replica(&self, shard: i64, role: &str) -> Value {
+        self.replicas(shard).into_iter().find(|replica| replica["role"] == role).unwrap_or_default()
+    }
+
+    /// Returns the size of a shard's in-sync set.
+    pub(crate) fn in_sync(&self, shard: i64) -> usize {
+        self.replicas(shard).iter().filter(|replica| replica["in_sync"] == true).count()
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_for_primary(&self, shard: i64, host: &str) {
+        eventually(&format!("the primary of shard {shard} is on {host}"), || {
+            self.replica(shard, "primary")["host"] == host
+        });
+    }
+
     /// Waits until the coordinator reports no problems.
+    #[track_caller]
     pub(crate) fn wait_in_sync(&self) {
-        wait_until(|| self.ask("state -e").code == Some(0));
+        self.ask_until_ok("state -e");
     }
 
     /// Waits until `state` with this option prints this text.
-    pub(crate) fn wait_for_state(&self, option: &str, what: &str) {
-        wait_until(|| self.ask(&format!("state {option}")).out.contains(what));
+    #[track_caller]
+    pub(crate) fn wait_for_state(&self, option: &str, text: &str) {
+        let command = format!("state {option}");
+        eventually(&format!("`{command}` prints {text:?}"), || {
+            self.ask(&command).out.contains(text)
+        });
     }
 
     pub(crate) fn start_agent(&mut self, host: u8) {
@@ -195,7 +231,9 @@ impl Hosts {
     pub(crate) fn kill_host(&mut self, host: u8) {
         let pids = self.pids(host);
         self.agents.remove(&host).expect("it runs").kill();
-        wait_until(|| !pids.iter().any(|(_, pid)| is_alive(*pid)));
+        eventually("the instances of the host have exited", || {
+            !pids.iter().any(|(_, pid)| is_alive(*pid))
+        });
     }
 
     /// Returns the process of a running instance.
@@ -216,7 +254,7 @@ impl Hosts {
     pub(crate) fn kill(&self, dbid: u16) {
         let pid = self.pid(dbid);
         kill_process(pid, Signal::KILL).expect("was alive");
-        wait_until(|| !is_alive(pid));
+        eventually("the instance has exited", || !is_alive(pid));
     }
 
     /// Waits until a killed mirror, the only failed replica, has left the in-sync set.
@@ -225,7 +263,7 @@ impl Hosts {
     /// [`PATIENT`]. It is then killed again, after which the agent waits twice as long.
     pub(crate) fn wait_dropped(&self, dbid: u16) {
         let overdue = Instant::now() + Duration::from_secs(2);
-        wait_until(|| {
+        eventually("the mirror is marked down", || {
             let is_dropped = self.ask("state -Q").out.contains("Down");
             if !is_dropped && Instant::now() >= overdue {
                 self.kill_if_running(dbid);
@@ -239,7 +277,7 @@ impl Hosts {
         let pids = self.agents.keys().flat_map(|host| self.pids(*host));
         for (_, pid) in pids.into_iter().filter(|(at, _)| *at == dbid) {
             kill_process(pid, Signal::KILL).ok();
-            wait_until(|| !is_alive(pid));
+            eventually("the process has exited", || !is_alive(pid));
         }
     }
 
@@ -303,6 +341,7 @@ impl Hosts {
 }
 
 impl Drop for Hosts {
+    #[expect(clippy::print_stderr, reason = "a failed test shows the state of its cluster")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.ask("state -e").out);
@@ -312,14 +351,7 @@ impl Drop for Hosts {
         let left: Vec<_> = self.agents.keys().flat_map(|host| self.pids(*host)).collect();
         self.agents.clear();
         if !std::thread::panicking() {
-            wait_until(|| !left.iter().any(|(_, pid)| is_alive(*pid)));
+            eventually("all instances have exited", || !left.iter().any(|(_, pid)| is_alive(*pid)));
         }
     }
-}
-
-/// Returns whether a process exists and has not exited.
-pub(crate) fn is_alive(pid: Pid) -> bool {
-    // The first thread can be a zombie while the others still hold the ports and locks.
-    let text = std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()));
-    text.is_ok_and(|text| !(text.contains("State:\tZ") && text.contains("Threads:\t1\n")))
 }

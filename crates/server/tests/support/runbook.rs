@@ -7,6 +7,8 @@
 
 use std::path::Path;
 
+use outrigger_testkit::eventually;
+
 use super::hosts::Hosts;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -93,7 +95,7 @@ impl Situation {
         let mut ran = cluster.shell(&line);
         // On a busy machine the verdict may be that a heartbeat or an upload is late.
         if line.starts_with("outrigger state") && (exit, ran.code) == (0, Some(1)) {
-            super::wait_until(|| {
+            eventually("the state is healthy", || {
                 ran = cluster.shell(&line);
                 ran.code == Some(0)
             });

@@ -4,23 +4,22 @@
 //!
 //! Each fault has a register of its own, because the checker's memory grows with the square of a
 //! history's length.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod history;
 mod network;
 mod server;
-#[path = "../support/mod.rs"]
-mod support;
 
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 use std::{env, thread};
 
-use history::{History, unique};
-use network::Network;
-use server::Request;
-use support::{Group, NODES, TIMEOUT, eventually, unused_addresses};
+use outrigger_testkit::{TIMEOUT, eventually};
+
+use self::history::{History, unique};
+use self::network::Network;
+use self::server::Request;
+use crate::support::{Group, NODES, unused_addresses};
 
 /// With a configuration in this variable, the test's executable is a node.
 const NODE_CONFIG: &str = "OUTRIGGER_TEST_NODE";
@@ -101,7 +100,8 @@ fn node_command(group: &Group, at: usize, listen: &str) -> Command {
         "checkpoint_bytes": 1 << 20,
     });
     let mut command = Command::new(env::current_exe().unwrap());
-    command.arg("--nocapture").env(NODE_CONFIG, config.to_string()).stdout(Stdio::null());
+    command.args(["--include-ignored", "--nocapture", "histories_under_faults_are_linearizable"]);
+    command.env(NODE_CONFIG, config.to_string()).stdout(Stdio::null());
     command
 }
 

@@ -1,0 +1,14 @@
+//! The tests of the facade, the examples, the log's format and the tree, in one executable.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
+
+mod accounts;
+mod format_allocations;
+mod format_fixtures;
+mod front_door;
+mod fuzz_corpora;
+mod house_style;
+mod linearizability;
+mod metrics;
+mod queue;
+mod sqlite;
+mod support;
