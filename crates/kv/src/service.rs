@@ -571,6 +571,7 @@ mod tests {
     use outrigger_replica::runtime::ClientService;
     use outrigger_replica::store::StateStore;
     use outrigger_replica::store::StoreError;
+    use outrigger_testkit::eventually_async;
     use outrigger_wal::format::MIN_SEGMENT_BYTES;
     use outrigger_wal::{ClusterId, ShardId};
     use parking_lot::Mutex;
@@ -724,8 +725,7 @@ mod tests {
         let value = Some(Bytes::from_static(b"x"));
         assert_eq!(instance.request(&other, &Request::Get { key }), Answer::Value(value));
         drop((greedy, asked));
-        while instance.service.read_admission.count() > 0 {
-            instance.runtime.block_on(tokio::task::yield_now());
-        }
+        let are_released = async || instance.service.read_admission.count() == 0;
+        instance.runtime.block_on(eventually_async("the waiting reads are released", are_released));
     }
 }

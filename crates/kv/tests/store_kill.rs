@@ -2,13 +2,14 @@
 //! have the state of one of its checkpoints, no older than the last one reported. It must contain
 //! exactly the rows of that prefix of the log.
 
-use std::io::{BufRead, BufReader, Write as _};
+use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_kv::store::MemoryStore;
 use outrigger_replica::store::{KeyRange, StateStore};
+use outrigger_testkit::Process;
 use outrigger_wal::format::Record;
 
 use crate::store_support::{put, record};
@@ -25,13 +26,8 @@ fn options() -> LsmOptions {
 
 /// The child process. It continues from the applied LSN and reports each checkpoint, until it is
 /// killed.
-#[test]
-#[ignore = "is the child process of the other test"]
-fn child_writes_until_it_is_killed() {
-    let Some(dir) = std::env::var_os(DIR) else {
-        return;
-    };
-    let store = LsmStore::open(Path::new(&dir), options()).unwrap();
+fn write_until_killed(dir: &Path) {
+    let store = LsmStore::open(dir, options()).unwrap();
     let mut out = std::io::stdout().lock();
     let first = store.applied().0.saturating_sub(4096).div_ceil(1024);
     for n in first.. {
@@ -45,27 +41,21 @@ fn child_writes_until_it_is_killed() {
 
 #[test]
 fn a_kill_at_any_moment_falls_back_to_a_checkpoint() {
+    if let Some(dir) = std::env::var_os(DIR) {
+        return write_until_killed(Path::new(&dir));
+    }
+
     let dir = tempfile::tempdir().unwrap();
     for round in 1..=8 {
-        let mut child = Command::new(std::env::current_exe().unwrap())
-            .args([
-                "--exact",
-                "store_kill::child_writes_until_it_is_killed",
-                "--ignored",
-                "--nocapture",
-            ])
-            .env(DIR, dir.path())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let told = lines.map_while(Result::ok).filter_map(|line| {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--include-ignored", "--nocapture", "a_kill_at_any_moment_falls_back"]);
+        let mut child = Process::capture(command.env(DIR, dir.path())).unwrap();
+        let lines = std::iter::from_fn(|| child.next_line());
+        let told = lines.filter_map(|line| {
             line.split_once("checkpoint ").map(|(_, lsn)| lsn.parse::<u64>().unwrap())
         });
         let told = told.take(round * 3).last();
-        child.kill().unwrap();
-        child.wait().unwrap();
+        child.kill();
 
         let told = told.expect("the child reported checkpoints before it was killed");
         let store = LsmStore::open(dir.path(), options()).unwrap();

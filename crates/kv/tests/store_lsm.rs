@@ -9,6 +9,7 @@ use bytes::Bytes;
 use outrigger_kv::lsm::{LsmOptions, LsmStore};
 use outrigger_kv::store::{ClientId, MemoryStore, Op, Rows, SessionLimits, Write};
 use outrigger_replica::store::{KeyRange, Pair, StateStore, StoreError};
+use outrigger_testkit::eventually;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
@@ -369,10 +370,11 @@ fn a_store_continues_once_its_full_disk_has_space() {
     for list in lists.iter().filter(|list| list.is_symlink()) {
         std::fs::remove_file(list).unwrap();
     }
-    while let Err(error) = store.checkpoint() {
-        assert!(matches!(error, StoreError::DiskFull { .. }), "{error}");
-        std::thread::yield_now();
-    }
+    eventually("the store notices the free space", || match store.checkpoint() {
+        Ok(_) => true,
+        Err(StoreError::DiskFull { .. }) => false,
+        Err(error) => panic!("{error}"),
+    });
     store.apply(&[record(1, put("b", "2"))]).unwrap();
     store.checkpoint().unwrap();
     drop(store);

@@ -6,6 +6,7 @@ use std::io::Read;
 use bytes::Bytes;
 use outrigger_net::message::Message;
 use outrigger_net::transport::{Outbox, Side, TransportConfig, run_tcp};
+use outrigger_testkit::eventually;
 use outrigger_wal::Lsn;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -47,13 +48,13 @@ async fn frames_of_concurrent_threads_arrive_whole_and_in_order() {
         let (outbox, data, body) = (outbox.clone(), head(&data), body.clone());
         std::thread::spawn(move || {
             for n in 0..FRAMES {
-                while outbox.try_send(head(&numbered(thread, n)), Vec::new()).is_err() {
-                    std::thread::yield_now();
-                }
+                eventually("the outbox has room", || {
+                    outbox.try_send(head(&numbered(thread, n)), Vec::new()).is_ok()
+                });
                 if n % 5 == 0 {
-                    while outbox.try_send(data.clone(), body.clone()).is_err() {
-                        std::thread::yield_now();
-                    }
+                    eventually("the outbox has room", || {
+                        outbox.try_send(data.clone(), body.clone()).is_ok()
+                    });
                 }
             }
         });

@@ -134,6 +134,8 @@ fn open(dir: &Path) -> std::io::Result<Probe> {
 
 #[cfg(test)]
 mod tests {
+    use outrigger_testkit::eventually;
+
     use super::*;
     use outrigger_wal::disk::probe::PROBE_NAME;
 
@@ -175,13 +177,11 @@ mod tests {
         let probe = DiskProbe::start(vec![home.path().to_owned()], interval).unwrap();
         let age = probe.age();
         let path = home.path().join(PROBE_NAME);
-        while std::fs::read(&path).map_or(true, |page| page.first().is_none_or(|n| *n < 3)) {
-            std::thread::yield_now();
-        }
+        eventually("the probe is written three times", || {
+            std::fs::read(&path).is_ok_and(|page| page.first() >= Some(&3))
+        });
         drop(probe);
         // The thread held the only other reference.
-        while Arc::strong_count(&age.last_success) > 1 {
-            std::thread::yield_now();
-        }
+        eventually("the thread exits", || Arc::strong_count(&age.last_success) == 1);
     }
 }

@@ -11,6 +11,7 @@ use outrigger_node::group::{Node, NodeConfig};
 use outrigger_node::state_machine::StateMachine;
 use outrigger_replica::runtime::ReadLevel;
 use outrigger_sim::Rng;
+use outrigger_testkit::eventually;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -45,14 +46,7 @@ impl Group<'_> {
         config.write_timeout = Duration::from_millis(500);
         config.init = true;
         // A dropped node may still hold its files for a moment.
-        let until = std::time::Instant::now() + TIMEOUT;
-        let node = loop {
-            match Node::open_blocking(config.clone()) {
-                Ok(node) => break node,
-                Err(error) => assert!(std::time::Instant::now() < until, "{error}"),
-            }
-            std::thread::yield_now();
-        };
+        let node = eventually("the node opens", || Node::open_blocking(config.clone()));
         *self.nodes[at].lock() = Some(node);
     }
 
@@ -97,10 +91,7 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
     let nodes = (0..3).map(|_| Mutex::default()).collect();
     let group = Group { dir: dir.path(), peers, nodes };
     (0..3).for_each(|at| group.open(at));
-    let until = std::time::Instant::now() + TIMEOUT;
-    while let Err(error) = group.node(0).unwrap().init_blocking() {
-        assert!(std::time::Instant::now() < until, "{error}");
-    }
+    eventually("the group is founded", || group.node(0).unwrap().init_blocking());
     let (stop, acked) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for thread in 0..4_u64 {
@@ -121,20 +112,16 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
             group.open(at);
         }
         // The steps can follow each other so fast that the group never serves between them.
-        let until = std::time::Instant::now() + TIMEOUT;
-        while acked.load(Ordering::Relaxed) == 0 && std::time::Instant::now() < until {
-            std::thread::yield_now();
-        }
+        let waiter = scope
+            .spawn(|| eventually("a write is acknowledged", || acked.load(Ordering::Relaxed) > 0));
+        // The writers have to stop even if the wait fails, or the scope would never end.
+        let waited = waiter.join();
         stop.store(true, Ordering::Relaxed);
+        waited.unwrap();
     });
     let last = group.node(0).unwrap();
-    let until = std::time::Instant::now() + TIMEOUT;
-    let total = loop {
-        match last.write_blocking(()) {
-            Ok(total) => break total,
-            Err(error) => assert!(std::time::Instant::now() < until, "seed {seed}: {error}"),
-        }
-    };
+    let total =
+        eventually(&format!("a write succeeds with seed {seed}"), || last.write_blocking(()));
     let acked = acked.into_inner();
     assert!(total > acked && acked > 0, "seed {seed}: {total} of {acked} acknowledged writes");
 }

@@ -19,6 +19,7 @@ use outrigger_replica::runtime::{
     CommitOutcome, ConfigStore, Replica, ReplicaError, ReplicaOptions, Status,
 };
 use outrigger_replica::store::PairStore;
+use outrigger_testkit::eventually;
 use outrigger_wal::disk::FileId;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -223,6 +224,9 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
         std::thread::spawn(move || {
             let (mut taken, mut sequence) = (Vec::new(), 0);
             while !stop.load(Ordering::SeqCst) {
+                eventually("a replica serves", || {
+                    replicas.iter().any(|replica| replica.status().serving_epoch.is_some())
+                });
                 for replica in &replicas {
                     let key = format!("k{sequence}");
                     let record = put(&key, "v", sequence + 1);
@@ -232,7 +236,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
                             taken.push(key);
                             sequence += 1;
                         }
-                        Err(ReplicaError::NotPrimary) => std::thread::yield_now(),
+                        Err(ReplicaError::NotPrimary) => {}
                         Err(error) => panic!("{error}"),
                     }
                 }

@@ -14,6 +14,7 @@ use outrigger_replica::runtime::{
     AtLimit, ConfigStore, PendingCommit, Replica, ReplicaError, ReplicaOptions, SlotBudget,
 };
 use outrigger_replica::store::PairStore;
+use outrigger_testkit::eventually;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
@@ -99,6 +100,29 @@ fn try_append(replica: &Replica, sequence: u64) -> Option<PendingCommit> {
     }
 }
 
+/// Appends without waiting for commits, until the lag of the mirror pauses writes. Returns the
+/// number of records, and the last of them.
+fn append_until_paused(
+    primary: &Replica,
+    events: &mpsc::Receiver<Event>,
+) -> (u64, Option<PendingCommit>) {
+    let is_pause =
+        |event| matches!(event, Event::WritesPaused { replica: MIRROR, limit: Limit::Lag });
+    let mut sequence = 0;
+    let mut last = None;
+
+    eventually("writes are paused", || {
+        while !events.try_iter().any(is_pause) {
+            let Some(pending) = try_append(primary, sequence + 1) else { return false };
+            sequence += 1;
+            last = Some(pending);
+            assert!(sequence < 10_000, "writes are not held: {:?}", primary.status());
+        }
+        true
+    });
+    (sequence, last)
+}
+
 /// Returns the disk usage of the log.
 fn log_bytes(home: &Path) -> u64 {
     let files = std::fs::read_dir(home.join("wal")).expect("a directory").flatten();
@@ -148,17 +172,7 @@ fn with_hold_writes_the_primary_waits_until_its_mirror_has_caught_up() {
     let (max_bytes, min_free_bytes) = (4 * SEGMENT, 0);
     let budget = SlotBudget { max_bytes, min_free_bytes, at_limit, ..SlotBudget::default() };
     let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
-    let is_held =
-        |event| matches!(event, Event::WritesPaused { replica: MIRROR, limit: Limit::Lag });
-    let (mut sequence, mut last) = (0, None);
-    while !told.try_iter().any(is_held) {
-        // Held writes are not awaited.
-        match try_append(&primary, sequence + 1) {
-            Some(pending) => (sequence, last) = (sequence + 1, Some(pending)),
-            None => std::thread::yield_now(),
-        }
-        assert!(sequence < 10_000, "writes are not held: {:?}", primary.status());
-    }
+    let (sequence, last) = append_until_paused(&primary, &told);
     // Held writes fill the memory of the log, and then there is no space for another one.
     let held = try_append(&primary, sequence + 1).or(last).expect("something was written");
     assert!(!held.is_committed(), "{:?}", primary.status());
@@ -179,14 +193,7 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
     let (max_bytes, at_limit) = (4 * SEGMENT, AtLimit::PauseWrites);
     let budget = SlotBudget { max_bytes, min_free_bytes: 0, at_limit, ..SlotBudget::default() };
     let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
-    let mut sequence = 0;
-    while !told.try_iter().any(|event| matches!(event, Event::WritesPaused { .. })) {
-        match try_append(&primary, sequence + 1) {
-            Some(_) => sequence += 1,
-            None => std::thread::yield_now(),
-        }
-        assert!(sequence < 10_000, "writes are not held: {:?}", primary.status());
-    }
+    let (sequence, _) = append_until_paused(&primary, &told);
     // The writes before the pause may all commit. This one is held, unless others fill the memory.
     sequence += u64::from(try_append(&primary, sequence + 1).is_some());
     assert!(matches!(primary.close(), Err(ReplicaError::InDoubt { .. })));

@@ -20,6 +20,7 @@ use outrigger_replica::runtime::{
 use outrigger_replica::store::{
     KeyRange, Pair, PairStore, Partition, Snapshot, StateStore, StoreError,
 };
+use outrigger_testkit::eventually;
 use outrigger_wal::format::Record;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -279,10 +280,7 @@ fn a_dropped_replica_locks_its_directory_until_its_store_is_released() {
     assert!(!matches!(pending.wait(), CommitOutcome::Accepted { .. }));
     assert!(matches!(Replica::lock(&home), Err(ReplicaError::Locked(_))));
     store.set(Gate::Open);
-    let began = std::time::Instant::now();
-    while Replica::lock(&home).is_err() {
-        assert!(began.elapsed() < TIMEOUT, "the directory is still locked");
-    }
+    eventually("the directory is unlocked", || Replica::lock(&home).is_ok());
     assert_eq!(Arc::strong_count(&store), 1, "the store is still in use");
 }
 

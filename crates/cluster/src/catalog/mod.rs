@@ -221,6 +221,8 @@ impl StateStore for Catalog {
 mod tests {
     use std::thread;
 
+    use outrigger_testkit::eventually;
+
     use super::*;
     use outrigger_replica::config::dual_slot_file::MemorySlots;
 
@@ -234,9 +236,7 @@ mod tests {
             let seen = catalog.read(|_| {
                 scope.spawn(|| catalog.advance(Lsn(7)));
                 // A reader holds the lock and another one is refused, so a writer is waiting.
-                while catalog.inner.try_read().is_some() {
-                    thread::yield_now();
-                }
+                eventually("a writer is waiting", || catalog.inner.try_read().is_none());
                 catalog.read(|state| state.shards.len())
             });
             assert_eq!(seen, 0);

@@ -11,8 +11,8 @@ use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::tests::{Group, founding_config};
-use super::{Node, NodeConfig, NodeStatus, WriteError};
+use super::tests::{Group, founding_config, wait_for_status};
+use super::{Node, NodeConfig, WriteError};
 use crate::ErrorKind;
 use crate::state_machine::entry::Stamp;
 use crate::state_machine::{ApplyContext, ReplicatedState, StateMachine};
@@ -51,14 +51,10 @@ async fn start(group: &Group, change: impl Fn(NodeConfig) -> NodeConfig) -> [Nod
     let open = |at| open(change(config(group, at)));
     let nodes = [open(0).await, open(1).await, open(2).await];
     for node in &nodes {
-        until(node, |status| status.in_sync == 3).await;
+        wait_for_status(node, |status| status.in_sync == 3).await;
     }
     timeout(LONG, nodes[0].primary()).await.unwrap().unwrap();
     nodes
-}
-
-async fn until(node: &Node<Journal>, holds: impl Fn(&NodeStatus) -> bool) {
-    timeout(LONG, node.status().wait_for(holds)).await.unwrap().unwrap();
 }
 
 fn replica(node: &Node<Journal>) -> Replica {
@@ -91,7 +87,7 @@ async fn a_clock_that_jumps_ahead_is_reported_and_time_does_not_go_back_in_a_fai
     let store = first.shared.running().unwrap().store.clone();
     let prepared = Journal::replies(&store).prepare::<Bytes>(None, Stamp::new(epoch, ahead), &[0]);
     assert!(replica(&first).append(prepared.unwrap().1).unwrap().committed().await.is_committed());
-    until(&third, |status| status.time_ahead.is_some()).await;
+    wait_for_status(&third, |status| status.time_ahead.is_some()).await;
     first.shutdown().await.unwrap();
     let (_, next_epoch, time) = second.write_once(1, 1, EMPTY).await.unwrap();
     assert!(next_epoch > epoch && time == ahead);

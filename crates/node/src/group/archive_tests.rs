@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outrigger_archive::{Location, Target};
-use tokio::time::{interval, timeout};
+use outrigger_testkit::eventually_async;
 
 use super::report::NodeReport;
 use super::tests::{Counters, Group, add, founding_config, wait_for_role};
@@ -27,27 +27,20 @@ async fn archive_of(group: &Group) -> String {
     url
 }
 
-async fn until(holds: impl Fn() -> bool) {
-    let mut looks = interval(Duration::from_millis(20));
-    let reached = async {
-        while !holds() {
-            looks.tick().await;
-        }
-    };
-    timeout(TIMEOUT, reached).await.unwrap();
-}
-
 #[tokio::test]
 async fn a_node_reports_trouble_for_as_long_as_its_archive_refuses_it() {
     let (old, new) = (Group::new(1), Group::new(1));
     let config = config(&new, 0).with_archive(archive_of(&old).await);
     let node = Node::<Counters>::open(config).await.unwrap();
     assert_eq!(node.write(add("a")).await, Ok(1));
-    until(|| node.archive_status().is_some_and(|it| it.failure.is_some())).await;
+    eventually_async("archiving fails", async || {
+        node.archive_status().is_some_and(|it| it.failure.is_some())
+    })
+    .await;
     let trouble = || NodeReport::of(&node.shared.local).trouble;
     assert!(trouble().is_some_and(|it| it.contains("archive")), "{:?}", trouble());
     std::fs::rename(old.dir.path().join("archive"), old.dir.path().join("moved")).unwrap();
-    until(|| trouble().is_none()).await;
+    eventually_async("the trouble is over", async || trouble().is_none()).await;
 }
 
 #[tokio::test]
@@ -56,7 +49,10 @@ async fn the_wiped_founder_of_a_restored_group_returns_after_the_archive_is_gone
     let restore = Restore::new(Location::new(archive_of(&old).await), Target::Latest);
     let open = |at| Node::<Counters>::open(config(&new, at).with_restore(restore.clone()));
     let (first, second, third) = tokio::try_join!(open(0), open(1), open(2)).unwrap();
-    until(|| [&first, &second, &third].iter().all(|it| it.status().borrow().in_sync == 3)).await;
+    eventually_async("all nodes are in sync", async || {
+        [&first, &second, &third].iter().all(|it| it.status().borrow().in_sync == 3)
+    })
+    .await;
     first.shutdown().await.unwrap();
     drop(old);
     std::fs::remove_dir_all(new.dir.path().join("0")).unwrap();

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use outrigger_testkit::eventually_async;
 use outrigger_wal::disk::FileId;
-use tokio::time::{interval, timeout};
+use tokio::time::timeout;
 
 use super::Node;
 use super::tests::{Counters, Group, add, founding_config};
@@ -24,13 +25,7 @@ async fn an_empty_node_takes_at_most_16_mib() {
     assert_eq!(node.write(add("a")).await, Ok(1));
     // The log prepares its next segment in the background.
     let next = group.dir.path().join("0/wal").join(FileId::Segment(1).name());
-    let mut looks = interval(Duration::from_millis(20));
-    let prepared = async {
-        while !next.exists() {
-            looks.tick().await;
-        }
-    };
-    timeout(TIMEOUT, prepared).await.unwrap();
+    eventually_async("the next segment is prepared", async || next.exists()).await;
     let bytes = bytes_below(group.dir.path());
     assert!(bytes <= 16 << 20, "{bytes} bytes");
 }

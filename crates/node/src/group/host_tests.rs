@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use outrigger_testkit::eventually;
 use outrigger_wal::disk::probe::PROBE_NAME;
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::time::timeout;
@@ -87,11 +88,8 @@ impl Serialize for SlowToSave {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if let Some(probe) = &self.0 {
             let written = || probe.metadata().and_then(|it| it.modified()).ok();
-            let (before, began) = (written(), Instant::now());
-            while written() == before {
-                assert!(began.elapsed() < Duration::from_secs(20), "nobody probes the disk");
-                std::thread::yield_now();
-            }
+            let before = written();
+            eventually("the disk probe writes its file", || written() != before);
         }
         serializer.serialize_newtype_struct("SlowToSave", &self.0)
     }

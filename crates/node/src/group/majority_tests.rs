@@ -4,15 +4,16 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use outrigger_replica::runtime::{ReadLevel, SyncLevel};
+use outrigger_testkit::eventually_async;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::admin::GroupState;
-use super::tests::{Counters, Group, add};
-use super::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus};
-use crate::state_machine::{ReplicatedState, StateMachine};
+use super::tests::{Counters, Group, add, wait_for_status};
+use super::{MemberKind, Node, NodeConfig, NodeRole};
+use crate::state_machine::StateMachine;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -28,13 +29,8 @@ async fn found<S: StateMachine>(config: impl Fn(usize) -> NodeConfig) -> [Node<S
     let open = async |at| Node::open(config(at)).await.unwrap();
     let nodes = [open(0).await, open(1).await, open(2).await];
     nodes[0].init().await.unwrap();
-    until(&nodes[0], |it| it.role == NodeRole::Primary && it.in_sync == 3).await;
+    wait_for_status(&nodes[0], |it| it.role == NodeRole::Primary && it.in_sync == 3).await;
     nodes
-}
-
-async fn until<S: ReplicatedState>(node: &Node<S>, holds: impl FnMut(&NodeStatus) -> bool) {
-    let is_reached = tokio::time::timeout(LIMIT, node.status().wait_for(holds)).await.is_ok();
-    assert!(is_reached, "{node:?}");
 }
 
 #[tokio::test]
@@ -46,7 +42,7 @@ async fn a_lone_primary_answers_no_write_and_steps_down_and_its_disk_is_not_need
     second.shutdown().await.unwrap();
     tokio::select! {
         Ok(_) = first.write(add("a")) => panic!("a write was answered from one disk"),
-        () = until(&first, |it| it.role != NodeRole::Primary) => {}
+        () = wait_for_status(&first, |it| it.role != NodeRole::Primary) => {}
     }
     first.shutdown().await.unwrap();
     let open = async |at| Node::<Counters>::open(config(&group, 3, at)).await.unwrap();
@@ -60,12 +56,15 @@ async fn running_nodes_are_removed_down_to_one_beginning_with_the_primary() {
     let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
     for (total, removed) in (1..).zip([first, second]) {
         removed.remove_node(&removed.shared.local.config.address).await.unwrap();
-        until(&removed, |it| it.waiting.as_ref().is_some_and(|it| it.contains("no member"))).await;
+        wait_for_status(&removed, |it| {
+            it.waiting.as_ref().is_some_and(|it| it.contains("no member"))
+        })
+        .await;
         assert!(removed.changed(outrigger_wal::Lsn(u64::MAX)).await.is_err());
         removed.shutdown().await.unwrap();
         assert_eq!(third.write_once(1, total, add("a")).await, Ok(total));
     }
-    until(&third, |it| it.min_in_sync == 1).await;
+    wait_for_status(&third, |it| it.min_in_sync == 1).await;
     assert_eq!(third.members().await.len(), 1);
     assert!(third.remove_node(&group.peers[2]).await.is_err());
 }
@@ -77,12 +76,12 @@ async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_repl
     let (first, second) = (open(0).await, open(1).await);
     first.init().await.unwrap();
     first.add_node(&group.peers[1], MemberKind::ReadReplica).await.unwrap();
-    until(&second, |it| it.role == NodeRole::Learner).await;
+    wait_for_status(&second, |it| it.role == NodeRole::Learner).await;
     second.shutdown().await.unwrap();
     assert_eq!(first.write(add("a")).await, Ok(1));
 
     let second = open(1).await;
-    until(&second, |it| it.role == NodeRole::Learner).await;
+    wait_for_status(&second, |it| it.role == NodeRole::Learner).await;
     assert!(second.force_primary().await.is_err(), "it reaches the primary");
     assert_eq!(second.read(ReadLevel::Linearizable, |it| it.0["a"]).await.unwrap(), 1);
     let seen = first.members().await.remove(1);
@@ -92,12 +91,12 @@ async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_repl
     );
 
     first.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
-    until(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
+    wait_for_status(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
     while first.shared.local.newest_value().unwrap().voters.len() < 2 {
         first.write(add("b")).await.unwrap();
     }
     first.switch_over(&group.peers[1]).await.unwrap();
-    until(&second, |it| it.role == NodeRole::Primary).await;
+    wait_for_status(&second, |it| it.role == NodeRole::Primary).await;
 }
 
 #[tokio::test]
@@ -108,12 +107,12 @@ async fn a_forced_primary_commits_alone_only_until_another_replica_is_in_sync() 
         node.shutdown().await.unwrap();
         std::fs::remove_dir_all(group.dir.path().join(name)).unwrap();
     }
-    until(&first, |it| it.role != NodeRole::Primary).await;
+    wait_for_status(&first, |it| it.role != NodeRole::Primary).await;
     first.force_primary().await.unwrap();
     assert_eq!(first.write(add("a")).await, Ok(1));
-    until(&first, |it| it.min_in_sync == 1).await;
+    wait_for_status(&first, |it| it.min_in_sync == 1).await;
     let _second = Node::<Counters>::open(config(&group, 3, 1)).await.unwrap();
-    until(&first, |it| it.min_in_sync == 2).await;
+    wait_for_status(&first, |it| it.min_in_sync == 2).await;
 }
 
 #[tokio::test]
@@ -177,7 +176,7 @@ async fn a_primary_whose_apply_hangs_is_replaced_by_the_mirror_that_has_applied_
     }
     let _first_hangs = hang(&first).await;
     assert_eq!(first.write_once(1, 1, ()).await, Ok(67));
-    until(&third, |it| it.role == NodeRole::Primary).await;
+    wait_for_status(&third, |it| it.role == NodeRole::Primary).await;
 }
 
 #[tokio::test]
@@ -187,8 +186,25 @@ async fn a_primary_whose_inline_writer_hangs_in_apply_is_replaced() {
     let (_first_hangs, primary) = (hang(&first).await, first.primary().await.unwrap());
     let (epoch, writer) = (primary.epoch(), first.clone());
     std::thread::spawn(move || writer.block_on(primary.write_inline(())));
-    until(&second, |it| it.epoch > epoch).await;
+    wait_for_status(&second, |it| it.epoch > epoch).await;
     assert_eq!(second.write_once(1, 1, ()).await, Ok(3));
+}
+
+/// Waits until a primary has applied all that it has logged, and logs nothing for a whole tick. A
+/// slow disk or mirror does not look like this, because it leaves a block uncommitted.
+async fn wait_until_idle(primary: &Node<Hanging>) {
+    let replica = primary.shared.local.member().unwrap().replica().clone();
+    let mut last_busy = replica.status();
+
+    eventually_async("the primary is idle", async || {
+        let status = replica.status();
+        if status.end != last_busy.end || status.applied < status.end {
+            last_busy = status;
+            return false;
+        }
+        status.ticks >= last_busy.ticks + 2
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -203,10 +219,13 @@ async fn a_mirror_that_applies_too_little_leaves_or_holds_writes_back_at_the_flo
         }
     };
     write_128_kib().await;
-    until(&first, |it| it.in_sync == 2).await;
+    wait_for_status(&first, |it| it.in_sync == 2).await;
     let second_hangs = hang(&second).await;
     let mut writes = std::pin::pin!(write_128_kib());
-    assert!(tokio::time::timeout(Duration::from_secs(1), &mut writes).await.is_err());
+    tokio::select! {
+        () = &mut writes => panic!("the writes did not wait for the mirror"),
+        () = wait_until_idle(&first) => {}
+    }
     assert!(first.members().await[0].trouble.is_some());
     drop(second_hangs);
     writes.await;
@@ -220,7 +239,7 @@ async fn writers_that_wait_for_apply_go_on_without_a_mirror_that_hangs_in_it() {
     let third_hangs = hang(&third).await;
     assert_eq!(first.write(()).await, Ok(2));
     drop(third_hangs);
-    until(&first, |it| it.in_sync == 3).await;
+    wait_for_status(&first, |it| it.in_sync == 3).await;
 }
 
 /// Hangs in `clone` instead of `apply`.
@@ -277,7 +296,7 @@ async fn a_primary_to_which_nobody_can_connect_is_replaced() {
         () = firewall => panic!("the port has failed"),
     };
     assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));
-    until(&first, |it| it.role != NodeRole::Primary).await;
+    wait_for_status(&first, |it| it.role != NodeRole::Primary).await;
 }
 
 #[tokio::test]
@@ -287,7 +306,8 @@ async fn the_node_with_the_most_log_is_forced_and_the_other_survivor_serves_besi
     let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
     let reader = open(3).await;
     first.add_node(&group.peers[3], MemberKind::ReadReplica).await.unwrap();
-    while second.members().await.len() < 4 {}
+    eventually_async("the mirror knows the new member", async || second.members().await.len() >= 4)
+        .await;
     second.shutdown().await.unwrap();
     assert_eq!(first.write_once(1, 1, add("a")).await, Ok(1));
     assert_eq!(reader.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));
@@ -303,7 +323,7 @@ async fn the_node_with_the_most_log_is_forced_and_the_other_survivor_serves_besi
     for lost in [0, 2] {
         reader.remove_node(&group.peers[lost]).await.unwrap();
     }
-    until(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
+    wait_for_status(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, channel};
 use outrigger_archive::{Location, Target};
 use outrigger_replica::runtime::ReadLevel;
 use outrigger_replica::store::StoreError;
+use outrigger_testkit::eventually_async;
 use outrigger_wal::Lsn;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -62,9 +63,10 @@ async fn a_rolled_back_mirror_does_not_serve_and_says_why_until_its_primary_retu
     wait_for_in_sync(&first, 2).await;
     assert_eq!(first.write(add("a")).await, Ok(2));
     let commit = first.shared.local.member().unwrap().replica().status().commit;
-    while third.shared.local.acceptor().unwrap().commit().lsn < commit {
-        tokio::task::yield_now().await;
-    }
+    eventually_async("the witness knows of the commit", async || {
+        third.shared.local.acceptor().unwrap().commit().lsn >= commit
+    })
+    .await;
     // In this order the mirror stays in sync, because the primary has no majority to remove it.
     for node in [third, second, first] {
         node.shutdown().await.unwrap();

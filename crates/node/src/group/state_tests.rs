@@ -10,8 +10,8 @@ use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 
 use super::admin::GroupState;
-use super::tests::{Counters, Group, add, founding_config};
-use super::{Node, NodeConfig, NodeRole, NodeStatus, Restore};
+use super::tests::{Counters, Group, add, founding_config, wait_for_status};
+use super::{Node, NodeConfig, NodeRole, Restore};
 use crate::ErrorKind;
 use crate::state_machine::file_snapshot_tests::{Sum, SumOptions};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
@@ -32,11 +32,6 @@ fn without_failover(group: &Group, at: usize) -> NodeConfig {
     config
 }
 
-async fn until<S: ReplicatedState>(node: &Node<S>, holds: impl FnMut(&NodeStatus) -> bool) {
-    let reached = tokio::time::timeout(LIMIT, node.status().wait_for(holds)).await.is_ok();
-    assert!(reached, "{node:?}");
-}
-
 /// Opens three nodes, and waits until all have the state.
 async fn open_all<S: ReplicatedState>(
     open: impl Fn(usize) -> (NodeConfig, S::Options),
@@ -46,7 +41,7 @@ async fn open_all<S: ReplicatedState>(
         nodes.push(Node::open_with(config, options).await.unwrap());
     }
     for node in &nodes {
-        until(node, |it| it.in_sync == 3 && it.role != NodeRole::Starting).await;
+        wait_for_status(node, |it| it.in_sync == 3 && it.role != NodeRole::Starting).await;
     }
     nodes
 }
@@ -63,7 +58,7 @@ async fn compare<S: ReplicatedState>(group: &Group, nodes: &[Node<S>]) -> Vec<bo
         let mut rounds = S::comparison(&running.store).rounds();
         let judged = rounds.wait_for(|it| it.at > now && it.hash.and(it.expected).is_some());
         let found = tokio::time::timeout(LIMIT, judged).await.unwrap().unwrap().diverged.clone();
-        until(node, |it| it.diverged == found).await;
+        wait_for_status(node, |it| it.diverged == found).await;
     }
     let state = GroupState::read(&group.peers, None).await.unwrap();
     state.reports().map(|report| report.trouble.is_some()).collect()
@@ -107,7 +102,7 @@ async fn a_state_on_disk_that_has_diverged_is_reported_even_after_a_restart() {
     assert_eq!(compare(&group, &nodes).await, [false, false, true]);
     nodes.remove(2).shutdown().await.unwrap();
     let third = Node::<OnDisk<Sum>>::open(config(&group, 2)).await.unwrap();
-    until(&third, |it| it.diverged.is_some()).await;
+    wait_for_status(&third, |it| it.diverged.is_some()).await;
 }
 
 #[tokio::test]
@@ -139,7 +134,7 @@ async fn a_replica_with_an_older_state_is_rebuilt_from_files_too() {
     nodes[0].write_once(1, 1, 5).await.unwrap();
     assert_eq!(compare(&group, &nodes).await, [false, false, true]);
     nodes[2].shared.local.member().unwrap().replica().mark_store_corrupt("a test".to_owned());
-    until(&nodes[2], |it| it.diverged.is_none() && it.role == NodeRole::Mirror).await;
+    wait_for_status(&nodes[2], |it| it.diverged.is_none() && it.role == NodeRole::Mirror).await;
     assert_eq!(nodes[2].read(ReadLevel::Linearizable, Sum::total).await, Ok(5));
 }
 
@@ -219,11 +214,12 @@ async fn a_corrupt_snapshot_is_fetched_again_once_a_primary_serves_and_is_never_
     let (path, corrupt) = corrupt_snapshot(&config(&group, 0).data_dir);
     let open = async |at| Node::<Counters>::open(config(&group, at)).await.unwrap();
     let first = open(0).await;
-    until(&first, |it| it.waiting.as_ref().is_some_and(|it| it.contains("corrupt"))).await;
+    wait_for_status(&first, |it| it.waiting.as_ref().is_some_and(|it| it.contains("corrupt")))
+        .await;
     assert_eq!(std::fs::read(&path).unwrap(), corrupt);
 
     let _others = tokio::join!(open(1), open(2));
-    until(&first, |it| it.in_sync == 3 && it.role != NodeRole::Starting).await;
+    wait_for_status(&first, |it| it.in_sync == 3 && it.role != NodeRole::Starting).await;
     assert_eq!(first.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));
     let kept = group.dir.path().join("0/set-aside/store/snapshot");
     assert_eq!(std::fs::read(kept).unwrap(), corrupt);

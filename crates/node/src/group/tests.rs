@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use outrigger_replica::runtime::ReadLevel;
+use outrigger_testkit::{TIMEOUT, eventually_async};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -13,7 +14,7 @@ use tempfile::TempDir;
 use super::admin::GroupState;
 use super::identity_tests::copy_directory;
 use super::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{ReplicatedState, StateMachine};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Counters(pub(super) BTreeMap<String, u64>);
@@ -74,10 +75,20 @@ pub(super) fn add(name: &str) -> (String, u64) {
     (name.to_owned(), 1)
 }
 
-pub(super) async fn wait_for_role(node: &Node<Counters>, role: NodeRole) {
+/// Waits for a status. A node announces each change, so this needs no polling, which could miss a
+/// status that lasts only a moment.
+pub(super) async fn wait_for_status<S: ReplicatedState>(
+    node: &Node<S>,
+    holds: impl FnMut(&NodeStatus) -> bool,
+) {
     let mut status = node.status();
-    let reached = status.wait_for(|status| status.role == role && status.in_sync >= 1);
-    tokio::time::timeout(Duration::from_secs(60), reached).await.unwrap().unwrap();
+    let is_reached =
+        matches!(tokio::time::timeout(TIMEOUT, status.wait_for(holds)).await, Ok(Ok(_)));
+    assert!(is_reached, "the expected status did not come: {node:?}");
+}
+
+pub(super) async fn wait_for_role(node: &Node<Counters>, role: NodeRole) {
+    wait_for_status(node, |status| status.role == role && status.in_sync >= 1).await;
 }
 
 #[tokio::test]
@@ -276,9 +287,7 @@ async fn a_group_serves_again_after_all_nodes_were_closed() {
 
 /// Waits until this many replicas are in sync.
 pub(super) async fn wait_for_in_sync(node: &Node<Counters>, replicas: usize) {
-    let mut status = node.status();
-    let reached = status.wait_for(|status| status.in_sync == replicas);
-    tokio::time::timeout(Duration::from_secs(60), reached).await.unwrap().unwrap();
+    wait_for_status(node, |status| status.in_sync == replicas).await;
 }
 
 #[tokio::test]
@@ -369,9 +378,10 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
     second.add_node(&group.peers[3], MemberKind::Replica).await.unwrap();
     // It is closed while it fetches the state, and begins again.
     let rebuild = group.dir.path().join("3/rebuild");
-    while !rebuild.exists() && new.status().borrow().in_sync < 3 {
-        tokio::task::yield_now().await;
-    }
+    eventually_async("the new node fetches the state", async || {
+        rebuild.exists() || new.status().borrow().in_sync >= 3
+    })
+    .await;
     new.shutdown().await.unwrap();
     let new = group.open(3).await;
     wait_for_in_sync(&new, 3).await;

@@ -203,6 +203,8 @@ fn read_at(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
 
 #[cfg(test)]
 mod tests {
+    use outrigger_testkit::eventually;
+
     use super::*;
     use crate::{Wal, WalOptions};
 
@@ -289,9 +291,7 @@ mod tests {
         // The bit is in the padding after a block, which is not checked when the log is opened.
         flip(dir.path(), 0, 4095);
         let wal = Wal::open(dir.path(), &options(1 << 40)).unwrap();
-        while wal.corrupt_ranges().is_empty() {
-            thread::yield_now();
-        }
+        eventually("the scrub finds the flipped bit", || !wal.corrupt_ranges().is_empty());
         assert!(wal.corrupt_ranges().iter().all(|found| found.file == FileId::Segment(0)));
         wal.close().unwrap();
         // A scrub that would rest for hours is woken by the close.

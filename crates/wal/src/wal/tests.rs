@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 
+use outrigger_testkit::eventually;
+
 use crate::disk::plain::FaultInjector;
 use crate::disk::{DiskError, DiskOp, FileId};
 use crate::lsn::PAGE_BYTES;
@@ -269,9 +271,9 @@ fn waiter_is_woken_only_for_its_own_record() {
                 std::thread::spawn(move || mark.wait(end).blocking())
             })
             .collect();
-        while u64::from(mark.sleeping_threads(end(THREADS))) < THREADS {
-            std::thread::yield_now();
-        }
+        eventually("all threads sleep", || {
+            u64::from(mark.sleeping_threads(end(THREADS))) >= THREADS
+        });
         assert_eq!(mark.sleeping_threads(end(1)), 1, "records of {record_pages} pages");
         mark.advance(end(THREADS));
         assert!(threads.into_iter().all(|thread| matches!(thread.join(), Ok(Ok(_)))));

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use outrigger_net::frame::encode;
 use outrigger_net::message::{Envelope, Message, Role};
 use outrigger_net::rpc::{RpcTarget, Service, hello};
+use outrigger_testkit::eventually;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::super::super::protocol::{Answer, Request};
@@ -130,7 +131,7 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
     drop(hostile);
     cluster.publish(cluster.routing_table());
     let router = &cluster.router.router;
-    while router.pending_bytes.load(Ordering::SeqCst) > 0 || router.clients.lock().len() > 1 {
-        std::thread::yield_now();
-    }
+    eventually("the memory of the hostile clients is released", || {
+        router.pending_bytes.load(Ordering::SeqCst) == 0 && router.clients.lock().len() <= 1
+    });
 }

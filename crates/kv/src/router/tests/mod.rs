@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_replica::runtime::SyncLevel;
+use outrigger_testkit::eventually_async;
 use test_cluster::{TestCluster, put, send};
 
 use super::super::client::{Client, ClientError, ClientOptions};
@@ -197,11 +198,8 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
         (cluster.connect_to_router(&cluster.router.address), cluster.key_on(0, 0));
     let responses = send(&connection, &write(1, 1, &key, "in doubt"));
     let router = &cluster.router.router;
-    cluster.runtime.block_on(async {
-        while router.pool.pending_writes(outrigger_wal::ShardId(0)) == 0 {
-            tokio::task::yield_now().await;
-        }
-    });
+    let is_forwarded = async || router.pool.pending_writes(outrigger_wal::ShardId(0)) > 0;
+    cluster.runtime.block_on(eventually_async("the write is forwarded", is_forwarded));
     cluster.publish(cluster.routing_table());
     assert!(matches!(cluster.answer(responses), Answer::InDoubt(CommitPosition { shard: 0, .. })));
     let settle = Request::Settle { client: 1, sequence: 1, map_version: 1, key: Some(key.clone()) };
@@ -211,9 +209,7 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
     let client = cluster.client(&[&cluster.router.address]);
     let stored = cluster.runtime.block_on(async {
         let write_in_doubt = client.begin(vec![put(&key, "stored")]).await;
-        while router.pool.pending_writes(outrigger_wal::ShardId(0)) == 0 {
-            tokio::task::yield_now().await;
-        }
+        eventually_async("the write is forwarded", is_forwarded).await;
         cluster.publish(cluster.routing_table());
         write_in_doubt.wait().await
     });

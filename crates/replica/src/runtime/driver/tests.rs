@@ -7,6 +7,7 @@ use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
 use outrigger_net::shard_config::{
     ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
+use outrigger_testkit::eventually;
 use outrigger_wal::recover::DurableMark;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
@@ -107,12 +108,8 @@ fn ticks_count_only_while_the_core_is_stepped() {
     let (shared, mut seen) = (&replica.shared, 0);
     let before = shared.status().ticks;
     let turned = |seen: &mut u64| {
-        let until = Instant::now() + Duration::from_secs(20);
         // Another thread may be in the middle of the step.
-        while !shared.count_tick(seen) {
-            assert!(Instant::now() < until, "no tick was counted");
-            std::thread::yield_now();
-        }
+        eventually("a tick is counted", || shared.count_tick(seen));
     };
     shared.push(Input::Tick);
     turned(&mut seen);
@@ -207,11 +204,7 @@ fn a_failed_open_releases_the_store() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     assert!(open_single(dir.path(), &address, Arc::clone(&store)).is_err());
-    let began = Instant::now();
-    while Arc::strong_count(&store) > 1 {
-        assert!(began.elapsed() < Duration::from_secs(20), "the store is still in use");
-        std::thread::yield_now();
-    }
+    eventually("the store is released", || Arc::strong_count(&store) == 1);
 }
 
 /// Request handler that holds the replica it belongs to.

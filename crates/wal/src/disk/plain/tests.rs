@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Weak, mpsc};
 
 use bytes::Bytes;
+use outrigger_testkit::eventually;
 use parking_lot::Mutex;
 
 use super::*;
@@ -460,10 +461,7 @@ fn close_waits_for_inline_writes() {
         if matches!(io, DiskOp::Write { .. }) {
             began.send(()).unwrap();
             // Runs as long as the disk is open, and a moment longer.
-            while is_open.strong_count() > 0 {
-                std::thread::yield_now();
-            }
-            std::thread::yield_now();
+            eventually("the disk is being closed", || is_open.strong_count() == 0);
             over.store(true, Ordering::SeqCst);
         }
         None
