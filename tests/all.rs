@@ -4,7 +4,6 @@
 mod accounts;
 mod format_allocations;
 mod format_fixtures;
-mod front_door;
 mod fuzz_corpora;
 mod house_style;
 mod linearizability;

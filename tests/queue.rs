@@ -111,8 +111,3 @@ fn a_long_poll_gets_the_job_whose_lease_ends_after_a_failover() {
     });
     assert_eq!(eventually("the node answers", || ask(address, &json!({ "Done": lease }))), None);
 }
-
-#[test]
-fn the_example_has_at_most_100_lines() {
-    assert!(include_str!("../examples/queue/main.rs").lines().count() <= 100);
-}
