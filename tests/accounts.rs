@@ -73,6 +73,7 @@ fn wait_for_transfers(acked: &Receiver<()>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
     let mut group = Group::start(|group, at| group.example("accounts", at));
     assert_eq!(ask_until_answered(&group.clients[0], "\"Total\""), "Ok(0)");
@@ -115,6 +116,7 @@ fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_with_certificates_replace_a_killed_primary() {
     let mut group = Group::start(|group, at| {
         let authority = CertificateAuthority::open(&group.dir.path().join("authority")).unwrap();

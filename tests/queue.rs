@@ -69,6 +69,7 @@ fn work(worker: usize, clients: &[String], jobs: &Mutex<Jobs>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
     let mut group = Group::start(|group, at| group.example("queue", at));
     let (_, held) = first_lease(&group, u32::MAX);
@@ -98,6 +99,7 @@ fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_long_poll_gets_the_job_whose_lease_ends_after_a_failover() {
     let mut group = Group::start(|group, at| group.example("queue", at));
     let (lease, job) = first_lease(&group, 2_000);

@@ -42,6 +42,7 @@ fn insert_rows(writer: usize, clients: &[String], acked: &Sender<()>) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_imported_database_loses_no_row_when_primaries_are_killed_and_lose_their_disks() {
     let existing = tempfile::tempdir().unwrap();
     let schema = "CREATE TABLE rows (writer, row, PRIMARY KEY (writer, row)) WITHOUT ROWID;

@@ -18,7 +18,8 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: bash .ci/run
+      # Some tests mount file systems or create network namespaces, which needs root.
+      - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run
 
   # Licences, advisories and sources, as deny.toml allows them.
   dependencies:

@@ -51,6 +51,7 @@ const FAULTS: [(Fault, bool); 8] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn histories_under_faults_are_linearizable_unless_reads_are_local() {
     if let Ok(config) = env::var(NODE_CONFIG) {
         return server::serve(serde_json::from_str(&config).unwrap()).unwrap();

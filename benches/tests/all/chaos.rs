@@ -22,11 +22,13 @@ fn chaos_loses_nothing(arguments: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_rows_survive_killed_and_stopped_processes() {
     chaos_loses_nothing(&["--seed", "1"]);
 }
 
 #[test]
+#[ignore = "needs network namespaces and nftables"]
 fn acknowledged_rows_survive_hosts_that_are_cut_off() {
     let report = chaos_loses_nothing(&["--seed", "24", "--networks", "2"]);
     assert!(

@@ -34,6 +34,7 @@ fn assert_interruptible(arguments: &str, mut is_running: impl FnMut(&Path) -> bo
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_bench_leaves_neither_files_nor_processes() {
     assert_interruptible("append --suite --rounds 1000", |scratch| scratch.join("wal").exists());
     assert_interruptible("stream --loopback --seconds 600", |it| it.join("primary").exists());
@@ -41,6 +42,7 @@ fn an_interrupted_bench_leaves_neither_files_nor_processes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_benchmark_can_be_interrupted_while_its_peer_is_silent() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();

@@ -4,6 +4,7 @@
 use crate::support::hosts::Hosts;
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_without_mirrors_gets_them_in_group_and_then_survives_a_host() {
     let keys = "fts_probe_timeout = \"10s\"\nmirroring = \"none\"";
     let mut cluster = Hosts::cluster(3, 3, keys);

@@ -19,6 +19,7 @@ fn ip_of(cluster: &Hosts, host: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs IPv6"]
 fn a_cluster_works_with_ipv6_alone() {
     let mut cluster = Hosts::new(1, 1, KEYS);
     // All tests share `::1`, so the ports follow from the IPv4 network that this one has reserved.
@@ -42,6 +43,7 @@ fn a_cluster_works_with_ipv6_alone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn init_waits_for_heartbeats_and_warns_of_an_address_that_sends_none() {
     let mut cluster = Hosts::new(2, 2, KEYS);
     let [ip, own, silent] = ["sdw2", "sdw3", "sdw4"].map(|host| ip_of(&cluster, host));

@@ -59,6 +59,7 @@ fn forge(cluster: &Hosts, dbid: u16, change: impl FnOnce(&mut InstanceSpec)) -> 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_forged_removal_deletes_neither_other_files_nor_a_running_replica() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
     cluster.shell("mkdir -p /data/other/store && touch /data/other/store/photo").ok();
@@ -73,6 +74,7 @@ fn a_forged_removal_deletes_neither_other_files_nor_a_running_replica() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
     forge(&cluster, 100, |spec| spec.settings.push(("plaintext = true\ncache_bytes".into(), 1)));
@@ -83,6 +85,7 @@ fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
     let answer = instruct(&cluster, u64::MAX, Vec::new());
@@ -114,6 +117,7 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_agent_that_follows_a_forged_epoch_is_named_and_can_be_reset() {
     let mut cluster = Hosts::cluster(3, 3, PATIENT);
     instruct(&cluster, 1000, Vec::new());
@@ -133,6 +137,7 @@ fn an_agent_that_follows_a_forged_epoch_is_named_and_can_be_reset() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_coordinator_that_waits_for_a_forged_epoch_can_be_forced_past_it() {
     let mut cluster = Hosts::cluster(2, 2, PATIENT);
     instruct(&cluster, 1000, Vec::new());

@@ -37,3 +37,4 @@ mod support;
 mod tls_access;
 mod wal_dump_and_verify;
 mod wal_salvage;
+mod warehousepg;

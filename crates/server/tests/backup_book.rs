@@ -55,6 +55,7 @@ pub(crate) fn fail_over(cluster: &mut Hosts, dbid: u16) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mistake_is_undone_after_all_hosts_are_lost() {
     let (shared, mut old) = source(2, "");
     old.expect_refusal("backup create early", "has no archive");
@@ -131,6 +132,7 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     let (shared, mut old) = source(2, ARCHIVED);
     wait_archived(&old);
@@ -186,6 +188,7 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_encrypted_archive_needs_its_key() {
     let (shared, mut cluster) = source(2, "");
     cluster.shell("umask 077; printf '%064d\n' 1 > /etc/outrigger/archive.key").ok();
@@ -248,6 +251,7 @@ fn assert_commands_need_no_key(cluster: &Hosts) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_archive_that_fails_is_shown_and_catches_up() {
     let (_shared, mut cluster) = source(2, "");
     cluster.shell("mkdir /backups/disk; touch /backups/file; ln -s disk /backups/prod").ok();
@@ -280,6 +284,7 @@ fn an_archive_that_fails_is_shown_and_catches_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_content_that_the_archive_has_lost_is_named_and_spares_the_others() {
     let (_shared, cluster) = source(2, ARCHIVED);
     cluster.ask("backup create whole").ok();
@@ -296,6 +301,7 @@ fn a_content_that_the_archive_has_lost_is_named_and_spares_the_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_site_follows_through_failovers_and_is_promoted() {
     let (shared, mut first) = source(2, ARCHIVED);
     let mut second = site(&shared, 2, 2, "follow = 'file:///backups/prod'");
@@ -351,6 +357,7 @@ fn a_second_site_follows_through_failovers_and_is_promoted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_site_and_its_own_archive_survive_the_expansion_of_the_source() {
     let (shared, mut first) = source(3, &format!("{ARCHIVED}\nmirroring = 'none'"));
     let keys =

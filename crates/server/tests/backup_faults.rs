@@ -20,6 +20,7 @@ fn open(dir: &Path) -> Archive {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_changed_object_is_found() {
     let (shared, mut cluster) = source(2, ARCHIVED);
     let root = shared.path().join("prod");
@@ -72,6 +73,7 @@ fn lag_bytes(cluster: &Hosts) -> Option<f64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
     let shared = tempfile::tempdir().unwrap();
     let mut cluster = site(&shared, 2, 2, ARCHIVED);
@@ -111,6 +113,7 @@ fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
     let (shared, mut old) = source(2, ARCHIVED);
     wait_archived(&old);
@@ -153,6 +156,7 @@ fn wait_expanded(cluster: &Hosts) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_state_between_two_moves_of_rows_is_restored_whole() {
     let (shared, mut old) = source(4, ARCHIVED);
     let mut second = site(&shared, 4, 2, "follow = 'file:///backups/prod'");
@@ -211,6 +215,7 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_site_that_is_forced_without_the_new_contents_reads_all_before_the_expansion() {
     let (shared, mut old) = source(4, ARCHIVED);
     let mut second = site(&shared, 2, 2, "follow = 'file:///backups/prod'");
@@ -228,6 +233,7 @@ fn a_site_that_is_forced_without_the_new_contents_reads_all_before_the_expansion
 }
 
 #[test]
+#[ignore = "slow"]
 fn retention_deletes_old_objects_and_keeps_restore_points() {
     let (_shared, mut cluster) = source(2, &format!("{ARCHIVED}\narchive_keep = '2s'"));
     cluster.ask("backup create kept").ok();
@@ -259,7 +265,7 @@ fn start_s3_server(dir: &Path) -> Process {
 }
 
 #[test]
-#[ignore = "needs moto and the environment that the part `s3` of .ci/soak provides"]
+#[ignore = "soak: needs moto and the environment that the part `s3` of .ci/soak provides"]
 fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
     let dir = tempfile::tempdir().unwrap();
     let set_mode = |mode| std::fs::write(dir.path().join("mode"), mode).unwrap();

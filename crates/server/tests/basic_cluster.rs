@@ -41,6 +41,7 @@ fn acknowledged(cluster: &Hosts, shard: usize) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_acknowledged_row_is_in_both_logs() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     let kv = |line: &str| cluster.ask(&format!("kv {line}"));
@@ -98,6 +99,7 @@ fn every_acknowledged_row_is_in_both_logs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failed_load_still_records_every_acknowledged_row() {
     // The file is valid when it is checked, and gets a bad line while its rows are being loaded.
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
@@ -120,6 +122,7 @@ fn a_failed_load_still_records_every_acknowledged_row() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_primary_is_replaced_and_catches_up() {
     let mut cluster = Hosts::cluster(2, 2, PATIENT);
     cluster.kill(2);
@@ -135,6 +138,7 @@ fn a_killed_primary_is_replaced_and_catches_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_store_failure_stops_the_instance() {
     // The store's directory is gone, so its memory cannot be written to disk once it has grown.
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
@@ -150,6 +154,7 @@ fn a_store_failure_stops_the_instance() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_load_keeps_the_order_of_equal_keys_and_ends_at_a_refused_row() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     let file = cluster.path("rows.csv");
@@ -164,6 +169,7 @@ fn a_load_keeps_the_order_of_equal_keys_and_ends_at_a_refused_row() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_processes_killed_at_once_come_back_with_every_row() {
     let mut cluster = Hosts::cluster(2, 2, PATIENT);
     (1..=2).for_each(|host| cluster.kill_host(host));
@@ -173,6 +179,7 @@ fn all_processes_killed_at_once_come_back_with_every_row() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_process_that_cannot_start_says_why_and_what_to_do() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     for (verb, dbid, port) in [("coordinator", 1, "sdw1:7000"), ("instance", 2, "sdw1:6000")] {
@@ -213,6 +220,7 @@ fn a_process_that_cannot_start_says_why_and_what_to_do() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unreachable_coordinator_is_an_error_within_the_timeout() {
     let nobody = ["--coordinator", "127.0.0.1:1", "--timeout", "0.3"];
     for verb in [&["state"][..], &["promote", "--content", "0"], &["recover"]] {
@@ -226,6 +234,7 @@ fn an_unreachable_coordinator_is_an_error_within_the_timeout() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_shard_can_be_read_directly_without_a_coordinator() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.ask(&format!("{} --ack-log acks", cluster.wide_rows(0..100))).ok();
@@ -253,6 +262,7 @@ fn every_shard_can_be_read_directly_without_a_coordinator() {
 /// If a log line cannot be written because the disk is full, the thread that writes it must not
 /// end.
 #[test]
+#[ignore = "slow"]
 fn a_full_disk_for_log_lines_does_not_stop_the_process() {
     let home = tempfile::tempdir().unwrap();
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

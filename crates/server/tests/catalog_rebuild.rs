@@ -53,6 +53,7 @@ fn not_proved(page: &Value) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_catalog_is_rebuilt_and_no_acknowledged_row_is_lost() {
     let mut cluster = Hosts::empty_cluster(3, 3, KEYS);
     cluster.write(24);

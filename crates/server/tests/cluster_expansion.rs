@@ -23,6 +23,7 @@ fn progress(cluster: &Hosts, counter: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_expansion_keeps_every_acknowledged_row_exactly_once_despite_crashes() {
     let keys = format!("{KEYS}\n{STANDBY}");
     let cluster = Hosts::empty_cluster(6, 4, &keys);

@@ -18,6 +18,7 @@ fn requests(cluster: &Hosts) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_is_named_once_and_only_real_changes_reach_it() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     assert_eq!(bare(&cluster, "kv put a 1 --json").json()[0]["committed"], true);
@@ -97,6 +98,7 @@ fn contexts_follow_the_cluster(cluster: &Hosts) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dry_run_is_refused_if_the_operation_would_be() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.expect_refusal("stop --host sdw9 --dry-run", "there is no host");
@@ -108,6 +110,7 @@ fn a_dry_run_is_refused_if_the_operation_would_be() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_two_voters_the_coordinators_host_is_refused_before_anything_moves() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.ask("standby init --host sdw2 -a").ok();
@@ -115,6 +118,7 @@ fn with_two_voters_the_coordinators_host_is_refused_before_anything_moves() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_standby_is_found_after_the_roles_were_swapped() {
     let mut cluster = Hosts::empty_cluster(3, 3, PATIENT);
     cluster.ask("standby init --host sdw2 -a").ok();
@@ -125,6 +129,7 @@ fn the_standby_is_found_after_the_roles_were_swapped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stop_that_leaves_instances_running_is_no_success() {
     let cluster = Hosts::empty_cluster(3, 3, PATIENT);
     cluster.signal_agent(3, Signal::STOP);

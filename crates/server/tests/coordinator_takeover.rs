@@ -7,6 +7,7 @@ const KEYS: &str = "coordinator_failover = 'automatic'\n\
                     standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
 
 #[test]
+#[ignore = "slow"]
 fn a_standby_takes_over_by_itself_and_the_cluster_still_fails_over() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.write(50);
@@ -18,6 +19,7 @@ fn a_standby_takes_over_by_itself_and_the_cluster_still_fails_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_coordinator_whose_disk_fails_makes_way_for_its_standby() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.ask("stop -a").ok();

@@ -81,6 +81,7 @@ fn assert_recovered(found: &Value) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ctrl_c_during_startup_cleans_up() {
     let home = tempfile::tempdir().unwrap();
     let (demo, dir) = demo(home.path(), &[]);
@@ -88,6 +89,7 @@ fn ctrl_c_during_startup_cleans_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ctrl_c_during_a_failover_cleans_up() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &SMALL);
@@ -96,6 +98,7 @@ fn ctrl_c_during_a_failover_cleans_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_demo_that_is_killed_takes_its_processes_with_it() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &SMALL);
@@ -105,6 +108,7 @@ fn a_demo_that_is_killed_takes_its_processes_with_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keep_leaves_the_files_and_says_where() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &[&SMALL[..], &["--keep"]].concat());
@@ -148,6 +152,7 @@ fn invalid_options_are_refused_before_anything_is_created() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_host_loses_no_row_and_the_kept_logs_verify() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &[&SMALL[..], &["--json", "--keep"]].concat());
@@ -178,6 +183,7 @@ fn a_lost_host_loses_no_row_and_the_kept_logs_verify() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_primary_loses_no_row_with_spread_mirrors() {
     let found = run_demo(&["--kill", "primary", "--mirroring", "spread"]);
     assert_recovered(&found);
@@ -185,6 +191,7 @@ fn a_lost_primary_loses_no_row_with_spread_mirrors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_story_fits_on_a_screen_and_warns_of_nothing() {
     let home = tempfile::tempdir().unwrap();
     let ran = demo(home.path(), &[]).0.finish();
@@ -195,6 +202,7 @@ fn the_story_fits_on_a_screen_and_warns_of_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_disaster_is_undone_from_the_archive() {
     let home = tempfile::tempdir().unwrap();
     let (demo, _) = demo(home.path(), &[&SMALL[..], &["--disaster", "--json"]].concat());
@@ -203,11 +211,13 @@ fn a_disaster_is_undone_from_the_archive() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_mirror_loses_no_row() {
     assert_recovered(&run_demo(&["--kill", "mirror"]));
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_coordinator_is_replaced_by_its_standby_and_comes_back_as_one() {
     let found = run_demo(&["--kill", "coordinator"]);
     assert_eq!(number(&found, "requests_failed"), 0, "{found}");
@@ -216,6 +226,7 @@ fn a_lost_coordinator_is_replaced_by_its_standby_and_comes_back_as_one() {
 
 /// The demo once waited in vain for a mirror that a busy machine had delayed.
 #[test]
+#[ignore = "slow"]
 fn a_lost_standby_blocks_nothing_and_returns_like_a_mirror_that_fails_meanwhile() {
     let found = run_disturbed_demo(&["--kill", "standby"], |dir| {
         eventually("the load has begun", || dir.join("acks.jsonl").exists());
@@ -227,6 +238,7 @@ fn a_lost_standby_blocks_nothing_and_returns_like_a_mirror_that_fails_meanwhile(
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_mirrors_the_cluster_shuts_down_and_starts_only_with_all_data() {
     let found = run_demo(&["--mirroring", "none"]);
     let reason = found["start_refused"].as_str().unwrap();
@@ -235,6 +247,7 @@ fn without_mirrors_the_cluster_shuts_down_and_starts_only_with_all_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_input_row_is_loaded_despite_the_kill() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("rows.csv");

@@ -31,6 +31,7 @@ fn total(cluster: &Hosts) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_embedders_program_fails_over_and_is_rebuilt() {
     let program = Path::new(BINARY).with_file_name("examples").join("shard");
     assert!(program.exists(), "{} is missing: cargo build --examples", program.display());

@@ -12,6 +12,7 @@ fn isolated(arguments: &[&str]) -> Command {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn the_first_hour_and_the_first_backup_work_as_printed() {
     let dir = tempfile::tempdir().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/first_hour.py");

@@ -13,6 +13,7 @@ fn assert_kept(cluster: &Hosts, name: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_directory_that_is_not_free_is_refused_when_it_is_named() {
     let mut cluster = Hosts::cluster(3, 3, PATIENT);
     put_file(&cluster, "data/other/store/photo");
@@ -47,6 +48,7 @@ fn a_directory_that_is_not_free_is_refused_when_it_is_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_is_neither_created_nor_enlarged_over_other_files() {
     let keys = format!("{PATIENT}\nmirroring = 'none'");
     let mut cluster = Hosts::new(3, 2, &keys);
@@ -69,6 +71,7 @@ fn a_cluster_is_neither_created_nor_enlarged_over_other_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removed_instance_takes_only_its_own_files_with_it() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
     let create = "init-standby --host sdw2 --data-dir /data/sdw2/standby -a";

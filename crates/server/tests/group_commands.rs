@@ -22,6 +22,7 @@ impl StateMachine for Counter {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_administrator_replaces_the_primary_of_a_group() {
     let dir = tempfile::tempdir().unwrap();
     let [_, _, high, low] = std::process::id().to_be_bytes();

@@ -71,6 +71,7 @@ impl Group {
 static GROUP: LazyLock<Group> = LazyLock::new(Group::open);
 
 #[test]
+#[ignore = "slow"]
 fn a_node_refuses_clients_other_authorities_and_plaintext() {
     let ask = |identity: &str| {
         let tls = GROUP.home.join(identity).display().to_string();
@@ -83,6 +84,7 @@ fn a_node_refuses_clients_other_authorities_and_plaintext() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn strangers_cannot_flood_the_log_of_an_embedder() {
     const STRANGERS: usize = 500;
     for _ in 0..STRANGERS {
@@ -102,6 +104,7 @@ fn strangers_cannot_flood_the_log_of_an_embedder() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_owner_can_read_the_files_of_a_node_under_any_umask() {
     let [data, archive] = ["data", "archive"].map(|name| GROUP.home.join(name));
     eventually("the archive has an index", || archive.join("shards/0/index").exists());
@@ -109,6 +112,7 @@ fn only_the_owner_can_read_the_files_of_a_node_under_any_umask() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_without_a_certificate_stays_on_loopback() {
     let (dir, address) = (tempfile::tempdir().unwrap(), "192.0.2.1:7411");
     let opened = Node::<Counter>::open_blocking(NodeConfig::new(dir.path(), address, [address]));

@@ -5,6 +5,7 @@ use outrigger_testkit::eventually;
 use crate::backup_book::{ARCHIVED, source};
 
 #[test]
+#[ignore = "slow"]
 fn history_is_given_up_only_after_a_plan_and_a_confirmation() {
     let (_shared, cluster) = source(2, ARCHIVED);
     cluster.ask("backup create monday").ok();

@@ -21,6 +21,7 @@ const REBUILD: &str =
     "rebuild -a --config /data/sdw2/agent/instances/4.toml --mode full --from sdw1:6000";
 
 #[test]
+#[ignore = "slow"]
 fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
@@ -50,6 +51,7 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_primary_whose_directory_is_deleted_fails_over_and_is_recovered() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     eventually("the directory is deleted", || {
@@ -63,6 +65,7 @@ fn an_idle_primary_whose_directory_is_deleted_fails_over_and_is_recovered() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recover_restarts_processes_that_hang() {
     let standby = "standby = { host = \"sdw2\", data_dir = \"/data/sdw2/standby\" }";
     let mut cluster = Hosts::cluster(3, 3, &format!("{KEYS}\n{standby}"));
@@ -91,6 +94,7 @@ fn recover_restarts_processes_that_hang() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_primary_exits_when_an_old_copy_takes_the_place_of_its_directory() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     let (dir, copy) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("copy"));
@@ -108,6 +112,7 @@ fn a_primary_exits_when_an_old_copy_takes_the_place_of_its_directory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_coordinator_whose_log_output_hangs_still_fails_over() {
     let mut cluster = Hosts::new(2, 2, KEYS);
     let log = "data/sdw1/agent/instances/1.log";
@@ -126,6 +131,7 @@ fn a_coordinator_whose_log_output_hangs_still_fails_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replaced_data_stays_aside_until_the_replica_is_in_sync() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
@@ -139,6 +145,7 @@ fn replaced_data_stays_aside_until_the_replica_is_in_sync() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn processes_start_with_the_last_known_addresses_of_a_name_that_does_not_resolve() {
     let mut cluster = Hosts::new(2, 2, KEYS);
     let ip = format!("[\"{}\"]", cluster.localize("sdw2:").trim_end_matches(':'));
@@ -156,6 +163,7 @@ fn processes_start_with_the_last_known_addresses_of_a_name_that_does_not_resolve
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_direct_write_without_a_coordinator_goes_only_to_the_owner_of_the_row() {
     let cluster = Hosts::cluster(2, 2, KEYS);
     let put = "kv put key000001 new --coordinator sdw2:7000 --direct --content";
@@ -195,6 +203,7 @@ impl Drop for Service {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() {
     let bin = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let program = bin.path().join("outrigger");
@@ -233,6 +242,7 @@ fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_rebuild_by_root_leaves_files_of_the_owner() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
@@ -243,6 +253,7 @@ fn a_rebuild_by_root_leaves_files_of_the_owner() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
     let mut cluster = Hosts::new(2, 2, KEYS);
     (1..=2).for_each(|host| cluster.start_agent(host));
@@ -259,6 +270,7 @@ fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn instances_whose_disks_are_swapped_say_so_and_keep_their_data() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.write(20);

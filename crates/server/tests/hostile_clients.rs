@@ -187,6 +187,7 @@ fn assert_below_limit(sampler: &MemorySampler, load: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn instance_memory_is_bounded_with_clients_that_never_read() {
     // The largest number of clients, a third each with reads, writes and invalid requests.
     let cluster = cluster();
@@ -199,6 +200,7 @@ fn instance_memory_is_bounded_with_clients_that_never_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn coordinator_memory_is_bounded_with_clients_that_never_read() {
     // The same through the coordinator's router, which holds the requests and the unread answers.
     let cluster = cluster();
@@ -215,7 +217,7 @@ fn coordinator_memory_is_bounded_with_clients_that_never_read() {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/soak runs it"]
+#[ignore = "soak: takes minutes"]
 fn instance_memory_is_bounded_under_every_load() {
     for kinds in [
         &[Flood::Gets][..],

@@ -45,6 +45,7 @@ async fn ask(connection: &RpcConnection, request: &(Service, Bytes)) -> Result<B
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_listener_serves_only_connections_that_name_it() {
     let cluster = production();
     let agent = encoded(&AgentRequest::LogEvent { text: "hello".to_owned() });
@@ -107,6 +108,7 @@ fn boot_copies(cluster: &Hosts) -> (LoopbackNetwork, Vec<Process>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_start_no_process_and_say_why() {
     let cluster = production();
     let (network, _copies) = boot_copies(&cluster);
@@ -119,6 +121,7 @@ fn copies_start_no_process_and_say_why() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
     let mut cluster = production();
     let before = cluster.state().unwrap();
@@ -149,6 +152,7 @@ fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_file_of_another_cluster_changes_nothing_in_production() {
     let mut cluster = production();
     let mut test = Hosts::new(3, 3, &format!("{PATIENT}\n{STANDBY}"));
@@ -201,6 +205,7 @@ impl OldAddresses {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     let (shared, keys) = (tempfile::tempdir().unwrap(), format!("{ARCHIVED}\n{STANDBY}"));
     let mut cluster = site(&shared, 3, 3, &keys);
@@ -238,6 +243,7 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
 
 /// A coordinator that ran on a copy leaves such backups with the agents of the original.
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the_voters() {
     let mut cluster = Hosts::cluster(3, 3, PATIENT);
     let target = nameless(&cluster, "sdw1:7070", -1, Role::Operator);

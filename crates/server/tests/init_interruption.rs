@@ -75,6 +75,7 @@ fn create(cluster: &Hosts, verb: &str, dbid: u16) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_creation_resumes_with_the_same_identity() {
     let cluster = stopped_cluster();
     for (verb, dbid, dir) in [("instance", 2, PRIMARY), ("coordinator", 1, "data/sdw1/coordinator")]
@@ -93,6 +94,7 @@ fn an_interrupted_creation_resumes_with_the_same_identity() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_resumed_creation_keeps_foreign_files() {
     let cluster = stopped_cluster();
     let dir = cluster.path(PRIMARY);

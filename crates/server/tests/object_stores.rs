@@ -13,6 +13,7 @@ use crate::support::hosts::Hosts;
 const LIST: &str = "outrigger backup list --from s3://bucket/prod";
 
 #[test]
+#[cfg_attr(not(feature = "cloud"), ignore = "soak: needs the feature cloud")]
 fn a_private_authority_is_trusted_if_named_and_rotated_keys_are_read_again() {
     let desk = Hosts::new(1, 1, "");
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -60,6 +61,7 @@ fn a_private_authority_is_trusted_if_named_and_rotated_keys_are_read_again() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "cloud"), ignore = "soak: needs the feature cloud")]
 fn a_command_gives_a_silent_store_up_after_its_timeout() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let store = format!("AWS_ENDPOINT_URL_S3=http://{}", silent.local_addr().unwrap());

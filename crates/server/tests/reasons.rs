@@ -35,6 +35,7 @@ fn assert_says(output: &(impl ToString + ?Sized), text: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     let line = "cat /proc/$(cut -d' ' -f1 data/sdw2/agent/instances/3.pid)/cmdline";
@@ -87,6 +88,7 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
     let mut cluster = Hosts::new(3, 3, KEYS);
     (1..=3).for_each(|host| cluster.start_agent(host));
@@ -117,6 +119,7 @@ fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.kill_host(2);
@@ -142,6 +145,7 @@ fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_coordinator_reports_its_failed_disk_before_a_failover_is_due() {
     let cluster = Hosts::cluster(3, 3, KEYS);
     cluster.shell("cd data/sdw1/coordinator && rm probe && mkdir probe").ok();

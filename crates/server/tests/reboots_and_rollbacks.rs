@@ -15,6 +15,7 @@ fn wait_for_standby(cluster: &Hosts) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn everything_comes_back_without_a_person() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     (1..=3).for_each(|host| cluster.kill_host(host));
@@ -29,6 +30,7 @@ fn everything_comes_back_without_a_person() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vote_back() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     // The catalog has recycled the start of its log, as it does after minutes under load.
@@ -52,6 +54,7 @@ fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vo
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_host_may_be_lost_as_soon_as_the_first_one_is_replaced() {
     let mut cluster = Hosts::cluster(4, 3, KEYS);
     cluster.write_cluster_file("cluster4.toml", 4, KEYS);
@@ -64,6 +67,7 @@ fn a_second_host_may_be_lost_as_soon_as_the_first_one_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
     let mut cluster = Hosts::cluster(5, 3, KEYS);
     cluster.write_cluster_file("cluster5.toml", 5, KEYS);
@@ -89,6 +93,7 @@ fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
 
 /// The old coordinator once commanded again in this situation, and acknowledged rows were lost.
 #[test]
+#[ignore = "slow"]
 fn an_agent_that_was_rolled_back_lets_no_old_coordinator_start() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster
@@ -125,6 +130,7 @@ fn an_agent_that_was_rolled_back_lets_no_old_coordinator_start() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.kill_host(2);

@@ -161,17 +161,19 @@ fn recover_switched_with_kills(cluster: &Hosts, dbid: u16, kills: u64) -> Value 
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_reports_its_type_and_bytes() {
     recovers_from_every_fault(0);
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_survives_an_interruption() {
     recovers_from_every_fault(1);
 }
 
 #[test]
-#[ignore = "long: .ci/soak runs it"]
+#[ignore = "soak: takes minutes"]
 fn recovery_survives_ten_interruptions() {
     recovers_from_every_fault(10);
 }

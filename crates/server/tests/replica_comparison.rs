@@ -33,6 +33,7 @@ fn json(ran: &CommandResult) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_are_equal_under_load_and_corruption_is_repaired() {
     let cluster = loaded_cluster(PATIENT);
     // Even under load the states are compared at one LSN.
@@ -83,6 +84,7 @@ fn leave_torn_write(dir: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lone_primary_repairs_its_log_despite_a_torn_tail() {
     let cluster = loaded_cluster(&format!("{PATIENT}\nsegment_bytes = 16777216"));
     // The agent starts the mirror again, but it stays out of the in-sync set.
@@ -104,6 +106,7 @@ fn a_lone_primary_repairs_its_log_despite_a_torn_tail() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corruption_on_both_replicas_makes_the_shard_read_only() {
     let cluster = loaded_cluster(PATIENT);
     let shard = "--direct --content 0 --at sdw1:6000";

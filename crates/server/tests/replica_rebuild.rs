@@ -54,6 +54,7 @@ fn assert_mirror_catches_up(cluster: &Hosts) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_wiped_mirror_is_rebuilt_under_load_and_gets_in_sync() {
     // Log is recycled as early as possible, so only log that is retained for the mirror is still
     // there when it returns.
@@ -81,6 +82,7 @@ fn a_wiped_mirror_is_rebuilt_under_load_and_gets_in_sync() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mirror_with_a_corrupt_log_refuses_to_start_until_it_is_rebuilt() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     stop_mirror_after(&cluster, 24_000);
@@ -111,6 +113,7 @@ fn fetched_bytes(dir: &Path) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     stop_mirror_after(&cluster, 24_000);
@@ -137,6 +140,7 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn running_and_in_sync_replicas_are_not_rebuilt_and_a_mirror_is_no_source() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.expect_refusal(&rebuild_command("-a --timeout 1"), "in use by process");
@@ -154,6 +158,7 @@ fn running_and_in_sync_replicas_are_not_rebuilt_and_a_mirror_is_no_source() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rebuild_does_not_replace_files_that_merely_have_our_names() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.ask("stop --host sdw2 -a").ok();

@@ -21,6 +21,7 @@ fn upgraded(cluster: &Hosts) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_releases_work_together_and_a_downgrade_is_refused() {
     let standby = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
     let mut cluster = Hosts::new(3, 3, &format!("{standby}\nfts_probe_timeout = \"10s\""));
@@ -60,6 +61,7 @@ fn two_releases_work_together_and_a_downgrade_is_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
     let mut cluster = Hosts::cluster(3, 3, "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
     let primary = |cluster: &Hosts| {
@@ -96,6 +98,7 @@ fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_coordinator_logs_its_last_events_before_it_stops() {
     let cluster = Hosts::cluster(2, 2, "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
     let files = "data/sdw1/agent/instances/1";

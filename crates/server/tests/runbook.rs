@@ -18,6 +18,7 @@ fn mirrored() -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_replicas_are_recovered() {
     let mut cluster = Hosts::new(5, 4, &mirrored());
     (1..=4).for_each(|host| cluster.start_agent(host));
@@ -117,6 +118,7 @@ fn lost_replicas_are_recovered() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let mut look = situation("Check the cluster");
@@ -192,6 +194,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_standby_takes_over() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let mut gone = situation("The coordinator has failed");
@@ -260,6 +263,7 @@ fn corrupt(dir: &Path, how: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_or_corrupt_standby_is_replaced() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let standby = 10;
@@ -340,6 +344,7 @@ fn commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(cluster: &Hosts,
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_addresses_can_change() {
     let mut cluster = Hosts::cluster(3, 3, &mirrored());
     let mut moved = situation("The addresses change");
@@ -361,6 +366,7 @@ fn all_addresses_can_change() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_catalog_is_rebuilt() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     cluster.expect_refusal("rebuild-catalog --agent sdw3:7070 -a", "serves");
@@ -378,6 +384,7 @@ fn a_lost_catalog_is_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_standby_can_be_forced_without_a_voter_majority() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let mut none = situation("The voters have no majority");
@@ -402,6 +409,7 @@ fn a_standby_can_be_forced_without_a_voter_majority() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
     let mut cluster = Hosts::cluster(6, 4, &mirrored());
     cluster.write_cluster_file("cluster6.toml", 6, &mirrored());
@@ -444,6 +452,7 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn added_hosts_have_their_rows_and_votes_when_expand_ends() {
     let mut cluster = Hosts::new(5, 3, &mirrored());
     (1..=3).for_each(|host| cluster.start_agent(host));
@@ -459,6 +468,7 @@ fn added_hosts_have_their_rows_and_votes_when_expand_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     // The mirror of shard 1 misses some writes; then its primary is lost with its disk.
@@ -484,6 +494,7 @@ fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_without_mirrors_shuts_down_and_can_add_mirrors() {
     let mut cluster = Hosts::cluster(3, 3, &format!("{PATIENT}\nmirroring = \"none\""));
     let mut none = situation("The cluster has no mirrors");
@@ -521,6 +532,7 @@ fn a_cluster_without_mirrors_shuts_down_and_can_add_mirrors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_certificate_that_expires_soon_is_shown_and_renewed_without_a_restart() {
     let mut cluster = Hosts::new(2, 2, PATIENT);
     cluster.ask("cert tls --host sdw1 --operator ann").ok();

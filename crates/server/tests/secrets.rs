@@ -28,6 +28,7 @@ fn fetch(hosts: &Hosts, port: u16, path: &str, host: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_owner_can_read_what_a_cluster_writes() {
     let shared = tempfile::tempdir().unwrap();
     let mut cluster = site(&shared, 2, 2, ARCHIVED);
@@ -45,28 +46,25 @@ fn only_the_owner_can_read_what_a_cluster_writes() {
     }
 }
 
+fn assert_key_is_refused(hosts: &Hosts, line: &str) {
+    let error = hosts.shell(line).error(2);
+    assert!(error.contains("chmod 600"), "{line}: {error}");
+}
+
 #[test]
 fn no_key_that_other_users_can_read_is_used() {
     let mut hosts = Hosts::new(1, 1, "");
-    let refuses = |hosts: &Hosts, line: &str| {
-        let error = hosts.shell(line).error(2);
-        assert!(error.contains("chmod 600"), "{line}: {error}");
-    };
     hosts.ask("cert tls --operator ann").ok();
-    let files = "printf '%064d\\n' 7 > archive.key; echo {} > google.json; \
-                 printf '[default]\\naws_access_key_id=a\\naws_secret_access_key=b\\n' > aws; \
+    let files = "printf '%064d\\n' 7 > archive.key; \
                  cp tls/operator-ann/identity.pem pages.pem; \
-                 chmod 604 archive.key google.json aws pages.pem tls/*/identity.pem";
+                 chmod 604 archive.key pages.pem tls/*/identity.pem";
     hosts.shell(files).ok();
     for line in [
         "outrigger cert tls --client app",
         "outrigger state --tls tls/operator-ann",
         "outrigger backup list --from file:///data/archive --key-file archive.key",
-        "GOOGLE_APPLICATION_CREDENTIALS=google.json outrigger backup list --from gs://a/b",
-        "env -u AWS_ACCESS_KEY_ID -u AWS_SECRET_ACCESS_KEY AWS_SHARED_CREDENTIALS_FILE=aws \
-         AWS_ENDPOINT_URL=http://127.0.0.1:1 outrigger backup list --from s3://a/b",
     ] {
-        refuses(&hosts, line);
+        assert_key_is_refused(&hosts, line);
     }
     let keys = format!("metrics_tls = {:?}", hosts.path("pages.pem"));
     start_with_pages(&mut hosts, &keys);
@@ -74,6 +72,24 @@ fn no_key_that_other_users_can_read_is_used() {
         hosts.shell("cat data/sdw1/etc/agent.log").ok().contains("chmod 600")
     });
     assert!(TcpStream::connect(hosts.localize("sdw1:17070")).is_err());
+}
+
+#[test]
+#[cfg_attr(not(feature = "cloud"), ignore = "soak: needs the feature cloud")]
+fn no_cloud_credentials_that_other_users_can_read_are_used() {
+    let hosts = Hosts::new(1, 1, "");
+    let files = "echo {} > google.json; \
+                 printf '[default]\\naws_access_key_id=a\\naws_secret_access_key=b\\n' > aws; \
+                 chmod 604 google.json aws";
+    hosts.shell(files).ok();
+
+    for line in [
+        "GOOGLE_APPLICATION_CREDENTIALS=google.json outrigger backup list --from gs://a/b",
+        "env -u AWS_ACCESS_KEY_ID -u AWS_SECRET_ACCESS_KEY AWS_SHARED_CREDENTIALS_FILE=aws \
+         AWS_ENDPOINT_URL=http://127.0.0.1:1 outrigger backup list --from s3://a/b",
+    ] {
+        assert_key_is_refused(&hosts, line);
+    }
 }
 
 #[test]
@@ -104,6 +120,7 @@ fn no_password_in_a_url_is_printed_or_logged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_url_with_a_password_never_enters_the_catalog() {
     let cluster = Hosts::cluster(2, 2, "");
     cluster.expect_refusal("backup configure --archive s3://id:HUSH@bucket/a", "environment");
@@ -111,6 +128,7 @@ fn a_url_with_a_password_never_enters_the_catalog() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pages_are_served_only_under_the_names_of_their_host() {
     let mut hosts = Hosts::new(2, 2, "");
     start_with_pages(&mut hosts, "metrics_hosts = ['status.example']");

@@ -18,6 +18,7 @@ fn hosts_with_certificates(keys: &str) -> Hosts {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_in_place_uses_the_certificate_of_the_context() {
     let cluster = hosts_with_certificates(PATIENT);
     cluster.ask("init cluster.toml -a --tls tls/operator-ann").ok();
@@ -31,6 +32,7 @@ fn a_restore_in_place_uses_the_certificate_of_the_context() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn certificates_limit_access_across_a_failover_and_a_revocation() {
     let cluster = hosts_with_certificates("fts_probe_timeout = \"3s\"\nreplica_grace = \"1s\"");
     let ann = |line: &str| cluster.ask(&format!("{line} --tls tls/operator-ann"));
@@ -80,6 +82,7 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_public_port_in_plaintext_needs_the_plaintext_key() {
     let mut hosts = Hosts::new(1, 1, "");
     let file = "data/sdw1/etc/agent.toml";

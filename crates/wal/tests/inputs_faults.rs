@@ -22,8 +22,9 @@ use crate::inputs_support::{Mount, all, must_finish, options, put, record};
 use crate::wal_support::Story;
 
 #[test]
+#[ignore = "needs root"]
 fn appends_wait_on_a_full_disk_and_resume_when_space_is_freed() {
-    let Some(place) = Mount::of_kib(5 << 10) else { return };
+    let place = Mount::of_kib(5 << 10);
     let dir = place.path().join("log");
     let mut options = options();
     options.log.max_pending_bytes = 1 << 20;
@@ -70,8 +71,9 @@ fn appends_wait_on_a_full_disk_and_resume_when_space_is_freed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn crashed_log_on_a_full_disk_opens_once_space_is_freed() {
-    let Some(place) = Mount::of_kib(8 << 10) else { return };
+    let place = Mount::of_kib(8 << 10);
     let dir = place.path().join("log");
     let wal = Wal::open(&dir, &options()).unwrap();
     for n in 0..10 {

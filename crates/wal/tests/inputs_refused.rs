@@ -77,8 +77,9 @@ fn log_of_another_shard_is_refused_and_left_unchanged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn read_only_directory_is_refused_until_it_is_writable() {
-    let Some(place) = Mount::of_kib(16 << 10) else { return };
+    let place = Mount::of_kib(16 << 10);
     let dir = place.path().join("log");
     put(&Wal::open(&dir, &options()).unwrap(), b"kept");
     place.remount("ro");

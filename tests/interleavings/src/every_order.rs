@@ -13,6 +13,7 @@ use loom::model::Builder;
 
 /// A thread that begins to wait while its LSN is reached is woken or does not sleep at all.
 #[test]
+#[ignore = "slow"]
 fn a_waiting_thread_wakes_when_its_lsn_is_reached() {
     model(|| {
         let mark = Arc::new(Watermark::new(Lsn(0)));
@@ -26,6 +27,7 @@ fn a_waiting_thread_wakes_when_its_lsn_is_reached() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn threads_that_share_a_word_are_both_woken() {
     let mut bounded = Builder::new();
     bounded.preemption_bound = Some(3);
@@ -42,6 +44,7 @@ fn threads_that_share_a_word_are_both_woken() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_waiting_task_wakes_when_its_lsn_is_reached() {
     model(|| {
         let mark = Arc::new(Watermark::new(Lsn(0)));
@@ -55,6 +58,7 @@ fn a_waiting_task_wakes_when_its_lsn_is_reached() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn waiters_get_the_error_when_the_log_fails() {
     model(|| {
         let mark = Arc::new(Watermark::new(Lsn(0)));
@@ -70,6 +74,7 @@ fn waiters_get_the_error_when_the_log_fails() {
 
 /// When all threads have returned, all submitted work is done, whichever thread did it.
 #[test]
+#[ignore = "slow"]
 fn submitted_work_is_always_done() {
     model(|| {
         let submitted = Arc::new(AtomicU64::new(0));
@@ -92,6 +97,7 @@ fn submitted_work_is_always_done() {
 /// the others. This is a small model of the log: it counts records and writes them when the lock is
 /// free.
 #[test]
+#[ignore = "slow"]
 fn one_appender_flushes_for_all_and_no_record_is_left() {
     #[derive(Default)]
     struct End {

@@ -270,6 +270,7 @@ const ALWAYS: [&str; 3] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn no_interleaving_with_a_change_of_the_voters_loses_an_acknowledged_write() {
     let states = if cfg!(debug_assertions) { 10_000 } else { 1_000_000 };
     for change in [Change::Remove, Change::Add, Change::Replace] {
@@ -281,6 +282,7 @@ fn no_interleaving_with_a_change_of_the_voters_loses_an_acknowledged_write() {
 
 /// No operator activates anything here, so the standby acts only after a pre-vote and a takeover.
 #[test]
+#[ignore = "slow"]
 fn no_interleaving_with_takeovers_loses_an_acknowledged_write() {
     let states = if cfg!(debug_assertions) { 10_000 } else { 1_000_000 };
     let bounds = Bounds { proposals: 1, activations: 0, takeovers: 2, ..BOUNDS };
@@ -291,6 +293,7 @@ fn no_interleaving_with_takeovers_loses_an_acknowledged_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_interleaving_loses_an_acknowledged_write() {
     let states = if cfg!(debug_assertions) { 20_000 } else { 9_000_000 };
     let found = explore(Rules::all(), BOUNDS, states);
@@ -305,7 +308,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 /// rule.
 #[cfg(feature = "seeded-bugs")]
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes; .ci/soak runs it in a release build")]
+#[cfg_attr(debug_assertions, ignore = "soak: needs a release build")]
 fn every_rule_is_necessary() {
     use outrigger_replica::rules::Rule;
     let small = Bounds { proposals: 1, crashes: 0, ..BOUNDS };

@@ -2,7 +2,6 @@
 //! limit.
 #![allow(dead_code, reason = "each test file includes this module and uses a part of it")]
 
-use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::mpsc;
@@ -48,12 +47,6 @@ pub(crate) fn must_finish<T: Send + 'static>(
     })
 }
 
-/// Reports that a test was skipped. The text bypasses the output capture of the test, so that it is
-/// always visible.
-pub(crate) fn skipped(reason: &str) {
-    std::io::stderr().write_all(format!("SKIPPED: {reason}\n").as_bytes()).unwrap();
-}
-
 /// Runs one command at a time. Until `exec`, a child has the open files of all tests, and a file
 /// system with a file that is open for writing cannot become read-only.
 fn run_alone(command: &mut Command) -> std::io::Result<Output> {
@@ -66,18 +59,14 @@ fn run_alone(command: &mut Command) -> std::io::Result<Output> {
 pub(crate) struct Mount(TempDir);
 
 impl Mount {
-    /// Mounts the file system. Returns `None` and reports the skipped test if that is not
-    /// permitted.
-    pub(crate) fn of_kib(kib: u64) -> Option<Self> {
+    /// Mounts the file system, which needs root.
+    pub(crate) fn of_kib(kib: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let size = format!("size={kib}k");
         let args = ["-t", "tmpfs", "-o", &size, "tmpfs"];
-        let mounted = run_alone(Command::new("mount").args(args).arg(dir.path()))
-            .is_ok_and(|output| output.status.success());
-        if !mounted {
-            skipped("cannot mount a file system (this requires root)");
-        }
-        mounted.then_some(Self(dir))
+        let output = run_alone(Command::new("mount").args(args).arg(dir.path())).unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Self(dir)
     }
 
     pub(crate) fn path(&self) -> &Path {
