@@ -47,7 +47,7 @@ pub(crate) fn run_inputs(
     let trying = Arc::clone(&tried);
     let (tell, told) = mpsc::channel();
     thread::spawn(move || {
-        let mut generator = Generator(made);
+        let mut generator = Generator(fastrand::Rng::with_seed(made));
         for n in 0..known + made {
             let input = match usize::try_from(n).ok().and_then(|n| corpus.get(n)) {
                 Some(known) => known.clone(),
@@ -81,23 +81,16 @@ pub(crate) fn run_inputs(
     panic!("input {n} of {target} ({}, {saved:?}): {ended}", path.display());
 }
 
-/// The splitmix64 generator.
-struct Generator(u64);
+/// Derives new inputs from a corpus.
+struct Generator(fastrand::Rng);
 
 impl Generator {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let n = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let n = (n ^ (n >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        n ^ (n >> 31)
-    }
-
-    fn below(&mut self, n: usize) -> usize {
-        usize::try_from(self.next() % (n as u64).max(1)).unwrap_or(0)
+    fn below(&mut self, limit: usize) -> usize {
+        self.0.usize(..limit)
     }
 
     fn byte(&mut self) -> u8 {
-        self.next().to_le_bytes()[0]
+        self.0.u8(..)
     }
 
     /// Returns random bytes, or a modified input of the corpus.
