@@ -9,29 +9,28 @@ use std::thread;
 
 use outrigger::wal::{Lsn, Wal, WalOptions};
 
+/// Each append waits for a sync, but the threads that wait at the same time share one.
+fn write_records(wal: &Wal, writer: u32) -> Result<(), outrigger::wal::Error> {
+    for number in 0..100 {
+        let range = wal.append(format!("writer {writer}, record {number}").as_bytes())?;
+        wal.wait_durable(range.end).blocking()?;
+    }
+    Ok(())
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let options = WalOptions { create: true, ..WalOptions::default() };
 
     let wal = Wal::open(dir.path(), &options)?;
-    thread::scope(|scope| {
-        let writers: Vec<_> = (0..4)
-            .map(|writer| {
-                let wal = wal.clone();
-                scope.spawn(move || {
-                    for n in 0..100 {
-                        let at = wal.append(format!("writer {writer}, record {n}").as_bytes())?;
-                        wal.wait_durable(at.end).blocking()?;
-                    }
-                    Ok::<_, outrigger::wal::Error>(())
-                })
-            })
-            .collect();
-        writers.into_iter().try_for_each(|writer| match writer.join() {
-            Ok(result) => result.map_err(Box::<dyn Error>::from),
-            Err(_) => Err("a writer panicked".into()),
-        })
-    })?;
+    let mut threads = Vec::new();
+    for writer in 0..4 {
+        let wal = wal.clone();
+        threads.push(thread::spawn(move || write_records(&wal, writer)));
+    }
+    for thread in threads {
+        thread.join().map_err(|_| "a writer panicked")??;
+    }
     println!("durable up to LSN {}", wal.durable());
     wal.close()?;
 

@@ -40,45 +40,46 @@ pub(crate) fn run_inputs(
     let corpus: Vec<Vec<u8>> =
         files.iter().map(|file| fs::read(file).expect("the corpus can be read")).collect();
 
-    let made = std::env::var(INPUTS_VARIABLE)
+    let generated = std::env::var(INPUTS_VARIABLE)
         .map_or(default_count, |count| count.parse().expect("OUTRIGGER_FUZZ_INPUTS is a number"));
     let known = corpus.len() as u64;
     let tried = Arc::new(Mutex::new((0, Vec::new())));
     let trying = Arc::clone(&tried);
-    let (tell, told) = mpsc::channel();
+    let (sender, outcomes) = mpsc::channel();
     thread::spawn(move || {
-        let mut generator = Generator(fastrand::Rng::with_seed(made));
-        for n in 0..known + made {
-            let input = match usize::try_from(n).ok().and_then(|n| corpus.get(n)) {
+        let mut generator = Generator(fastrand::Rng::with_seed(generated));
+        for number in 0..known + generated {
+            let input = match usize::try_from(number).ok().and_then(|number| corpus.get(number)) {
                 Some(known) => known.clone(),
                 None => generator.input(&corpus, max_bytes),
             };
-            *trying.lock().expect("no thread panics while it holds the lock") = (n, input.clone());
-            let ended = catch_unwind(AssertUnwindSafe(|| run(&input))).map_err(|panic| {
+            *trying.lock().expect("no thread panics while it holds the lock") =
+                (number, input.clone());
+            let outcome = catch_unwind(AssertUnwindSafe(|| run(&input))).map_err(|panic| {
                 let message = panic.downcast_ref::<String>().cloned();
                 message
                     .or_else(|| panic.downcast_ref::<&str>().map(|message| (*message).to_owned()))
             });
-            let is_over = ended.is_err();
-            tell.send(ended).expect("the receiver waits for the last input");
-            if is_over {
+            let has_failed = outcome.is_err();
+            sender.send(outcome).expect("the receiver waits for the last input");
+            if has_failed {
                 return;
             }
         }
     });
-    let ended = loop {
-        match told.recv_timeout(HANG_TIMEOUT) {
+    let outcome = loop {
+        match outcomes.recv_timeout(HANG_TIMEOUT) {
             Ok(Ok(())) => {}
-            Err(RecvTimeoutError::Disconnected) => return known + made,
+            Err(RecvTimeoutError::Disconnected) => return known + generated,
             Ok(Err(message)) => break message.unwrap_or_default(),
             Err(RecvTimeoutError::Timeout) => break "the input hangs".to_owned(),
         }
     };
-    let (n, input) = tried.lock().expect("no thread panics while it holds the lock").clone();
+    let (number, input) = tried.lock().expect("no thread panics while it holds the lock").clone();
     let directory = fuzz.join("artifacts").join(target);
-    let path = directory.join(format!("stable-{n}"));
+    let path = directory.join(format!("stable-{number}"));
     let saved = fs::create_dir_all(&directory).and_then(|()| fs::write(&path, &input));
-    panic!("input {n} of {target} ({}, {saved:?}): {ended}", path.display());
+    panic!("input {number} of {target} ({}, {saved:?}): {outcome}", path.display());
 }
 
 /// Derives new inputs from a corpus.

@@ -30,8 +30,10 @@ fn ask_within(address: &str, command: &str, limit: Duration) -> Option<String> {
     stream.set_read_timeout(Some(limit)).unwrap();
     writeln!(stream, "{command}").ok()?;
     let mut reply = String::new();
-    BufReader::new(stream).read_line(&mut reply).ok().filter(|bytes| *bytes > 0)?;
-    Some(reply.trim().to_owned())
+    match BufReader::new(stream).read_line(&mut reply) {
+        Ok(0) | Err(_) => None,
+        Ok(_) => Some(reply.trim().to_owned()),
+    }
 }
 
 /// Repeats a command that changes nothing until a node replies.
@@ -69,13 +71,15 @@ fn transfer(
 /// Waits for transfers that are acknowledged from now on.
 fn wait_for_transfers(acked: &Receiver<()>) {
     acked.try_iter().count();
-    (0..SOME_TRANSFERS).for_each(|_| acked.recv_timeout(TIMEOUT).expect("no node serves"));
+    for _ in 0..SOME_TRANSFERS {
+        acked.recv_timeout(TIMEOUT).expect("no node serves");
+    }
 }
 
 #[test]
 #[ignore = "slow"]
 fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
-    let mut group = Group::start(|group, at| group.example("accounts", at));
+    let mut group = Group::start(|group, index| group.example("accounts", index));
     assert_eq!(ask_until_answered(&group.clients[0], "\"Total\""), "Ok(0)");
     let deposit = "{\"Deposit\":{\"to\":\"bank\",\"amount\":1000000}}";
     assert_eq!(ask_within(&group.clients[0], deposit, TIMEOUT).as_deref(), Some("Ok(1000000)"));
@@ -118,10 +122,10 @@ fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
 #[test]
 #[ignore = "slow"]
 fn nodes_with_certificates_replace_a_killed_primary() {
-    let mut group = Group::start(|group, at| {
+    let mut group = Group::start(|group, index| {
         let authority = CertificateAuthority::open(&group.dir.path().join("authority")).unwrap();
-        let host = Subject::Host(format!("db{at}"));
-        let mut command = group.example("accounts", at);
+        let host = Subject::Host(format!("db{index}"));
+        let mut command = group.example("accounts", index);
         command.arg("--tls").arg(authority.sign(&host, 365).unwrap());
         command
     });

@@ -28,9 +28,9 @@ unsafe impl GlobalAlloc for RecordingAllocator {
         unsafe { System.alloc(layout) }
     }
 
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         // SAFETY: `at` came from `System` with this layout.
-        unsafe { System.dealloc(at, layout) }
+        unsafe { System.dealloc(pointer, layout) }
     }
 }
 
@@ -40,8 +40,8 @@ static ALLOCATOR: RecordingAllocator = RecordingAllocator;
 /// Returns the result of `run` and the largest single allocation that it made.
 fn largest_allocation_of<T>(run: impl FnOnce() -> T) -> (T, usize) {
     LARGEST.set(0);
-    let done = run();
-    (done, LARGEST.get())
+    let result = run();
+    (result, LARGEST.get())
 }
 
 fn seal() -> Seal {
@@ -98,15 +98,15 @@ fn block_claiming_one_mebibyte(payload: &[u8]) -> Bytes {
 #[test]
 fn a_compression_bomb_allocates_at_most_the_stated_length() {
     let zeros = vec![0; 32 << 20];
-    let says_so = zstd::bulk::compress(&zeros, 3).unwrap_or_default();
+    let with_length = zstd::bulk::compress(&zeros, 3).unwrap_or_default();
     // A frame that was started before its length was known.
-    let does_not = zstd::stream::encode_all(&zeros[..], 3).unwrap_or_default();
-    for (payload, most) in [(says_so, 1024), (does_not, 1 << 20)] {
+    let without_length = zstd::stream::encode_all(&zeros[..], 3).unwrap_or_default();
+    for (payload, limit) in [(with_length, 1024), (without_length, 1 << 20)] {
         let stored = block_claiming_one_mebibyte(&payload);
         let (plain, largest) =
             largest_allocation_of(|| Block::open(stored, Lsn::ZERO, LOG)?.plain());
         assert_eq!(plain, Err(BlockError::Compression));
-        assert!(largest <= most, "one allocation of {largest} bytes");
+        assert!(largest <= limit, "one allocation of {largest} bytes");
     }
 }
 
@@ -127,7 +127,7 @@ fn blocks_are_compressed_without_a_buffer_of_their_own() {
 }
 
 #[test]
-fn sealing_and_reading_a_block_do_not_replica_the_payload() {
+fn sealing_and_reading_a_block_do_not_copy_the_payload() {
     let mut open = BlockBuilder::with_capacity(1 << 20);
     for _ in 0..100 {
         open.push(&[7; 10_000], RecordFlag::Record);

@@ -47,19 +47,19 @@ fn small() -> Files {
     let name = |file: &str| format!("small/{file}");
     encode_small()
         .into_iter()
-        .map(|(file, now)| (file.clone(), fixture(&name(&file), || now)))
+        .map(|(file, current)| (file.clone(), fixture(&name(&file), || current)))
         .collect()
 }
 
 /// Returns the files of a log whose segments are stored compressed.
-fn packed(directory: &str, now: Files) -> Files {
+fn packed(directory: &str, current: Files) -> Files {
     let mut files = Files::new();
-    for (file, now) in now {
+    for (file, current) in current {
         let bytes = if file == "clean" {
-            fixture(&format!("{directory}/clean"), || now)
+            fixture(&format!("{directory}/clean"), || current)
         } else {
             let name = format!("{directory}/{file}.zst");
-            let packed = fixture(&name, || zstd::bulk::compress(&now, 19).unwrap());
+            let packed = fixture(&name, || zstd::bulk::compress(&current, 19).unwrap());
             zstd::bulk::decompress(&packed, 64 << 20).unwrap()
         };
         files.insert(file, bytes);
@@ -106,8 +106,8 @@ fn blocks(files: &Files, log: LogId) -> (Vec<Block>, BlockError) {
 }
 
 fn records(blocks: &[Block]) -> Vec<Record> {
-    let of = |block: &Block| block.records().unwrap().map(|record| record.unwrap());
-    blocks.iter().flat_map(of).collect()
+    let records_of = |block: &Block| block.records().unwrap().map(|record| record.unwrap());
+    blocks.iter().flat_map(records_of).collect()
 }
 
 fn epoch_text(epoch: Epoch) -> String {
@@ -157,13 +157,13 @@ fn describe_blocks(blocks: &[Block]) -> String {
 }
 
 fn assert_matches_fixture(name: &str, blocks: &[Block]) {
-    let now = describe_blocks(blocks);
-    let then = fixture(name, || now.clone().into_bytes());
-    let then = String::from_utf8(then).unwrap();
-    for (number, (now, then)) in now.lines().zip(then.lines()).enumerate() {
-        assert_eq!(now, then, "{name} line {}", number + 1);
+    let current = describe_blocks(blocks);
+    let frozen = fixture(name, || current.clone().into_bytes());
+    let frozen = String::from_utf8(frozen).unwrap();
+    for (number, (current, frozen)) in current.lines().zip(frozen.lines()).enumerate() {
+        assert_eq!(current, frozen, "{name} line {}", number + 1);
     }
-    assert_eq!(now.lines().count(), then.lines().count(), "{name}");
+    assert_eq!(current.lines().count(), frozen.lines().count(), "{name}");
 }
 
 fn assert_ends_at_clean_mark(files: &Files, blocks: &[Block], log: LogId) {
@@ -238,7 +238,7 @@ fn histories_that_diverge_at_a_segment_start_are_read_unchanged() {
     // epoch number. The first block of each is the head of its segment, which names its own epoch.
     // The histories are therefore equal up to the divergence point, and share no block after it.
     let fork_at = Lsn(1 << 20);
-    let mut told = Vec::new();
+    let mut histories = Vec::new();
     for (number, name) in ["fork.txt", "fork_other.txt"].into_iter().enumerate() {
         let files = &fork()[number];
         let (blocks, end) = blocks(files, encoder::FORK);
@@ -259,9 +259,9 @@ fn histories_that_diverge_at_a_segment_start_are_read_unchanged() {
         let begin = blocks[5].epoch_begin_entry().unwrap();
         assert_eq!((begin.epoch, begin.from, begin.instance), (epoch, fork_at, instance));
         assert_eq!(begin.previous.number, 1);
-        told.push(blocks);
+        histories.push(blocks);
     }
-    for (one, other) in told[0].iter().zip(&told[1]) {
+    for (one, other) in histories[0].iter().zip(&histories[1]) {
         let is_before = one.lsn() < fork_at;
         assert_eq!(one.stored() == other.stored(), is_before, "LSN {}", one.lsn());
         assert_eq!(one.hash_before() == other.hash_before(), one.lsn() <= fork_at);
@@ -272,12 +272,13 @@ fn histories_that_diverge_at_a_segment_start_are_read_unchanged() {
 fn the_encoder_still_writes_the_fixtures() {
     let mut logs = vec![(encode_small(), small()), (encoder::large(), large())];
     logs.extend(encoder::fork().into_iter().zip(fork()));
-    for (now, then) in logs {
-        assert_eq!(now.len(), then.len());
-        for (file, bytes) in now {
-            let differs = bytes.iter().zip(&then[&file]).position(|(now, then)| now != then);
+    for (current, frozen) in logs {
+        assert_eq!(current.len(), frozen.len());
+        for (file, bytes) in current {
+            let differs =
+                bytes.iter().zip(&frozen[&file]).position(|(current, frozen)| current != frozen);
             assert_eq!(differs, None, "{file}: first different byte");
-            assert_eq!(bytes.len(), then[&file].len(), "{file}");
+            assert_eq!(bytes.len(), frozen[&file].len(), "{file}");
         }
     }
 }

@@ -27,8 +27,9 @@ fn rows(page: &str) -> BTreeSet<String> {
         let (head, series) = metric.split_once('\n').unwrap();
         let (name, kind) = head.split_once(' ').unwrap();
         for series in series.trim().lines() {
-            let labels = series.split(['{', ',']).filter_map(|it| Some(it.split_once('=')?.0));
-            let labels = labels.filter(|it| *it != "le").map(|it| format!(" `{it}`"));
+            let labels =
+                series.split(['{', ',']).filter_map(|label| Some(label.split_once('=')?.0));
+            let labels = labels.filter(|label| *label != "le").map(|label| format!(" `{label}`"));
             rows.insert(format!("| `{name}` | {kind} |{} ", Vec::from_iter(labels).join(",")));
         }
     }
@@ -40,8 +41,8 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     let recorder =
         PrometheusBuilder::new().set_buckets(&[1.0]).unwrap().install_recorder().unwrap();
     let (dir, addresses) = (tempfile::tempdir().unwrap(), unused_addresses());
-    let config = |at: usize, peers: &[String]| {
-        let config = NodeConfig::new(dir.path().join(at.to_string()), &addresses[at], peers);
+    let config = |index: usize, peers: &[String]| {
+        let config = NodeConfig::new(dir.path().join(index.to_string()), &addresses[index], peers);
         config.with_init(true).with_replicas(peers.len()).with_write_timeout(TIMEOUT)
     };
     let authority = CertificateAuthority::open(&dir.path().join("authority")).unwrap();
@@ -58,7 +59,9 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
         recorder.render().lines().find_map(|line| line.strip_prefix(&series)?.parse::<f64>().ok())
     };
     for (node, writes) in [(&single, 5), (&mirror, 3)] {
-        (1..=writes).for_each(|sequence| node.write_once_blocking(1, sequence, ()).unwrap());
+        for sequence in 1..=writes {
+            node.write_once_blocking(1, sequence, ()).unwrap();
+        }
         for name in ["commit", "fsync", "apply"] {
             assert!(value(&format!("{name}_seconds_count"), node) >= Some(writes as f64), "{name}");
             assert!(value(&format!("{name}_seconds_sum"), node) > Some(0.0), "{name}");
@@ -66,8 +69,8 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     }
     assert_eq!(value("commit_seconds_count", &single), Some(5.0));
 
-    let table = include_str!("../docs/metrics.md").lines().filter(|it| it.starts_with("| `"));
-    let listed: BTreeSet<_> = table.map(|it| it.rsplitn(3, '|').last().unwrap().into()).collect();
+    let table = include_str!("../docs/metrics.md").lines().filter(|line| line.starts_with("| `"));
+    let listed: BTreeSet<_> = table.map(|row| row.rsplitn(3, '|').last().unwrap().into()).collect();
     for row in &listed {
         let is_reported = || rows(&recorder.render()).contains(row);
         eventually(&format!("{row} is reported"), is_reported);

@@ -57,8 +57,11 @@ fn work(worker: usize, clients: &[String], jobs: &Mutex<Jobs>) {
         } else if ask(address, &json!({ "Push": job })).is_some() {
             jobs().pushed.insert(job);
         }
-        let taken = take(address, 2_000, 100).flatten();
-        let Some((lease, job)) = taken.filter(|_| is_draining || round % 10 != 0) else { continue };
+        let Some(Some((lease, job))) = take(address, 2_000, 100) else { continue };
+        let is_abandoned = !is_draining && round % 10 == 0;
+        if is_abandoned {
+            continue;
+        }
         match ask(address, &json!({ "Done": lease })) {
             Some(Some(_)) => assert!(jobs().done.insert(job.clone()), "{job} was done twice"),
             Some(None) => continue,
@@ -71,7 +74,7 @@ fn work(worker: usize, clients: &[String], jobs: &Mutex<Jobs>) {
 #[test]
 #[ignore = "slow"]
 fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
-    let mut group = Group::start(|group, at| group.example("queue", at));
+    let mut group = Group::start(|group, index| group.example("queue", index));
     let (_, held) = first_lease(&group, u32::MAX);
     let jobs = Arc::new(Mutex::new(Jobs::default()));
     let workers = [0, 1, 2].map(|worker| {
@@ -101,7 +104,7 @@ fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
 #[test]
 #[ignore = "slow"]
 fn a_long_poll_gets_the_job_whose_lease_ends_after_a_failover() {
-    let mut group = Group::start(|group, at| group.example("queue", at));
+    let mut group = Group::start(|group, index| group.example("queue", index));
     let (lease, job) = first_lease(&group, 2_000);
     let primary = group.settled_primary();
     group.kill(primary);

@@ -32,13 +32,16 @@ fn insert_rows(writer: usize, clients: &[String], acked: &Sender<()>) -> u64 {
     let mut ask = |path, request| {
         eventually("a node answers", || post(clients.next()?, path, &request)).unwrap()
     };
-    let is_last = |row: &u64| {
+    let mut row = 0;
+    loop {
+        row += 1;
         ask("/execute", json!(["INSERT OR IGNORE INTO rows VALUES (?, ?)", writer, row]));
         let count = ask("/query", json!(["SELECT count(*) FROM rows WHERE writer = ?", writer]));
         assert_eq!(count, json!([[row]]), "writer {writer}");
-        acked.send(()).is_err()
-    };
-    (1..).find(is_last).unwrap()
+        if acked.send(()).is_err() {
+            return row;
+        }
+    }
 }
 
 #[test]
@@ -50,8 +53,8 @@ fn an_imported_database_loses_no_row_when_primaries_are_killed_and_lose_their_di
         CREATE TRIGGER count AFTER INSERT ON rows BEGIN UPDATE total SET n = n + 1; END";
     rusqlite::Connection::open(existing.path().join("db")).unwrap().execute_batch(schema).unwrap();
     // The log of an imported database has no beginning, so every empty node fetches the files.
-    let mut group = Group::start(move |group, at| {
-        let mut command = group.example("sqlite", at);
+    let mut group = Group::start(move |group, index| {
+        let mut command = group.example("sqlite", index);
         command.arg("--import").arg(existing.path());
         command
     });
@@ -62,7 +65,9 @@ fn an_imported_database_loses_no_row_when_primaries_are_killed_and_lose_their_di
     });
     let wait_for_rows = || {
         acked.try_iter().count();
-        (0..20).for_each(|_| acked.recv_timeout(TIMEOUT).expect("no node serves"));
+        for _ in 0..20 {
+            acked.recv_timeout(TIMEOUT).expect("no node serves");
+        }
     };
     for loses_disk in [false, true] {
         wait_for_rows();

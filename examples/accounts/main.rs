@@ -61,7 +61,10 @@ async fn main() -> Result<(), Error> {
     let node = Node::<Accounts>::open(config).await?;
     loop {
         tokio::select! {
-            client = port.accept() => drop(tokio::spawn(serve(node.clone(), client?.0))),
+            accepted = port.accept() => {
+                let (client, _) = accepted?;
+                tokio::spawn(serve(node.clone(), client));
+            }
             reason = node.failed() => return Err(reason.into()),
             _ = tokio::signal::ctrl_c() => return Ok(node.shutdown().await?),
         }

@@ -15,8 +15,17 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 struct Queue {
     ready: VecDeque<String>,
     /// A lease is named by the LSN at which it was granted.
-    leases: BTreeMap<u64, (SystemTime, String)>,
+    leases: BTreeMap<u64, Lease>,
 }
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Lease {
+    end: SystemTime,
+    job: String,
+}
+
+/// The name of a lease and its job, if the command has granted or ended one.
+type Reply = Option<(u64, String)>;
 
 #[derive(Clone, Serialize, Deserialize)]
 enum Command {
@@ -28,32 +37,38 @@ enum Command {
 
 impl StateMachine for Queue {
     type Command = Command;
-    type Reply = Option<(u64, String)>;
+    type Reply = Reply;
 
     fn apply(&mut self, command: Command) -> Self::Reply {
         let ApplyContext { lsn, time, .. } = ApplyContext::current();
         match command {
-            Command::Push(job) => self.ready.push_back(job),
+            Command::Push(job) => {
+                self.ready.push_back(job);
+                None
+            }
             Command::Take { lease_ms, .. } => {
                 let job = self.ready.pop_front()?;
                 let end = time + Duration::from_millis(lease_ms.into());
-                self.leases.insert(lsn.0, (end, job.clone()));
-                return Some((lsn.0, job));
+                self.leases.insert(lsn.0, Lease { end, job: job.clone() });
+                Some((lsn.0, job))
             }
-            Command::Done(lease) => return Some((lease, self.leases.remove(&lease)?.1)),
+            Command::Done(name) => {
+                let lease = self.leases.remove(&name)?;
+                Some((name, lease.job))
+            }
             Command::Expire => {
-                let expired = self.leases.values().filter(|(end, _)| *end <= time);
-                self.ready.extend(expired.map(|(_, job)| job.clone()));
-                self.leases.retain(|_, (end, _)| *end > time);
+                let expired = self.leases.values().filter(|lease| lease.end <= time);
+                self.ready.extend(expired.map(|lease| lease.job.clone()));
+                self.leases.retain(|_, lease| lease.end > time);
+                None
             }
         }
-        None
     }
 }
 
 /// Time passes only with commands, so the primary writes one when a lease is due.
 async fn expire_leases(node: Node<Queue>) {
-    let is_due = |queue: &Queue| queue.leases.values().any(|(end, _)| *end <= SystemTime::now());
+    let is_due = |queue: &Queue| queue.leases.values().any(|lease| lease.end <= SystemTime::now());
     while let Ok(primary) = node.primary().await {
         while timeout(Duration::from_millis(100), primary.ended()).await.is_err() {
             if node.read(ReadLevel::Local, is_due).await == Ok(true) {
@@ -63,20 +78,33 @@ async fn expire_leases(node: Node<Queue>) {
     }
 }
 
+/// Writes a command. A `Take` that finds no job is repeated when one is ready, until its deadline.
+async fn execute(node: &Node<Queue>, command: Command) -> Result<Reply, Error> {
+    let Command::Take { wait_ms, .. } = command else {
+        return Ok(node.write(command).await?);
+    };
+
+    let deadline = Instant::now() + Duration::from_millis(wait_ms.into());
+    let mut reply = node.write(command.clone()).await?;
+    let mut seen = Lsn::ZERO;
+
+    while reply.is_none() && Instant::now() < deadline {
+        if let Ok(changed) = timeout_at(deadline, node.changed(seen)).await {
+            seen = changed?;
+        }
+        if node.read(ReadLevel::Local, |queue| !queue.ready.is_empty()).await? {
+            reply = node.write(command.clone()).await?;
+        }
+    }
+    Ok(reply)
+}
+
 async fn serve(node: Node<Queue>, client: TcpStream) -> Result<(), Error> {
     let mut lines = BufReader::new(client).lines();
     while let Some(line) = lines.next_line().await? {
-        let command: Command = serde_json::from_str(&line)?;
-        let wait_ms = if let Command::Take { wait_ms, .. } = command { wait_ms } else { 0 };
-        let deadline = Instant::now() + Duration::from_millis(wait_ms.into());
-        let (mut reply, mut seen) = (node.write(command.clone()).await?, Lsn::ZERO);
-        while reply.is_none() && Instant::now() < deadline {
-            seen = timeout_at(deadline, node.changed(seen)).await.unwrap_or(Ok(seen))?;
-            if node.read(ReadLevel::Local, |queue| !queue.ready.is_empty()).await? {
-                reply = node.write(command.clone()).await?;
-            }
-        }
-        lines.get_mut().write_all((serde_json::to_string(&reply)? + "\n").as_bytes()).await?;
+        let reply = execute(&node, serde_json::from_str(&line)?).await?;
+        let json = serde_json::to_string(&reply)? + "\n";
+        lines.get_mut().write_all(json.as_bytes()).await?;
     }
     Ok(())
 }
@@ -90,7 +118,10 @@ async fn main() -> Result<(), Error> {
     tokio::spawn(expire_leases(node.clone()));
     loop {
         tokio::select! {
-            client = port.accept() => drop(tokio::spawn(serve(node.clone(), client?.0))),
+            accepted = port.accept() => {
+                let (client, _) = accepted?;
+                tokio::spawn(serve(node.clone(), client));
+            }
             reason = node.failed() => return Err(reason.into()),
             _ = tokio::signal::ctrl_c() => return Ok(node.shutdown().await?),
         }

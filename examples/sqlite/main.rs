@@ -23,18 +23,37 @@ const REFUSED: &str = "random randomblob now current_date current_time current_t
 fn run(db: &Connection, request: &str) -> Result<String, Error> {
     let request: Vec<Json> = serde_json::from_str(request)?;
     let sql = request.first().and_then(Json::as_str).ok_or("the SQL is missing")?;
-    let has = |list: &str, word: &str| list.split(' ').any(|it| it.eq_ignore_ascii_case(word));
-    let mut words = sql.trim().split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
-    if !words.next().is_some_and(|it| has(VERBS, it)) || words.any(|it| has(REFUSED, it)) {
-        return Err(format!("begin with one of ({VERBS}), and use none of ({REFUSED})").into());
-    }
-    let parameters = request[1..].iter().map(|it| match it {
-        Json::Null | Json::Number(_) => it.as_i64().map_or(it.as_f64().into(), Value::Integer),
-        _ => Value::Text(it.as_str().map_or_else(|| it.to_string(), str::to_owned)),
-    });
+    check_words(sql)?;
+
+    let parameters = request[1..].iter().map(to_sql);
     let mut statement = db.prepare(sql)?;
     let rows = statement.query_map(params_from_iter(parameters), cells)?;
     Ok(rows.collect::<Result<Json, _>>()?.to_string())
+}
+
+fn check_words(sql: &str) -> Result<(), Error> {
+    let has =
+        |list: &str, word: &str| list.split(' ').any(|entry| entry.eq_ignore_ascii_case(word));
+    let is_separator = |character: char| !character.is_ascii_alphanumeric() && character != '_';
+
+    let mut words = sql.trim().split(is_separator);
+    let verb = words.next().unwrap_or_default();
+    if !has(VERBS, verb) || words.any(|word| has(REFUSED, word)) {
+        return Err(format!("begin with one of ({VERBS}), and use none of ({REFUSED})").into());
+    }
+    Ok(())
+}
+
+fn to_sql(parameter: &Json) -> Value {
+    match parameter {
+        Json::Null => Value::Null,
+        Json::Number(number) => match number.as_i64() {
+            Some(integer) => Value::Integer(integer),
+            None => number.as_f64().into(),
+        },
+        Json::String(text) => Value::Text(text.clone()),
+        other => Value::Text(other.to_string()),
+    }
 }
 
 fn cells(row: &Row<'_>) -> rusqlite::Result<Json> {
@@ -45,7 +64,7 @@ fn cells(row: &Row<'_>) -> rusqlite::Result<Json> {
         Text(text) => json!(String::from_utf8_lossy(text)),
         Blob(bytes) => json!(bytes),
     };
-    (0..row.as_ref().column_count()).map(|at| row.get_ref(at).map(cell)).collect()
+    (0..row.as_ref().column_count()).map(|column| row.get_ref(column).map(cell)).collect()
 }
 
 /// Returns one pair with a checksum of all rows, by which the replicas are compared.
@@ -61,14 +80,30 @@ fn checksum(db: &Connection) -> rusqlite::Result<Pair> {
     Ok(("sum".into(), sum.to_string().into()))
 }
 
-struct Sqlite(PathBuf, Mutex<Connection>);
+/// Returns the pairs that the node keeps in the database, all of whose keys begin with a zero byte.
+fn node_pairs(db: &Connection, range: &KeyRange) -> rusqlite::Result<Vec<Pair>> {
+    let end = range.to.as_deref().unwrap_or(&[1]);
+    let mut select = db.prepare("SELECT k, v FROM _node WHERE k >= ? AND k < ? ORDER BY k")?;
+    let pairs = select.query_map((&*range.from, end), |row| {
+        let key: Vec<u8> = row.get(0)?;
+        let value: Vec<u8> = row.get(1)?;
+        Ok((key.into(), value.into()))
+    })?;
+    pairs.collect()
+}
+
+struct Sqlite {
+    path: PathBuf,
+    writer: Mutex<Connection>,
+}
 
 impl Sqlite {
     /// Returns a connection that sees the present state, whatever is committed later.
     fn reader(&self) -> Result<Connection, StoreError> {
-        let db = Connection::open(&self.0).map_err(StoreError::other)?;
+        let db = Connection::open(&self.path).map_err(StoreError::other)?;
         let begin = "PRAGMA query_only = ON; BEGIN; SELECT 1 FROM _node WHERE k = ''";
-        db.execute_batch(begin).map(|()| db).map_err(StoreError::other)
+        db.execute_batch(begin).map_err(StoreError::other)?;
+        Ok(db)
     }
 }
 
@@ -80,34 +115,48 @@ impl OnDiskStateMachine for Sqlite {
     type Transaction<'a> = MutexGuard<'a, Connection>;
 
     fn open(dir: &Path, (): &()) -> Result<Self, StoreError> {
-        let db = Connection::open(dir.join("db")).map_err(StoreError::other)?;
+        let path = dir.join("db");
+        let db = Connection::open(&path).map_err(StoreError::other)?;
         let setup = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;
                      PRAGMA foreign_keys = OFF; CREATE TABLE IF NOT EXISTS _node (k PRIMARY KEY, v)";
         db.execute_batch(setup).map_err(StoreError::other)?;
-        Ok(Self(dir.join("db"), Mutex::new(db)))
+        Ok(Self { path, writer: Mutex::new(db) })
     }
 
     fn begin(&self) -> Result<Self::Transaction<'_>, StoreError> {
-        let db = self.1.lock().map_err(StoreError::other)?;
-        db.execute_batch("BEGIN IMMEDIATE").map(|()| db).map_err(StoreError::other)
+        let db = self.writer.lock().map_err(StoreError::other)?;
+        db.execute_batch("BEGIN IMMEDIATE").map_err(StoreError::other)?;
+        Ok(db)
     }
 
     /// A wrong statement fails alike on all replicas, so that is a reply. A failing disk is not.
     fn apply(db: &mut Self::Transaction<'_>, request: String) -> Result<Self::Reply, StoreError> {
-        run(db, &request).map(Ok).or_else(|error| {
-            let code = error.downcast_ref().and_then(rusqlite::Error::sqlite_error_code);
-            let alike = [Unknown, ConstraintViolation, TypeMismatch, TooBig];
-            let is_reply = code.is_none_or(|it| alike.contains(&it)) && !db.is_autocommit();
-            if is_reply { Ok(Err(error.to_string())) } else { Err(StoreError::other(error)) }
-        })
+        let error = match run(db, &request) {
+            Ok(rows) => return Ok(Ok(rows)),
+            Err(error) => error,
+        };
+
+        let code = error.downcast_ref().and_then(rusqlite::Error::sqlite_error_code);
+        let is_deterministic =
+            matches!(code, None | Some(Unknown | ConstraintViolation | TypeMismatch | TooBig));
+        let was_rolled_back = db.is_autocommit();
+        if !is_deterministic || was_rolled_back {
+            return Err(StoreError::other(error));
+        }
+        Ok(Err(error.to_string()))
     }
 
-    fn put(db: &mut Self::Transaction<'_>, k: &[u8], v: Option<&[u8]>) -> Result<(), StoreError> {
-        let changed = match v {
-            Some(v) => db.execute("REPLACE INTO _node VALUES (?, ?)", (k, v)),
-            None => db.execute("DELETE FROM _node WHERE k = ?", [k]),
+    fn put(
+        db: &mut Self::Transaction<'_>,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), StoreError> {
+        let changed = match value {
+            Some(value) => db.execute("REPLACE INTO _node VALUES (?, ?)", (key, value)),
+            None => db.execute("DELETE FROM _node WHERE k = ?", [key]),
         };
-        changed.map(drop).map_err(StoreError::other)
+        changed.map_err(StoreError::other)?;
+        Ok(())
     }
 
     fn commit(&self, db: Self::Transaction<'_>) -> Result<(), StoreError> {
@@ -115,20 +164,20 @@ impl OnDiskStateMachine for Sqlite {
     }
 
     fn sync(&self) -> Result<(), StoreError> {
-        let log = std::fs::File::open(self.0.with_file_name("db-wal"));
+        let log = std::fs::File::open(self.path.with_file_name("db-wal"));
         log.and_then(|log| log.sync_all()).map_err(StoreError::other)
     }
 
     fn pairs(&self, range: &KeyRange) -> Result<Pairs, StoreError> {
-        let (db, bounds) = (self.reader()?, (&*range.from, range.to.as_deref().unwrap_or(&[1])));
-        let bytes = |row: &Row<'_>, at: usize| row.get::<_, Vec<u8>>(at).map(Into::into);
-        let pair = |row: &Row<'_>| Ok((bytes(row, 0)?, bytes(row, 1)?));
-        let sql = "SELECT k, v FROM _node WHERE k >= ? AND k < ? ORDER BY k";
-        let pairs = db.prepare(sql).and_then(|mut it| it.query_map(bounds, pair)?.collect());
-        let pairs: Vec<Pair> = pairs.map_err(StoreError::other)?;
+        let db = self.reader()?;
+        let pairs = node_pairs(&db, range).map_err(StoreError::other)?.into_iter().map(Ok);
+        if !range.contains(b"sum") {
+            return Ok(Box::new(pairs));
+        }
+
         // Commands wait for this call, so the tables are read only when the iterator gets there.
         let sum = std::iter::once_with(move || checksum(&db).map_err(StoreError::other));
-        Ok(Box::new(pairs.into_iter().map(Ok).chain(sum.take(range.contains(b"sum").into()))))
+        Ok(Box::new(pairs.chain(sum)))
     }
 
     /// `VACUUM INTO` would not do, because it may give rows other rowids.
@@ -143,11 +192,27 @@ fn answer(node: &Node<OnDisk<Sqlite>>, request: &mut Request) -> Result<(u16, St
     let body = std::io::read_to_string(request.as_reader())?;
     let reply = match request.url() {
         "/execute" => node.write_blocking(body)?,
-        "/query" => run(&node.read_blocking(ReadLevel::Linearizable, Sqlite::reader)??, &body)
-            .map_err(|error| error.to_string()),
+        "/query" => {
+            let db = node.read_blocking(ReadLevel::Linearizable, Sqlite::reader)??;
+            run(&db, &body).map_err(|error| error.to_string())
+        }
         _ => return Ok((404, "post to /execute or /query".to_owned())),
     };
-    Ok(reply.map_or_else(|error| (400, error), |rows| (200, rows)))
+    match reply {
+        Ok(rows) => Ok((200, rows)),
+        Err(error) => Ok((400, error)),
+    }
+}
+
+fn serve(node: &Node<OnDisk<Sqlite>>, port: &Server) {
+    for mut request in port.incoming_requests() {
+        let node = node.clone();
+        std::thread::spawn(move || {
+            let answer = answer(&node, &mut request);
+            let (status, text) = answer.unwrap_or_else(|error| (503, error.to_string()));
+            request.respond(Response::from_string(text + "\n").with_status_code(status))
+        });
+    }
 }
 
 fn main() -> Result<(), Error> {
@@ -155,15 +220,7 @@ fn main() -> Result<(), Error> {
     let config = NodeConfig::from_args();
     let port = Server::http(config.client_address.as_ref().ok_or("give --clients")?)?;
     let node = Node::open_blocking(config)?;
-    let handles = std::iter::repeat(node.clone());
-    std::thread::spawn(move || {
-        for (mut request, node) in port.incoming_requests().zip(handles) {
-            std::thread::spawn(move || {
-                let answer = answer(&node, &mut request);
-                let (status, text) = answer.unwrap_or_else(|error| (503, error.to_string()));
-                request.respond(Response::from_string(text + "\n").with_status_code(status))
-            });
-        }
-    });
+    let handle = node.clone();
+    std::thread::spawn(move || serve(&handle, &port));
     Err(node.failed_blocking().into())
 }

@@ -49,24 +49,25 @@ fn check_block(block: &Block) {
     assert!(block.end() > block.lsn() && block.end().is_aligned());
     assert!((block.stored().len() + block.padding_bytes()).is_multiple_of(4096));
     if let Ok(records) = block.records() {
-        let (mut after, mut sound) = (Lsn(block.lsn().0 + HEADER_BYTES as u64), true);
-        let mut open = BlockBuilder::new();
+        let mut next_lsn = Lsn(block.lsn().0 + HEADER_BYTES as u64);
+        let mut is_sound = true;
+        let mut builder = BlockBuilder::new();
         for record in records {
             match record {
                 Ok(record) => {
-                    assert_eq!(record.lsn, after);
-                    after = record.end;
-                    open.push(&record.body, record.flag);
+                    assert_eq!(record.lsn, next_lsn);
+                    next_lsn = record.end;
+                    builder.push(&record.body, record.flag);
                 }
-                Err(_) => sound = false,
+                Err(_) => is_sound = false,
             }
         }
         let end = block.lsn().0 + u64::from(header.true_len);
-        assert!(after.0 <= end);
-        assert!(!sound || after.0 == end || block.kind() != Kind::Data);
-        if sound && block.kind() == Kind::Data {
-            let again = CompressingSealer::new(1).seal(open, &seal_of(block));
-            let read = Block::open(again.stored().clone(), block.lsn(), LOG);
+        assert!(next_lsn.0 <= end);
+        assert!(!is_sound || next_lsn.0 == end || block.kind() != Kind::Data);
+        if is_sound && block.kind() == Kind::Data {
+            let resealed = CompressingSealer::new(1).seal(builder, &seal_of(block));
+            let read = Block::open(resealed.stored().clone(), block.lsn(), LOG);
             assert_eq!(read.and_then(|read| read.plain()), block.plain());
         }
     }
@@ -74,9 +75,9 @@ fn check_block(block: &Block) {
     let head = block.segment_head_entry().map(|head| Block::segment_head(&head, &seal));
     let begin = block.epoch_begin_entry().map(|begin| Block::epoch_begin(&begin, &seal));
     let open = block.open_entry().map(|open| Block::open_mark(&open, &seal));
-    for again in [head, begin, open].into_iter().flatten() {
-        assert_eq!(again.stored()[HEADER_BYTES..], block.stored()[HEADER_BYTES..]);
-        assert!(header.skip_flags != 0 || again.stored() == block.stored());
+    for resealed in [head, begin, open].into_iter().flatten() {
+        assert_eq!(resealed.stored()[HEADER_BYTES..], block.stored()[HEADER_BYTES..]);
+        assert!(header.skip_flags != 0 || resealed.stored() == block.stored());
     }
 }
 

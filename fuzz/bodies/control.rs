@@ -25,13 +25,13 @@ pub(crate) fn run(input: &[u8]) {
     let mut disk = MemoryDisk::new();
     let mut newest: Option<(u64, ControlFile)> = None;
     let mut is_foreign = false;
-    for (n, bytes) in [(0, first), (1, second)] {
-        if mode >> (2 + n) & 1 == 1 {
+    for (slot, bytes) in [(0, first), (1, second)] {
+        if mode >> (2 + slot) & 1 == 1 {
             continue;
         }
         let bytes =
-            if mode >> n & 1 == 1 { with_header(bytes) } else { Bytes::copy_from_slice(bytes) };
-        write_slot(&mut disk, n, &bytes);
+            if mode >> slot & 1 == 1 { with_header(bytes) } else { Bytes::copy_from_slice(bytes) };
+        write_slot(&mut disk, slot, &bytes);
         match ControlFile::decode(&bytes) {
             Ok((generation, control)) => {
                 assert_survives_encoding(generation, &control);
@@ -53,15 +53,17 @@ pub(crate) fn run(input: &[u8]) {
         assert!(newest.is_none(), "a valid slot exists: {opened:?}");
         return;
     };
-    let mut newest = newest.expect("a control file was opened");
-    assert_eq!(opened, newest);
-    let skip = newest.1.epochs.len().saturating_sub(MAX_EPOCHS);
-    newest.1.epochs.drain(..skip);
+    assert_eq!(Some(&opened), newest.as_ref());
+    let (generation, mut control) = opened;
+    let surplus = control.epochs.len().saturating_sub(MAX_EPOCHS);
+    control.epochs.drain(..surplus);
+    let encoded = control.encode(generation);
+    let newest = (generation, control);
     assert_eq!(ControlFile::read(&mut disk.blocking()).unwrap(), newest);
 
     // A corrupt slot must not lose anything.
     let slot = flipped_bit & 1;
-    let mut corrupt = newest.1.encode(newest.0).to_vec();
+    let mut corrupt = encoded.to_vec();
     let at = usize::from(*flipped_bit) * corrupt.len() / 256;
     corrupt[at] ^= 1 << (flipped_bit >> 1 & 7);
     write_slot(&mut disk, slot, &corrupt.into());
@@ -78,11 +80,11 @@ fn assert_survives_encoding(generation: u64, control: &ControlFile) {
 
 fn write_slot(disk: &mut dyn Disk, slot: u8, bytes: &Bytes) {
     let file = FileId::Control(slot);
-    for io in [
+    for op in [
         DiskOp::Create(file),
         DiskOp::Write { file, at: 0, parts: vec![bytes.clone()], dsync: true },
     ] {
-        disk.blocking().run(io).unwrap();
+        disk.blocking().run(op).unwrap();
     }
 }
 

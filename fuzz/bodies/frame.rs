@@ -40,7 +40,7 @@ fn decode_all(stream: &[u8], limits: Limits, piece: usize) -> Vec<Frame> {
     let mut decoder = FrameDecoder::new(limits);
     let mut buffer = BytesMut::new();
     let mut frames = Vec::new();
-    let mut most = stream.len();
+    let mut limit = stream.len();
     for part in stream.chunks(piece.min(stream.len()).max(1)) {
         buffer.extend_from_slice(part);
         loop {
@@ -51,8 +51,8 @@ fn decode_all(stream: &[u8], limits: Limits, piece: usize) -> Vec<Frame> {
             }
         }
         // At most one meta part and one body, doubled for a growing buffer.
-        most = most.max(1024 * 1024).max(limits.body_bytes() as usize);
-        assert!(buffer.capacity() <= 2 * most + 64 * 1024, "{} bytes", buffer.capacity());
+        limit = limit.max(1024 * 1024).max(limits.body_bytes() as usize);
+        assert!(buffer.capacity() <= 2 * limit + 64 * 1024, "{} bytes", buffer.capacity());
     }
     frames
 }

@@ -44,28 +44,23 @@ pub(crate) fn run(input: &[u8]) {
     }
     let size = head.as_ref().map_or(1 << 20, |head| head.segment_bytes);
     if size <= MAX_SEGMENT_BYTES {
-        let own = head.as_ref().map_or(0, |head| head.start.0 / size);
-        check_opening(
-            &page,
-            size,
-            own,
-            own.saturating_add(u64::from(mode >> 3 & 1)),
-            head.as_ref(),
-        );
+        let own_number = head.as_ref().map_or(0, |head| head.start.0 / size);
+        let number = own_number.saturating_add(u64::from(mode >> 3 & 1));
+        check_opening(&page, size, own_number, number, head.as_ref());
     }
 }
 
 /// Opens a directory that contains only this page, as segment `number`.
-fn check_opening(page: &[u8], size: u64, own: u64, number: u64, head: Option<&SegmentHead>) {
+fn check_opening(page: &[u8], size: u64, own_number: u64, number: u64, head: Option<&SegmentHead>) {
     let mut disk = MemoryDisk::new();
     let file = FileId::Segment(number);
     let parts = vec![page.to_vec().into()];
-    for io in [
+    for op in [
         DiskOp::Create(file),
         DiskOp::Zero { file, at: 0, len: size },
         DiskOp::Write { file, at: 0, parts, dsync: true },
     ] {
-        disk.blocking().run(io).unwrap();
+        disk.blocking().run(op).unwrap();
     }
     drop(verify(&mut disk, &VerifyOptions::default()));
 
@@ -80,7 +75,7 @@ fn check_opening(page: &[u8], size: u64, own: u64, number: u64, head: Option<&Se
             let (found, head) = (found.unwrap(), head.expect("the segment head names the log"));
             assert_eq!((found.log, found.shard), (head.log, head.shard));
             assert_eq!(found.start.0, number * size);
-            assert!(number == own || found.end == found.start, "a head of another segment");
+            assert!(number == own_number || found.end == found.start, "a head of another segment");
             let again = recover(&mut disk, &RecoverOptions::default());
             // Without its only block, the directory no longer names its log.
             if found.end > found.start {

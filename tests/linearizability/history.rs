@@ -65,11 +65,12 @@ impl History {
     /// Asks a node and records the outcome. A named write that is in doubt is repeated on the other
     /// nodes, and counts as one operation.
     pub(crate) fn call(&self, node: usize, request: Request, limit: Duration) -> Option<u64> {
-        let ask = |at: usize| ask(&self.nodes[at % NODES], self.register, request, limit);
+        let ask = |node: usize| ask(&self.nodes[node % NODES], self.register, request, limit);
         let call_time = unique();
         let mut outcome = ask(node);
         if let (Request::SwapOnce { .. }, Outcome::InDoubt) = (request, outcome) {
-            let answer = (node + 1..node + NODES).map(ask).find(|it| found(*it).is_some());
+            let answer =
+                (node + 1..node + NODES).map(ask).find(|outcome| found(*outcome).is_some());
             outcome = answer.unwrap_or(outcome);
         }
         // A write in doubt may take effect at any later time.
@@ -83,18 +84,28 @@ impl History {
     /// their listing if they are not linearizable.
     pub(crate) fn check(&self, reads: Request) -> Result<usize, String> {
         let mut operations = self.operations.lock().unwrap().clone();
-        operations.retain(|it| it.request == reads || written(it.request).is_some());
-        let seen: BTreeSet<_> = operations.iter().filter_map(|it| found(it.outcome)).collect();
-        operations.retain(|it| match it.outcome {
+        operations
+            .retain(|operation| operation.request == reads || written(operation.request).is_some());
+        let seen: BTreeSet<_> =
+            operations.iter().filter_map(|operation| found(operation.outcome)).collect();
+        operations.retain(|operation| match operation.outcome {
             Outcome::Found(_) => true,
             Outcome::NoEffect => false,
             // A write that nobody has seen explains nothing, but would double the search.
-            Outcome::InDoubt => written(it.request).is_some_and(|value| seen.contains(&value)),
+            Outcome::InDoubt => {
+                written(operation.request).is_some_and(|value| seen.contains(&value))
+            }
         });
         let mut events = Vec::new();
-        for (id, it) in operations.iter().enumerate() {
-            events.push((it.time.start, (id, Action::Call((it.request, it.outcome)))));
-            events.push((it.time.end, (id, Action::Response((it.request, it.outcome)))));
+        for (id, operation) in operations.iter().enumerate() {
+            events.push((
+                operation.time.start,
+                (id, Action::Call((operation.request, operation.outcome))),
+            ));
+            events.push((
+                operation.time.end,
+                (id, Action::Response((operation.request, operation.outcome))),
+            ));
         }
         events.sort_by_key(|(time, _)| *time);
         let actions = events.into_iter().map(|(_, action)| action).collect();

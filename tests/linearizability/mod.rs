@@ -56,11 +56,11 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
     if let Ok(config) = env::var(NODE_CONFIG) {
         return server::serve(serde_json::from_str(&config).unwrap()).unwrap();
     }
-    let faults = env::var("OUTRIGGER_FAULTS").map_or(FAULTS.len(), |it| it.parse().unwrap());
+    let faults = env::var("OUTRIGGER_FAULTS").map_or(FAULTS.len(), |count| count.parse().unwrap());
     let listen = unused_addresses();
     let mut group = Group::start({
         let listen = listen.clone();
-        move |group, at| node_command(group, at, &listen[at])
+        move |group, node| node_command(group, node, &listen[node])
     });
     let network = Network::start(&group, listen);
     let mut has_rejected = false;
@@ -73,7 +73,8 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
         let history = History::new(group.clients.clone(), round);
         let has_stale_read = thread::scope(|scope| {
             let _clients = start_clients(scope, &history);
-            let victim = (group.settled_primary() + usize::from(!hits_primary)) % NODES;
+            let primary = group.settled_primary();
+            let victim = if hits_primary { primary } else { (primary + 1) % NODES };
             inject(fault, victim, &mut group, &network, &history)
         });
         let name = format!("round {round}, {fault:?}, primary: {hits_primary}");
@@ -88,15 +89,15 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
     }
 }
 
-fn node_command(group: &Group, at: usize, listen: &str) -> Command {
+fn node_command(group: &Group, node: usize, listen: &str) -> Command {
     let config = serde_json::json!({
-        "data_dir": group.data_dir(at),
-        "address": group.peers[at],
+        "data_dir": group.data_dir(node),
+        "address": group.peers[node],
         "listen": listen,
-        "client_address": group.clients[at],
+        "client_address": group.clients[node],
         "peers": group.peers,
         "replicas": NODES,
-        "init": group.is_first_start(at),
+        "init": group.is_first_start(node),
         // So that restarts begin from snapshots.
         "checkpoint_bytes": 1 << 20,
     });
@@ -109,7 +110,8 @@ fn node_command(group: &Group, at: usize, listen: &str) -> Command {
 /// Starts two writers and a reader at each node, which stop when the senders are dropped.
 fn start_clients<'a>(scope: &'a thread::Scope<'a, '_>, history: &'a History) -> Vec<Sender<()>> {
     let start = |client| {
-        let ((running, stop), session) = (channel(), unique());
+        let (running, stop) = channel();
+        let session = unique();
         scope.spawn(move || {
             let mut pause = Duration::ZERO;
             while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
@@ -147,8 +149,12 @@ fn inject(
     match fault {
         Fault::Kill => group.kill(victim),
         Fault::KillAll => {
-            (0..NODES).for_each(|at| group.kill(at));
-            (0..NODES).for_each(|at| group.restart(at));
+            for node in 0..NODES {
+                group.kill(node);
+            }
+            for node in 0..NODES {
+                group.restart(node);
+            }
         }
         Fault::Pause => group.pause(victim),
         Fault::Isolate => network.cut(group, &[[victim, second], [victim, third]]),

@@ -40,7 +40,7 @@ impl Network {
 
     /// Cuts the links between these pairs of nodes.
     pub(crate) fn cut(&self, group: &Group, links: &[[usize; 2]]) {
-        let pids = std::array::from_fn(|at| group.pid(at));
+        let pids = std::array::from_fn(|node| group.pid(node));
         *self.partition.lock().unwrap() = Some(Partition { links: links.to_vec(), pids });
     }
 
@@ -72,13 +72,14 @@ impl Network {
     /// Waits while the link of a connection is cut. Returns `false` if there is a partition and no
     /// node holds the calling end any more.
     fn wait_for_link(&self, origin: &mut Option<usize>, ends: [SocketAddr; 2], to: usize) -> bool {
-        let Some(pids) = self.partition.lock().unwrap().as_ref().map(|it| it.pids) else {
+        let Some(pids) = self.partition.lock().unwrap().as_ref().map(|partition| partition.pids)
+        else {
             return true;
         };
         *origin = origin.or_else(|| owner(ends, pids));
         let Some(from) = *origin else { return false };
         let is_cut = |partition: &mut Option<Partition>| {
-            let mut links = partition.iter().flat_map(|it| &it.links);
+            let mut links = partition.iter().flat_map(|partition| &partition.links);
             links.any(|link| *link == [from, to] || *link == [to, from])
         };
         self.healed.wait_while(self.partition.lock().unwrap(), is_cut).is_ok()
@@ -98,6 +99,6 @@ fn owner(ends: [SocketAddr; 2], pids: [Pid; NODES]) -> Option<usize> {
     pids.iter().position(|pid| {
         let files = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()));
         let mut files = files.into_iter().flatten().flatten();
-        files.any(|file| fs::read_link(file.path()).is_ok_and(|it| *it.as_os_str() == *socket))
+        files.any(|file| fs::read_link(file.path()).is_ok_and(|link| *link.as_os_str() == *socket))
     })
 }

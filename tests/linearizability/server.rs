@@ -58,7 +58,9 @@ pub(crate) fn serve(config: NodeConfig) -> io::Result<()> {
 
 fn execute(node: &Node<Registers>, register: usize, request: Request) -> Outcome {
     let read = |level| {
-        let found = node.read_blocking(level, move |all| all.0.get(&register).map_or(0, |it| *it));
+        let found = node.read_blocking(level, move |registers| {
+            registers.0.get(&register).map_or(0, |value| *value)
+        });
         found.map_or(Outcome::NoEffect, Outcome::Found)
     };
     let written = match request {

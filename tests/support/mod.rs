@@ -24,7 +24,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Starts each node with its command, such as `|group, at| group.example("accounts", at)`.
+    /// Starts each node with its command, which is usually that of [`Self::example`].
     pub(crate) fn start(command: impl Fn(&Self, usize) -> Command + Send + Sync + 'static) -> Self {
         let mut group = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -33,64 +33,68 @@ impl Group {
             command: Box::new(command),
             nodes: Default::default(),
         };
-        (0..NODES).for_each(|at| group.restart(at));
+        for index in 0..NODES {
+            group.restart(index);
+        }
         group
     }
 
     /// Returns the command of an example, which Cargo builds beside the tests.
-    pub(crate) fn example(&self, name: &str, at: usize) -> Command {
+    pub(crate) fn example(&self, name: &str, index: usize) -> Command {
         let test = std::env::current_exe().unwrap();
         let path = test.parent().and_then(Path::parent).unwrap().join("examples").join(name);
         assert!(path.exists(), "{} is missing: run `cargo build --example {name}`", path.display());
-        self.program(path, at)
+        self.program(path, index)
     }
 
     /// Returns the command of a program that uses `NodeConfig::from_args`.
-    pub(crate) fn program(&self, path: impl AsRef<Path>, at: usize) -> Command {
+    pub(crate) fn program(&self, path: impl AsRef<Path>, index: usize) -> Command {
         let mut command = Command::new(path.as_ref());
-        command.arg("--dir").arg(self.data_dir(at));
-        command.args(["--address", &self.peers[at], "--peers", &self.peers.join(",")]);
-        command.args(["--clients", &self.clients[at], "--replicas", &NODES.to_string()]);
-        command.args(self.is_first_start(at).then_some("--init"));
+        command.arg("--dir").arg(self.data_dir(index));
+        command.args(["--address", &self.peers[index], "--peers", &self.peers.join(",")]);
+        command.args(["--clients", &self.clients[index], "--replicas", &NODES.to_string()]);
+        if self.is_first_start(index) {
+            command.arg("--init");
+        }
         command
     }
 
-    pub(crate) fn data_dir(&self, at: usize) -> PathBuf {
-        self.dir.path().join(at.to_string())
+    pub(crate) fn data_dir(&self, index: usize) -> PathBuf {
+        self.dir.path().join(index.to_string())
     }
 
-    pub(crate) const fn is_first_start(&self, at: usize) -> bool {
-        self.nodes[at].is_none()
+    pub(crate) const fn is_first_start(&self, index: usize) -> bool {
+        self.nodes[index].is_none()
     }
 
-    pub(crate) fn pid(&self, at: usize) -> Pid {
-        self.process(at).pid()
+    pub(crate) fn pid(&self, index: usize) -> Pid {
+        self.process(index).pid()
     }
 
-    fn process(&self, at: usize) -> &Process {
-        self.nodes[at].as_ref().expect("the node was started")
+    fn process(&self, index: usize) -> &Process {
+        self.nodes[index].as_ref().expect("the node was started")
     }
 
     /// Sends SIGKILL, and waits until the process has exited.
-    pub(crate) fn kill(&mut self, at: usize) {
-        if let Some(node) = &mut self.nodes[at] {
+    pub(crate) fn kill(&mut self, index: usize) {
+        if let Some(node) = &mut self.nodes[index] {
             node.kill();
         }
     }
 
     /// Starts a node again, after killing it if it still runs.
-    pub(crate) fn restart(&mut self, at: usize) {
-        self.kill(at);
-        let mut command = (self.command)(self, at);
-        self.nodes[at] = Some(Process::spawn(&mut command).unwrap());
+    pub(crate) fn restart(&mut self, index: usize) {
+        self.kill(index);
+        let mut command = (self.command)(self, index);
+        self.nodes[index] = Some(Process::spawn(&mut command).unwrap());
     }
 
-    pub(crate) fn pause(&self, at: usize) {
-        self.process(at).signal(Signal::STOP);
+    pub(crate) fn pause(&self, index: usize) {
+        self.process(index).signal(Signal::STOP);
     }
 
-    pub(crate) fn resume(&self, at: usize) {
-        self.process(at).signal(Signal::CONT);
+    pub(crate) fn resume(&self, index: usize) {
+        self.process(index).signal(Signal::CONT);
     }
 
     /// Waits until all nodes run and are in sync, so that any one may be lost, and returns the
@@ -103,7 +107,10 @@ impl Group {
                 let in_sync = node.replicas.values().filter(|in_sync| **in_sync).count();
                 node.epoch == state.newest.epoch && node.waiting.is_none() && in_sync == NODES
             });
-            let primary = state.primary().filter(|_| ready.count() == NODES)?;
+            if ready.count() != NODES {
+                return None;
+            }
+            let primary = state.primary()?;
             self.peers.iter().position(|peer| peer == primary)
         })
     }

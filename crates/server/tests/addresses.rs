@@ -25,7 +25,7 @@ fn a_cluster_works_with_ipv6_alone() {
     // All tests share `::1`, so the ports follow from the IPv4 network that this one has reserved.
     let ip = ip_of(&cluster, "sdw1");
     let network: u16 = ip.split('.').nth(2).unwrap().parse().unwrap();
-    let [agent, coordinator, primary] = [0, 1, 2].map(|at| 24_000 + 3 * network + at);
+    let [agent, coordinator, primary] = [0, 1, 2].map(|offset| 24_000 + 3 * network + offset);
     let (old_agent, agent) = (format!("{ip}:7070"), format!("[::1]:{agent}"));
     edit(&cluster, "data/sdw1/etc/agent.toml", &[(&old_agent, &agent)]);
     let ports = [coordinator, primary].map(|port| format!("= {port}"));

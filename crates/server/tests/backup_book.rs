@@ -17,7 +17,9 @@ pub(crate) fn site(shared: &TempDir, agents: u8, listed: u8, keys: &str) -> Host
     for name in ["cluster.toml", "new.toml", "site2.toml"] {
         hosts.write_cluster_file(name, listed, &format!("{PATIENT}\n{keys}"));
     }
-    (1..=agents).for_each(|host| hosts.start_agent(host));
+    for host in 1..=agents {
+        hosts.start_agent(host);
+    }
     hosts
 }
 
@@ -34,8 +36,8 @@ pub(crate) fn source(agents: u8, keys: &str) -> (TempDir, Hosts) {
 fn wait_for_time(cluster: &Hosts, pointer: &str) -> String {
     let now = Time::now().to_string();
     eventually(&format!("{pointer} has reached {now}"), || {
-        cluster.state().unwrap_or_default().pointer(pointer).and_then(|it| it.as_str())
-            >= Some(&now)
+        let state = cluster.state().unwrap_or_default();
+        state.pointer(pointer).and_then(|time| time.as_str()) >= Some(&now)
     });
     now
 }
@@ -318,7 +320,9 @@ fn a_second_site_follows_through_failovers_and_is_promoted() {
     second.assert_all_rows();
     second.ask("recover -a -F").ok();
     second.ask("recover -r -a").ok();
-    (0..8).for_each(|key| second.expect_refusal(&format!("kv put {key} x"), "read-only"));
+    for key in 0..8 {
+        second.expect_refusal(&format!("kv put {key} x"), "read-only");
+    }
     // On a slow machine the source may be silent for a whole watch.
     eventually("the second site sees its source write", || {
         second.ask("backup promote --dry-run").err.contains("still writes")
@@ -372,7 +376,9 @@ fn a_second_site_and_its_own_archive_survive_the_expansion_of_the_source() {
     second.rows.clone_from(&first.rows);
     wait_followed(&second);
     second.assert_all_rows();
-    (0..8).for_each(|key| second.expect_refusal(&format!("kv put {key} x"), "read-only"));
+    for key in 0..8 {
+        second.expect_refusal(&format!("kv put {key} x"), "read-only");
+    }
     wait_archived(&second);
     second.assert_rows_of("backup export");
     drop(first);

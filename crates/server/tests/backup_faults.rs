@@ -32,9 +32,9 @@ fn every_changed_object_is_found() {
     assert!(verify(&archive, &mut |_| named += 1).unwrap().findings.is_empty());
     let is_found = |name: &str| {
         let findings = verify(&archive, &mut |_| {}).unwrap().findings;
-        findings
-            .iter()
-            .any(|it| matches!(it, ArchiveError::Corrupt { object, .. } if object == name))
+        findings.iter().any(
+            |finding| matches!(finding, ArchiveError::Corrupt { object, .. } if object == name),
+        )
     };
     let names = cluster.shell("find /backups/prod -type f -printf '%P\\n'").ok();
     let mut checked = 0;
@@ -129,14 +129,18 @@ fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
     eventually("both replicas have begun to restore", || {
         ["sdw1/primary", "sdw2/mirror"]
             .iter()
-            .all(|it| new.path(&format!("data/{it}/gpseg0/restore/store")).exists())
+            .all(|dir| new.path(&format!("data/{dir}/gpseg0/restore/store")).exists())
     });
     restore.kill();
-    (1..=3).for_each(|host| new.kill_host(host));
+    for host in 1..=3 {
+        new.kill_host(host);
+    }
     new.shell(&format!("mv saved {object}")).ok();
     old.write(50);
     wait_archived(&old);
-    (1..=3).for_each(|host| new.start_agent(host));
+    for host in 1..=3 {
+        new.start_agent(host);
+    }
     let warning = new.ask(&format!("{RESTORE} --dry-run")).err;
     assert!(warning.contains("continues an interrupted restore"), "{warning}");
     new.ask(RESTORE).ok();
@@ -175,7 +179,9 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     eventually("the archive has moved rows", || is_moving(Target::Latest));
     old.ask("backup create moving").ok();
     expand.kill();
-    (1..=4).for_each(|host| old.kill_host(host));
+    for host in 1..=4 {
+        old.kill_host(host);
+    }
     // On a slow machine, the moves may have ended by now.
     let was_moving = is_moving(Target::Latest);
     assert!(!was_moving || is_moving(Target::Name("moving".to_owned())));
@@ -185,9 +191,9 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     let inventory = inventory();
     let ranges = inventory.restorable().into_iter().rev();
     let mut times =
-        ranges.flat_map(|it| (it.start().0..=it.end().0).rev().step_by(20_000)).map(Time);
+        ranges.flat_map(|range| (range.start().0..=range.end().0).rev().step_by(20_000)).map(Time);
     let is_between_cuts =
-        |at: &Time| inventory.plan(&Target::Time(*at)).is_ok_and(|it| it.time < *at);
+        |time: &Time| inventory.plan(&Target::Time(*time)).is_ok_and(|plan| plan.time < *time);
     let between = format!("{export} --to {}", times.find(is_between_cuts).unwrap());
     assert!(old.ask(&between).err.contains("EARLIER"));
 
@@ -278,7 +284,9 @@ fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
     set_mode("");
     old.ask("backup configure --archive s3://bucket/prod --interval 500ms --keep 6s -a").ok();
     set_mode("slow");
-    (0..20).for_each(|_| old.write(500));
+    for _ in 0..20 {
+        old.write(500);
+    }
     wait_archived(&old);
     old.write(5000);
     drop(server);

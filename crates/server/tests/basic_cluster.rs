@@ -172,8 +172,12 @@ fn a_load_keeps_the_order_of_equal_keys_and_ends_at_a_refused_row() {
 #[ignore = "slow"]
 fn all_processes_killed_at_once_come_back_with_every_row() {
     let mut cluster = Hosts::cluster(2, 2, PATIENT);
-    (1..=2).for_each(|host| cluster.kill_host(host));
-    (1..=2).for_each(|host| cluster.start_agent(host));
+    for host in 1..=2 {
+        cluster.kill_host(host);
+    }
+    for host in 1..=2 {
+        cluster.start_agent(host);
+    }
     cluster.assert_all_rows();
     cluster.ask_until_ok("recover -a");
 }

@@ -42,9 +42,9 @@ fn are_all_pairs_in_sync(cluster: &Hosts) -> bool {
     (0..3).all(|shard| cluster.in_sync(shard) == 2)
 }
 
-fn json(ran: CommandResult, code: i32) -> Value {
-    assert_eq!(ran.code, Some(code), "{}{}", ran.out, ran.err);
-    serde_json::from_str(ran.out.lines().next().unwrap()).unwrap()
+fn json(result: CommandResult, code: i32) -> Value {
+    assert_eq!(result.code, Some(code), "{}{}", result.out, result.err);
+    serde_json::from_str(result.out.lines().next().unwrap()).unwrap()
 }
 
 fn not_proved(page: &Value) -> Vec<String> {
@@ -160,8 +160,8 @@ fn rebuild_after_a_kill(cluster: &mut Hosts) {
     eventually("the new coordinator is started", || coordinator_pid_file(cluster) != before);
     drop(begun);
     eventually("the catalog is rebuilt", || {
-        let ran = rebuild(cluster, "sdw1:7070");
-        ran.code == Some(0) || ran.err.contains("a coordinator serves")
+        let result = rebuild(cluster, "sdw1:7070");
+        result.code == Some(0) || result.err.contains("a coordinator serves")
     });
     cluster.write(24);
     cluster.assert_all_rows();

@@ -70,7 +70,7 @@ fn dry_runs_name_the_cluster_and_change_nothing(cluster: &Hosts) {
 
 fn init_keeps_the_context_of_a_namesake(cluster: &Hosts) {
     let [other, own] =
-        ["runbook", "runbook-2"].map(|it| cluster.path(&format!("config/outrigger/{it}.toml")));
+        ["runbook", "runbook-2"].map(|name| cluster.path(&format!("config/outrigger/{name}.toml")));
     let saved = std::fs::read_to_string(&other).unwrap();
     let namesake = saved.replace(&cluster.localize("sdw1:7000"), "127.0.0.1:1");
     std::fs::write(&other, &namesake).unwrap();

@@ -38,7 +38,7 @@ fn an_embedders_program_fails_over_and_is_rebuilt() {
     // After a failover that a busy machine has caused, the cluster would not get in sync by itself.
     let keys = format!("program = [{program:?}]\nfts_probe_timeout = '10s'");
     let cluster = Hosts::empty_cluster(3, 3, &keys);
-    let primary = cluster.replicas(0).into_iter().find(|one| add(one, 5) == Some(5));
+    let primary = cluster.replicas(0).into_iter().find(|replica| add(replica, 5) == Some(5));
     let dbid = primary.expect("a primary")["dbid"].as_u64().expect("a number");
     cluster.kill(u16::try_from(dbid).expect("a small number"));
     assert_eq!(total(&cluster), 5, "the mirror has taken over");
@@ -47,7 +47,7 @@ fn an_embedders_program_fails_over_and_is_rebuilt() {
     cluster.wait_in_sync();
     cluster.ask("compare --content 0").ok();
     // A full rebuild runs the program, too.
-    let mirror = cluster.replicas(0).into_iter().find(|one| one["role"] == "mirror");
+    let mirror = cluster.replicas(0).into_iter().find(|replica| replica["role"] == "mirror");
     let dbid = mirror.expect("a mirror")["dbid"].as_u64().expect("a number");
     cluster.kill(u16::try_from(dbid).expect("a small number"));
     assert_eq!(total(&cluster), 5);
@@ -60,7 +60,9 @@ fn an_embedders_program_fails_over_and_is_rebuilt() {
     assert_eq!(cluster.replicas(0).iter().find_map(|replica| add(replica, 2)), Some(7));
     cluster.ask("stop -a").ok();
     let mut new = Hosts::new(3, 3, &keys);
-    (1..=3).for_each(|host| new.start_agent(host));
+    for host in 1..=3 {
+        new.start_agent(host);
+    }
     new.ask(&format!("restore --from {url} --to latest cluster.toml -a")).ok();
     assert_eq!(total(&new), 7);
 }

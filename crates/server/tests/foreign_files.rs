@@ -53,7 +53,9 @@ fn a_cluster_is_neither_created_nor_enlarged_over_other_files() {
     let keys = format!("{PATIENT}\nmirroring = 'none'");
     let mut cluster = Hosts::new(3, 2, &keys);
     cluster.shell("echo 'data_roots = [\"/data/sdw2\"]' >> data/sdw2/etc/agent.toml").ok();
-    (1..=3).for_each(|host| cluster.start_agent(host));
+    for host in 1..=3 {
+        cluster.start_agent(host);
+    }
     let refuse = |command: &str, dir: &str| {
         let file = format!("data/{dir}/photo");
         put_file(&cluster, &file);

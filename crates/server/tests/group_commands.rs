@@ -27,8 +27,8 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let dir = tempfile::tempdir().unwrap();
     let [_, _, high, low] = std::process::id().to_be_bytes();
     let peers = [1, 2, 3, 4].map(|node| format!("127.79.{high}.{low}:741{node}"));
-    let open = |at: usize, known: &[String]| {
-        let config = NodeConfig::new(dir.path().join(at.to_string()), &peers[at], known);
+    let open = |index: usize, known: &[String]| {
+        let config = NodeConfig::new(dir.path().join(index.to_string()), &peers[index], known);
         Node::<Counter>::open_blocking(
             config.with_replicas(2).with_takeover(std::time::Duration::from_millis(60_000)),
         )
@@ -40,11 +40,12 @@ fn an_administrator_replaces_the_primary_of_a_group() {
         eventually(&format!("the roles are {roles:?}"), || {
             let state = group(&["state", "--json"]);
             let json: Value = serde_json::from_str(&state.out).unwrap_or_default();
-            state.code == Some(0) && (0..3).all(|at| json["nodes"][at]["role"] == roles[at])
+            state.code == Some(0)
+                && (0..3).all(|index| json["nodes"][index]["role"] == roles[index])
         });
     };
     assert!(group(&["state"]).error(2).contains("no node answers"));
-    let [first, second, third] = [0, 1, 2].map(|at| open(at, &peers[..3]));
+    let [first, second, third] = [0, 1, 2].map(|index| open(index, &peers[..3]));
     let empty = group(&["state"]);
     assert_eq!(empty.code, Some(1));
     assert!(empty.out.contains("outrigger group init"), "{}", empty.out);
@@ -58,7 +59,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     group(&["switchover"]).ok();
     wait_for_roles(["mirror", "primary", "witness"]);
 
-    let force = |at: usize| group(&["force-primary", &peers[at], "--accept-data-loss"]);
+    let force = |index: usize| group(&["force-primary", &peers[index], "--accept-data-loss"]);
     assert!(force(0).error(2).contains("is the primary; stop it first"));
     first.shutdown_blocking().unwrap();
     let state = group(&["state"]);

@@ -97,8 +97,8 @@ fn strangers_cannot_flood_the_log_of_an_embedder() {
     // The rest is counted, although no further stranger comes.
     eventually("every stranger is logged or counted", || {
         let log = GROUP.log();
-        let counts = log.split_whitespace().filter_map(|it| it.strip_prefix("suppressed="));
-        written() + counts.map(|it| it.parse::<usize>().unwrap()).sum::<usize>() >= STRANGERS
+        let counts = log.split_whitespace().filter_map(|word| word.strip_prefix("suppressed="));
+        written() + counts.map(|count| count.parse::<usize>().unwrap()).sum::<usize>() >= STRANGERS
     });
     assert!(GROUP.node.write_blocking(1).is_ok());
 }

@@ -12,11 +12,9 @@ use rustix::fs::{CWD, Mode, OFlags, RenameFlags, renameat_with};
 use rustix::process::Signal;
 
 use crate::support::BINARY;
-use crate::support::hosts::Hosts;
+use crate::support::hosts::{Hosts, MIRROR};
 
 const KEYS: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"\nmirroring = \"group\"";
-/// The mirror of content 0 in a cluster of two hosts; its dbid is 4.
-const MIRROR: &str = "data/sdw2/mirror/gpseg0";
 const REBUILD: &str =
     "rebuild -a --config /data/sdw2/agent/instances/4.toml --mode full --from sdw1:6000";
 
@@ -29,13 +27,13 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
     let inode = witness.metadata().unwrap().ino();
     let taken = TcpListener::bind(cluster.localize("sdw2:8000")).unwrap();
     cluster.write(20);
-    for way in ["", "-F"] {
-        let line = format!("recover --content 0 -a --timeout 2 {way}");
+    for mode in ["", "-F"] {
+        let line = format!("recover --content 0 -a --timeout 2 {mode}");
         std::thread::scope(|scope| {
             let recovery = scope.spawn(|| {
-                let says = "8000: cannot be listened on: the port is taken by";
+                let message = "8000: cannot be listened on: the port is taken by";
                 eventually("the recovery names the taken port", || {
-                    cluster.ask(&line).out.contains(says)
+                    cluster.ask(&line).out.contains(message)
                 });
             });
             eventually("the recovery has finished", || {
@@ -43,7 +41,7 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
                 recovery.is_finished()
             });
         });
-        assert_eq!(witness.metadata().unwrap().ino(), inode, "{way}");
+        assert_eq!(witness.metadata().unwrap().ino(), inode, "{mode}");
     }
     drop(taken);
     cluster.ask_until_ok("recover -a");
@@ -120,7 +118,9 @@ fn a_coordinator_whose_log_output_hangs_still_fails_over() {
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let pipe = rustix::fs::open(cluster.path(log), flags, Mode::empty()).unwrap();
     while rustix::io::write(&pipe, &[0; 512]).is_ok() {}
-    (1..=2).for_each(|host| cluster.start_agent(host));
+    for host in 1..=2 {
+        cluster.start_agent(host);
+    }
     let init = cluster.ask("init cluster.toml -a");
     fs::remove_file(cluster.path(log)).unwrap();
     init.ok();
@@ -169,7 +169,7 @@ fn a_direct_write_without_a_coordinator_goes_only_to_the_owner_of_the_row() {
     let put = "kv put key000001 new --coordinator sdw2:7000 --direct --content";
     let results =
         ["0 --at sdw1:6000", "1 --at sdw2:6000"].map(|to| cluster.ask(&format!("{put} {to}")));
-    assert!(results.iter().any(|it| it.err.contains("which content owns this new row")));
+    assert!(results.iter().any(|result| result.err.contains("which content owns this new row")));
     assert_eq!(cluster.ask("kv get key000001").ok().trim(), "new");
 }
 
@@ -256,7 +256,9 @@ fn a_rebuild_by_root_leaves_files_of_the_owner() {
 #[ignore = "slow"]
 fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
     let mut cluster = Hosts::new(2, 2, KEYS);
-    (1..=2).for_each(|host| cluster.start_agent(host));
+    for host in 1..=2 {
+        cluster.start_agent(host);
+    }
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
     let port = range.split_whitespace().next().unwrap();
     let own = cluster.localize("sdw2:").replace(':', "\"");
@@ -275,14 +277,14 @@ fn instances_whose_disks_are_swapped_say_so_and_keep_their_data() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.write(20);
     cluster.ask("stop --host sdw2 -a").ok();
-    let (one, other) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path(MIRROR));
-    let swap = || renameat_with(CWD, &one, CWD, &other, RenameFlags::EXCHANGE).unwrap();
-    let inodes = || [&one, &other].map(|dir| dir.join("wal").metadata().unwrap().ino());
+    let (primary, mirror) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path(MIRROR));
+    let swap = || renameat_with(CWD, &primary, CWD, &mirror, RenameFlags::EXCHANGE).unwrap();
+    let inodes = || [&primary, &mirror].map(|dir| dir.join("wal").metadata().unwrap().ino());
     let before = inodes();
     swap();
-    let says = "holds another instance";
+    let message = "holds another instance";
     eventually("both instances report the swap", || {
-        cluster.ask("recover -a --timeout 2").out.matches(says).count() == 2
+        cluster.ask("recover -a --timeout 2").out.matches(message).count() == 2
     });
     swap();
     cluster.write(20);

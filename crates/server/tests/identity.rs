@@ -161,7 +161,9 @@ fn the_file_of_another_cluster_changes_nothing_in_production() {
     for command in commands {
         cluster.expect_refusal(&format!("{PRODUCTION} {command} {file}"), "none of the agents");
     }
-    (1..=3).for_each(|host| test.start_agent(host));
+    for host in 1..=3 {
+        test.start_agent(host);
+    }
 
     // One address of production was left in the file.
     let (own, foreign) = (test.localize("sdw3:"), cluster.localize("sdw3:"));
@@ -214,12 +216,16 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     wait_archived(&cluster);
     let original = cluster.state().unwrap()["cluster"].clone();
     // The directories of hosts that crashed are what disk snapshots of them would hold.
-    (1..=3).for_each(|host| cluster.kill_host(host));
+    for host in 1..=3 {
+        cluster.kill_host(host);
+    }
     let old = cluster.renumber(3, &format!("{PATIENT}\n{keys}"));
     cluster.shell("cp cluster.toml copy.toml").ok();
     let list = "find /backups/ -type f -printf '%p %s %T@\\n' | sort";
     let (archive, old_addresses) = (cluster.shell(list).ok(), OldAddresses::watch(&old));
-    (1..=3).for_each(|host| cluster.start_agent(host));
+    for host in 1..=3 {
+        cluster.start_agent(host);
+    }
 
     cluster.expect_refusal("start --cluster copy.toml --new-id", "use -a");
     let mut copy = situation("Copy a cluster");

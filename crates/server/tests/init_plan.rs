@@ -27,9 +27,9 @@ fn file(home: &Path, hosts: usize, segments_per_host: usize, mirroring: &str) ->
          data_dirs = [\"/data/primary\"]\nmirror_data_dirs = [\"/data/mirror\"]\n"
     );
     for host in 0..hosts {
-        let at = host + 1;
+        let number = host + 1;
         text += &format!(
-            "[[host]]\nname = \"sdw{host}\"\naddresses = [\"10.0.0.{at}\"]\nagent = \"10.0.0.{at}:7070\"\n"
+            "[[host]]\nname = \"sdw{host}\"\naddresses = [\"10.0.0.{number}\"]\nagent = \"10.0.0.{number}:7070\"\n"
         );
     }
     let path = home.join(format!("{hosts}x{segments_per_host}-{mirroring}.toml"));
@@ -40,8 +40,8 @@ fn file(home: &Path, hosts: usize, segments_per_host: usize, mirroring: &str) ->
 /// Returns the host of each shard's replica in this role.
 fn hosts_of(plan: &Value, role: &str) -> Vec<String> {
     let instances = plan["instances"].as_array().unwrap();
-    let of_role = instances.iter().filter(|one| one["role"] == role);
-    of_role.map(|one| one["host"].as_str().unwrap().to_owned()).collect()
+    let of_role = instances.iter().filter(|instance| instance["role"] == role);
+    of_role.map(|instance| instance["host"].as_str().unwrap().to_owned()).collect()
 }
 
 fn named(numbers: impl IntoIterator<Item = usize>) -> Vec<String> {
@@ -57,7 +57,7 @@ fn four_hosts_of_four_in_group_have_all_mirrors_on_the_next_host() {
     assert_eq!(plan["most_acting_primaries"], 8);
     let loss = &plan["losses"][1];
     assert_eq!(loss["lost"], "sdw1");
-    let load = |at: usize| loss["acting_primaries"][at]["after"].as_u64().unwrap();
+    let load = |number: usize| loss["acting_primaries"][number]["after"].as_u64().unwrap();
     assert_eq!([load(0), load(1), load(2)], [4, 8, 4]);
 }
 
@@ -99,7 +99,7 @@ fn the_example_in_spread_uses_both_networks_for_each_shard() {
     assert_eq!((plan["contents"].as_u64(), plan["hosts"].as_u64()), (Some(20), Some(7)));
     let instances = plan["instances"].as_array().unwrap();
     for pair in instances.chunks(2) {
-        let network = |one: &Value| one["address"].as_str().unwrap()[..7].to_owned();
+        let network = |instance: &Value| instance["address"].as_str().unwrap()[..7].to_owned();
         assert_eq!(pair[0]["content"], pair[1]["content"]);
         assert_ne!(network(&pair[0]), network(&pair[1]), "{pair:?}");
     }
@@ -111,9 +111,9 @@ fn the_example_in_spread_uses_both_networks_for_each_shard() {
 fn the_example_with_two_racks_survives_either_of_them() {
     let plan = plan(&example("two-racks.toml"));
     let rack = |host: &String| host[..4].to_owned();
-    for (one, other) in [("primary", "mirror"), ("coordinator", "standby")] {
-        for (one, other) in hosts_of(&plan, one).iter().zip(&hosts_of(&plan, other)) {
-            assert_ne!(rack(one), rack(other));
+    for (role, partner) in [("primary", "mirror"), ("coordinator", "standby")] {
+        for (host, partner_host) in hosts_of(&plan, role).iter().zip(&hosts_of(&plan, partner)) {
+            assert_ne!(rack(host), rack(partner_host));
         }
     }
 }

@@ -1,6 +1,5 @@
 //! A cluster with `min_in_sync = 2` answers no write from a single disk, and has a way out of every
 //! wait that this causes.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::hosts::Hosts;
 

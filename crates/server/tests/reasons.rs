@@ -91,7 +91,9 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
 #[ignore = "slow"]
 fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
     let mut cluster = Hosts::new(3, 3, KEYS);
-    (1..=3).for_each(|host| cluster.start_agent(host));
+    for host in 1..=3 {
+        cluster.start_agent(host);
+    }
     let dirs = ["data/sdw1/coordinator", "data/sdw2/standby"];
     for (dir, (code, who)) in dirs.into_iter().zip([(2, "on sdw1"), (1, "dbid 8 (sdw2:7000)")]) {
         std::fs::create_dir_all(cluster.path(dir)).unwrap();
@@ -111,7 +113,9 @@ fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
         error.contains("(dbid 1 on sdw1) is down") && error.contains("sdw1/coordinator")
     });
     cluster.shell("mv -T away data/sdw1/coordinator").ok();
-    (2..=3).for_each(|host| cluster.kill_host(host));
+    for host in 2..=3 {
+        cluster.kill_host(host);
+    }
     let start = "start --agent sdw1:7070 --timeout 0.5";
     eventually("`start` names the missing voters", || {
         cluster.ask(start).err.contains("needs 2 of 3 voting agents")

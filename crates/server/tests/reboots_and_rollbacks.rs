@@ -18,8 +18,12 @@ fn wait_for_standby(cluster: &Hosts) {
 #[ignore = "slow"]
 fn everything_comes_back_without_a_person() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
-    (1..=3).for_each(|host| cluster.kill_host(host));
-    (1..=3).for_each(|host| cluster.start_agent(host));
+    for host in 1..=3 {
+        cluster.kill_host(host);
+    }
+    for host in 1..=3 {
+        cluster.start_agent(host);
+    }
     cluster.write(20);
     wait_for_standby(&cluster);
     cluster.kill(STANDBY);
@@ -78,8 +82,8 @@ fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
     cluster.shell("echo 'program = [\"/missing\"]' >> data/sdw4/etc/agent.toml").ok();
     cluster.start_agent(4);
     for _ in 0..2 {
-        let ran = cluster.ask("recover -p sdw4 --cluster cluster5.toml -a --timeout 5");
-        assert_eq!(ran.code, Some(1), "{}", ran.err);
+        let result = cluster.ask("recover -p sdw4 --cluster cluster5.toml -a --timeout 5");
+        assert_eq!(result.code, Some(1), "{}", result.err);
     }
     cluster.kill_host(4);
     cluster.wait_for_state("-e", "2 of 3 agents vote");
@@ -152,9 +156,9 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     cluster.shell("rm -r data/sdw2/standby && mv snapshot data/sdw2/standby").ok();
     cluster.start_agent(2);
     eventually("the activation is refused", || {
-        let ran = cluster.ask("activate-standby --standby sdw2:7000 -a");
-        assert_ne!(ran.code, Some(0), "it was activated");
-        ran.err.contains("lacks commits")
+        let result = cluster.ask("activate-standby --standby sdw2:7000 -a");
+        assert_ne!(result.code, Some(0), "it was activated");
+        result.err.contains("lacks commits")
     });
     cluster.start_agent(1);
     wait_for_standby(&cluster);

@@ -151,9 +151,9 @@ fn recover_switched_with_kills(cluster: &Hosts, dbid: u16, kills: u64) -> Value 
         cluster.kill_if_running(dbid);
     }
     eventually("the old primary is back in sync", || {
-        let ran = cluster.ask("recover -a --json");
-        if ran.code == Some(0) && cluster.in_sync(0) == 2 {
-            Some(last_report(&ran.out))
+        let result = cluster.ask("recover -a --json");
+        if result.code == Some(0) && cluster.in_sync(0) == 2 {
+            Some(last_report(&result.out))
         } else {
             None
         }

@@ -28,8 +28,8 @@ fn compare(cluster: &Hosts) -> CommandResult {
     cluster.ask("compare --content 0 --json")
 }
 
-fn json(ran: &CommandResult) -> Value {
-    serde_json::from_str(&ran.out).unwrap_or_else(|_| panic!("{}{}", ran.out, ran.err))
+fn json(result: &CommandResult) -> Value {
+    serde_json::from_str(&result.out).unwrap_or_else(|_| panic!("{}{}", result.out, result.err))
 }
 
 #[test]
@@ -39,9 +39,14 @@ fn replicas_are_equal_under_load_and_corruption_is_repaired() {
     // Even under load the states are compared at one LSN.
     let load = cluster.begin(&cluster.wide_rows(18_000..40_000));
     for _ in 0..3 {
-        let ran = compare(&cluster);
-        let found = &json(&ran)["compared"][0];
-        assert_eq!((ran.code, &found["result"]), (Some(0), &"equal".into()), "{found}{}", ran.err);
+        let result = compare(&cluster);
+        let found = &json(&result)["compared"][0];
+        assert_eq!(
+            (result.code, &found["result"]),
+            (Some(0), &"equal".into()),
+            "{found}{}",
+            result.err
+        );
         assert!(found["log_bytes"].as_u64().unwrap() > 3_000_000, "{found}");
         assert!(found["state_bytes"].as_u64().unwrap() > 3_000_000, "{found}");
         assert!(found["state_hash"].is_string() && found["running_hash"].is_string(), "{found}");
@@ -50,9 +55,9 @@ fn replicas_are_equal_under_load_and_corruption_is_repaired() {
 
     for replica in [MIRROR, PRIMARY] {
         flip_bit(&cluster.path(replica), 1);
-        let ran = compare(&cluster);
-        assert_eq!(ran.code, Some(1), "{}{}", ran.out, ran.err);
-        let output = json(&ran)["differences"][0].as_str().unwrap().to_owned();
+        let result = compare(&cluster);
+        assert_eq!(result.code, Some(1), "{}{}", result.out, result.err);
+        let output = json(&result)["differences"][0].as_str().unwrap().to_owned();
         assert!(output.contains("is corrupt on") && output.contains("LSN 0/1"), "{output}");
         // The comparison has reported the corruption, and the instance repairs it.
         eventually("the corruption is repaired", || compare(&cluster));
@@ -117,8 +122,8 @@ fn corruption_on_both_replicas_makes_the_shard_read_only() {
     flip_bit(&cluster.path(PRIMARY), 2);
     assert_eq!(compare(&cluster).code, Some(1));
     let output = eventually("a write is refused", || {
-        let ran = cluster.ask(&format!("kv put {key} value --timeout 5"));
-        if ran.code == Some(2) { Some(ran.err) } else { None }
+        let result = cluster.ask(&format!("kv put {key} value --timeout 5"));
+        if result.code == Some(2) { Some(result.err) } else { None }
     });
     assert!(
         output.contains("read-only") && output.contains("corrupt on every replica"),

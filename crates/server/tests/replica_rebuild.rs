@@ -40,17 +40,17 @@ fn assert_mirror_catches_up(cluster: &Hosts) {
     assert_eq!(report["recovered"][0]["type"], "incremental", "it was rebuilt again: {report}");
     cluster.ask("compare --content 0").ok();
     cluster.ask("stop -a").ok();
-    let [theirs, mine] = [PRIMARY, MIRROR].map(|dir| cluster.stored_rows(dir));
-    assert!(theirs == mine, "{} rows, and {} on the mirror", theirs.len(), mine.len());
-    let [theirs, mine] = [PRIMARY, MIRROR].map(|dir| -> BTreeMap<u64, Value> {
+    let [primary, mirror] = [PRIMARY, MIRROR].map(|dir| cluster.stored_rows(dir));
+    assert!(primary == mirror, "{} rows, and {} on the mirror", primary.len(), mirror.len());
+    let [primary, mirror] = [PRIMARY, MIRROR].map(|dir| -> BTreeMap<u64, Value> {
         cluster.ask(&format!("wal verify {dir}")).ok();
         let lines = cluster.ask(&format!("wal dump {dir} --json")).json();
         lines.into_iter().map(|line| (line["lsn"].as_u64().unwrap(), line)).collect()
     });
     // Both logs must hold the same blocks where they overlap.
-    let common: Vec<_> = mine.iter().filter(|(lsn, _)| theirs.contains_key(lsn)).collect();
-    assert!(common.len() + 1 >= mine.len().min(theirs.len()) && common.len() > 2);
-    assert!(common.iter().all(|(lsn, block)| theirs[lsn] == **block));
+    let common: Vec<_> = mirror.iter().filter(|(lsn, _)| primary.contains_key(lsn)).collect();
+    assert!(common.len() + 1 >= mirror.len().min(primary.len()) && common.len() > 2);
+    assert!(common.iter().all(|(lsn, block)| primary[lsn] == **block));
 }
 
 #[test]
@@ -66,13 +66,16 @@ fn a_wiped_mirror_is_rebuilt_under_load_and_gets_in_sync() {
     std::fs::remove_dir_all(&dir).unwrap();
 
     let load = cluster.begin(&cluster.wide_rows(8_000..32_000));
-    let told = rebuild(&cluster, "--max-rate 8000000");
-    let last = told.last().unwrap();
+    let progress = rebuild(&cluster, "--max-rate 8000000");
+    let last = progress.last().unwrap();
     assert_eq!((&last["step"], &last["mode"]), (&"ready".into(), &"full".into()), "{last}");
     assert!(last["moved_bytes"].as_u64().unwrap() > 3_000_000, "{last}");
     assert_eq!(last["done_bytes"], last["total_bytes"], "{last}");
     for step in ["fetching", "logging", "verifying", "placing"] {
-        assert!(told.iter().any(|line| line["step"] == step), "{step} is not told: {told:?}");
+        assert!(
+            progress.iter().any(|line| line["step"] == step),
+            "{step} is not reported: {progress:?}"
+        );
     }
     load.finish().ok();
     for gone in ["rebuild", "rebuilding", "set-aside"] {
@@ -91,8 +94,8 @@ fn a_mirror_with_a_corrupt_log_refuses_to_start_until_it_is_rebuilt() {
     expect_refused_start(&cluster, "corrupt");
 
     cluster.ask(&cluster.wide_rows(3_000..3_020)).ok();
-    let told = rebuild(&cluster, "--mode differential --keep-old");
-    let last = told.last().unwrap();
+    let progress = rebuild(&cluster, "--mode differential --keep-old");
+    let last = progress.last().unwrap();
     assert_eq!((&last["step"], &last["mode"]), (&"ready".into(), &"differential".into()), "{last}");
     let (moved, total) = (&last["moved_bytes"], &last["total_bytes"]);
     // The last checkpoint of the store was some time ago, and a log segment is fetched as a whole.
@@ -130,8 +133,8 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
 
     expect_refused_start(&cluster, "a rebuild of this replica was interrupted");
     assert!(dir.join("wal").is_dir(), "what was there is where it was");
-    let told = rebuild(&cluster, "--mode full");
-    let last = told.last().unwrap();
+    let progress = rebuild(&cluster, "--mode full");
+    let last = progress.last().unwrap();
     assert_eq!(last["step"], "ready");
     // Data that was fetched before the kill is not fetched again.
     let saved = last["total_bytes"].as_u64().unwrap() - last["moved_bytes"].as_u64().unwrap();

@@ -17,7 +17,7 @@ fn upgraded(cluster: &Hosts) -> usize {
     cluster.ask_until_ok("version");
     let listed = cluster.ask("version --json").json().remove(0);
     let processes = listed["processes"].as_array().unwrap();
-    processes.iter().skip(1).filter(|it| it["release"] == CURRENT).count()
+    processes.iter().skip(1).filter(|process| process["release"] == CURRENT).count()
 }
 
 #[test]
@@ -64,9 +64,7 @@ fn two_releases_work_together_and_a_downgrade_is_refused() {
 #[ignore = "slow"]
 fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
     let mut cluster = Hosts::cluster(3, 3, "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
-    let primary = |cluster: &Hosts| {
-        cluster.replicas(1).into_iter().find(|it| it["role"] == "primary").unwrap()["dbid"].clone()
-    };
+    let primary = |cluster: &Hosts| cluster.replica(1, "primary")["dbid"].clone();
     let mut book = situation("Follow or cancel an operation");
     // Without its agent the restart cannot get past its first step.
     cluster.signal_agent(3, Signal::STOP);

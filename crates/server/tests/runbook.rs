@@ -21,70 +21,72 @@ fn mirrored() -> String {
 #[ignore = "slow"]
 fn lost_replicas_are_recovered() {
     let mut cluster = Hosts::new(5, 4, &mirrored());
-    (1..=4).for_each(|host| cluster.start_agent(host));
+    for host in 1..=4 {
+        cluster.start_agent(host);
+    }
     cluster.ask("init cluster.toml -a").ok();
     cluster.wait_in_sync();
     // A repeated command succeeds, because the cluster already exists.
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
 
-    let mut gone = situation("A mirror has failed");
+    let mut book = situation("A mirror has failed");
     cluster.kill(6);
     cluster.wait_for_state("-e", "Downed Segments");
     cluster.wait_dropped(6);
     cluster.write(50);
     for letter in ["-e", "-m", "-s", "-Q"] {
-        gone.run(&mut cluster, &format!("state {letter}"));
+        book.run(&mut cluster, &format!("state {letter}"));
     }
-    gone.run(&mut cluster, "recover -a");
-    gone.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "recover -a");
+    book.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
 
-    let mut gone = situation("A primary has failed");
+    let mut book = situation("A primary has failed");
     cluster.kill(4);
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(50);
     cluster.wait_for_state("-Q", "Down");
-    gone.run(&mut cluster, "state -e");
-    let left = gone.run(&mut cluster, "recover -r -a");
+    book.run(&mut cluster, "state -e");
+    let left = book.run(&mut cluster, "recover -r -a");
     assert!(left.contains("not in sync") && left.contains("could not switch over"), "{left}");
-    gone.run(&mut cluster, "recover -a");
+    book.run(&mut cluster, "recover -a");
     cluster.assert_all_rows();
-    let table = gone.run(&mut cluster, "state -m");
+    let table = book.run(&mut cluster, "state -m");
     assert!(table.contains("Acting as Primary"), "{table}");
-    gone.run(&mut cluster, "recover -r -a");
-    gone.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "recover -r -a");
+    book.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
 
-    let mut gone = situation("A lost host is back");
+    let mut book = situation("A lost host is back");
     cluster.kill_host(3);
     cluster.wait_for_state("-e", "systemctl start outrigger-agent");
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(50);
-    gone.run(&mut cluster, "state -e");
-    gone.run(&mut cluster, "outrigger agent --config");
-    gone.run(&mut cluster, "recover -a -s");
+    book.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "outrigger agent --config");
+    book.run(&mut cluster, "recover -a -s");
     cluster.assert_all_rows();
-    gone.run(&mut cluster, "recover -r -a");
-    gone.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "recover -r -a");
+    book.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
 
-    let mut own = situation("Customize a recovery");
+    let mut book = situation("Customize a recovery");
     cluster.kill(6);
     cluster.wait_dropped(6);
-    own.run(&mut cluster, "recover -o way.txt");
+    book.run(&mut cluster, "recover -o way.txt");
     let way = std::fs::read_to_string(cluster.path("way.txt")).unwrap();
     assert!(way.contains("\nI|sdw2|") && way.lines().count() == 2, "{way}");
     // Edits the letter that selects the mode.
     std::fs::write(cluster.path("way.txt"), way.replace("\nI|", "\nF|")).unwrap();
-    let came = own.run(&mut cluster, "recover -i way.txt -a");
-    assert!(came.contains("full"), "{came}");
+    let report = book.run(&mut cluster, "recover -i way.txt -a");
+    assert!(report.contains("full"), "{report}");
     for (way, how) in [("--differential", "differential"), ("-F", "full")] {
         cluster.write(20);
         cluster.kill(7);
         cluster.wait_dropped(7);
-        let came = own.run(&mut cluster, &format!("recover --content 1 {way}"));
-        assert!(came.contains(how), "{came}");
+        let report = book.run(&mut cluster, &format!("recover --content 1 {way}"));
+        assert!(report.contains(how), "{report}");
         cluster.assert_all_rows();
     }
     cluster.wait_in_sync();
@@ -94,18 +96,18 @@ fn lost_replicas_are_recovered() {
     std::fs::write(cluster.path("nobody.txt"), "sdw9|6000|/nowhere\n").unwrap();
     cluster.expect_refusal("recover -i nobody.txt -a", "line 1: there is no such instance");
 
-    let mut gone = situation("Replace a lost host");
+    let mut book = situation("Replace a lost host");
     cluster.write_cluster_file("cluster5.toml", 5, &mirrored());
     cluster.kill_host(3);
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.wait_for_state("-Q", "= 6");
     cluster.expect_refusal("recover -p sdw9 -a", "there is no host");
     cluster.expect_refusal("recover -p sdw4 -a", "sdw4");
-    gone.run(&mut cluster, "outrigger agent --config");
-    gone.run(&mut cluster, "recover -p sdw5");
+    book.run(&mut cluster, "outrigger agent --config");
+    book.run(&mut cluster, "recover -p sdw5");
     cluster.assert_all_rows();
-    gone.run(&mut cluster, "recover -r -a");
-    let map = gone.run(&mut cluster, "state -c");
+    book.run(&mut cluster, "recover -r -a");
+    let map = book.run(&mut cluster, "state -c");
     assert!(map.contains("sdw5") && !map.contains("sdw3"), "{map}");
     cluster.write(50);
     cluster.assert_all_rows();
@@ -121,8 +123,8 @@ fn lost_replicas_are_recovered() {
 #[ignore = "slow"]
 fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
-    let mut look = situation("Check the cluster");
-    for (letter, says) in [
+    let mut book = situation("Check the cluster");
+    for (letter, expected) in [
         ("state", "sdw1"),
         ("state -b", "sdw1"),
         ("state -s", "Synchronized"),
@@ -141,8 +143,8 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
         ("config", "fts_probe_interval"),
         ("kv count", "200"),
     ] {
-        let shown = look.run(&mut cluster, letter);
-        assert!(shown.contains(says), "{letter}: {shown}");
+        let shown = book.run(&mut cluster, letter);
+        assert!(shown.contains(expected), "{letter}: {shown}");
     }
     let mut set = situation("Change a setting");
     set.run(&mut cluster, "config --set fts_probe_interval=50ms");
@@ -170,24 +172,24 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     cluster.ask("state -e --coordinator sdw1:7000").ok();
     cluster.assert_all_rows();
 
-    let mut down = situation("Stop and start the cluster");
-    down.run(&mut cluster, "stop -a");
-    down.run(&mut cluster, "state");
-    let error = down.run(&mut cluster, "outrigger start");
+    let mut book = situation("Stop and start the cluster");
+    book.run(&mut cluster, "stop -a");
+    book.run(&mut cluster, "state");
+    let error = book.run(&mut cluster, "outrigger start");
     assert!(error.contains("--agent HOST:PORT"), "{error}");
-    down.run(&mut cluster, "start --agent");
+    book.run(&mut cluster, "start --agent");
     cluster.wait_in_sync();
-    down.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
-    down.run(&mut cluster, "stop -a");
+    book.run(&mut cluster, "stop -a");
     // Each of these commands finds the agents in the cluster file.
     cluster.expect_refusal("start --agent sdw3:7070", "none of these agents has a coordinator");
-    down.run(&mut cluster, "start --cluster");
+    book.run(&mut cluster, "start --cluster");
     cluster.write(20);
     cluster.assert_all_rows();
-    down.run(&mut cluster, "restart -a");
+    book.run(&mut cluster, "restart -a");
     cluster.wait_in_sync();
-    down.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
     cluster.write(20);
     assert_eq!(cluster.ask("start").ok().lines().nth(1), Some("the cluster is up"));
@@ -197,14 +199,14 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
 #[ignore = "slow"]
 fn the_standby_takes_over() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
-    let mut gone = situation("The coordinator has failed");
+    let mut book = situation("The coordinator has failed");
     cluster.kill(1);
-    gone.run(&mut cluster, "state");
-    let row = gone.run(&mut cluster, "kv get key000001 --direct");
+    book.run(&mut cluster, "state");
+    let row = book.run(&mut cluster, "kv get key000001 --direct");
     assert!(row.contains("xxx"), "{row}");
-    gone.run(&mut cluster, "start --agent");
+    book.run(&mut cluster, "start --agent");
     cluster.wait_in_sync();
-    gone.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
     commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(&cluster, row.trim());
     cluster.assert_all_rows();
@@ -214,18 +216,18 @@ fn the_standby_takes_over() {
     );
     cluster.expect_refusal("init-standby --host sdw3 -a", "there is a standby on host sdw2");
 
-    let mut gone = situation("The coordinator's host is lost");
+    let mut book = situation("The coordinator's host is lost");
     cluster.kill_host(1);
-    gone.run(&mut cluster, "activate-standby");
+    book.run(&mut cluster, "activate-standby");
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(50);
-    gone.run(&mut cluster, "state -e");
-    let shown = gone.run(&mut cluster, "state -f");
+    book.run(&mut cluster, "state -e");
+    let shown = book.run(&mut cluster, "state -f");
     assert!(shown.contains("Status could not be determined"), "{shown}");
-    gone.run(&mut cluster, "remove-standby -a");
-    gone.run(&mut cluster, "init-standby --host sdw2 -a");
-    gone.run(&mut cluster, "init-standby --host sdw3 -a");
-    let shown = gone.run(&mut cluster, "state -f");
+    book.run(&mut cluster, "remove-standby -a");
+    book.run(&mut cluster, "init-standby --host sdw2 -a");
+    book.run(&mut cluster, "init-standby --host sdw3 -a");
+    let shown = book.run(&mut cluster, "state -f");
     assert!(shown.contains("streaming"), "{shown}");
     cluster.assert_all_rows();
     // The old coordinator returns but is not obeyed, and its data is removed.
@@ -268,14 +270,14 @@ fn a_lost_or_corrupt_standby_is_replaced() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
     let standby = 10;
     let refused_to_open = "it exited with code 2";
-    let mut gone = situation("Replace the standby");
+    let mut book = situation("Replace the standby");
     cluster.kill(standby);
     corrupt(&cluster.path("data/sdw2/standby"), "log");
     cluster.wait_for_state("-f", "Standby process not running");
-    gone.run(&mut cluster, "state -e");
-    gone.run(&mut cluster, "start --agent");
+    book.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "start --agent");
     cluster.wait_for_state("-e", refused_to_open);
-    let shown = gone.run(&mut cluster, "state -f");
+    let shown = book.run(&mut cluster, "state -f");
     assert!(!shown.contains("streaming"), "{shown}");
     // Its agent tries again and again, so at times it has a process.
     cluster.wait_for_state("-f", "not running");
@@ -288,9 +290,9 @@ fn a_lost_or_corrupt_standby_is_replaced() {
         );
     }
     cluster.write(20);
-    gone.run(&mut cluster, "remove-standby");
-    gone.run(&mut cluster, "init-standby");
-    gone.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "remove-standby");
+    book.run(&mut cluster, "init-standby");
+    book.run(&mut cluster, "state -e");
 
     for (how, at) in [("control file", "coordinator"), ("everything", "another")] {
         let dir = cluster.path(&format!("data/sdw2/{at}"));
@@ -349,9 +351,13 @@ fn all_addresses_can_change() {
     let mut cluster = Hosts::cluster(3, 3, &mirrored());
     let mut moved = situation("The addresses change");
     moved.run(&mut cluster, "stop -a");
-    (1..=3).for_each(|host| cluster.kill_host(host));
+    for host in 1..=3 {
+        cluster.kill_host(host);
+    }
     let _old = cluster.renumber(3, &mirrored());
-    (1..=3).for_each(|host| cluster.start_agent(host));
+    for host in 1..=3 {
+        cluster.start_agent(host);
+    }
     moved.run(&mut cluster, "--readdress");
     cluster.wait_in_sync();
     moved.run(&mut cluster, "state -e");
@@ -387,15 +393,15 @@ fn a_lost_catalog_is_rebuilt() {
 #[ignore = "slow"]
 fn a_standby_can_be_forced_without_a_voter_majority() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
-    let mut none = situation("The voters have no majority");
+    let mut book = situation("The voters have no majority");
     for host in [1, 3, 4] {
         cluster.kill_host(host);
     }
-    let refused = none.run(&mut cluster, "activate-standby");
+    let refused = book.run(&mut cluster, "activate-standby");
     assert!(refused.contains("voters"), "{refused}");
-    let report = none.run(&mut cluster, "activate-standby --standby sdw2:7000 --force");
+    let report = book.run(&mut cluster, "activate-standby --standby sdw2:7000 --force");
     assert!(report.contains("voters"), "{report}");
-    none.run(&mut cluster, "state -e");
+    book.run(&mut cluster, "state -e");
     // The old coordinator returns with a majority of the agents and learns that it was replaced.
     for host in [3, 4, 1] {
         cluster.start_agent(host);
@@ -431,9 +437,9 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
     cluster.expect_refusal("remove-host sdw2 -a", "recover -p");
     lost.run(&mut cluster, "recover -p");
 
-    let mut gone = situation("Remove a host");
-    gone.run(&mut cluster, "remove-host sdw2");
-    gone.run(&mut cluster, "remove-host sdw4");
+    let mut book = situation("Remove a host");
+    book.run(&mut cluster, "remove-host sdw2");
+    book.run(&mut cluster, "remove-host sdw4");
     cluster.ask("recover -r -a").ok();
     cluster.wait_in_sync();
 
@@ -455,7 +461,9 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
 #[ignore = "slow"]
 fn added_hosts_have_their_rows_and_votes_when_expand_ends() {
     let mut cluster = Hosts::new(5, 3, &mirrored());
-    (1..=3).for_each(|host| cluster.start_agent(host));
+    for host in 1..=3 {
+        cluster.start_agent(host);
+    }
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
     cluster.write_cluster_file("cluster.toml", 5, &mirrored());
@@ -497,22 +505,22 @@ fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
 #[ignore = "slow"]
 fn a_cluster_without_mirrors_shuts_down_and_can_add_mirrors() {
     let mut cluster = Hosts::cluster(3, 3, &format!("{PATIENT}\nmirroring = \"none\""));
-    let mut none = situation("The cluster has no mirrors");
+    let mut book = situation("The cluster has no mirrors");
     let (dir, away) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("away"));
     cluster.kill(3);
     std::fs::rename(&dir, &away).unwrap();
     cluster.wait_for_state("-e", "shut down automatically");
-    let shown = none.run(&mut cluster, "state -e");
+    let shown = book.run(&mut cluster, "state -e");
     assert!(shown.contains("DATABASE IS PROBABLY UNAVAILABLE"), "{shown}");
-    let refused = none.run(&mut cluster, "outrigger start");
+    let refused = book.run(&mut cluster, "outrigger start");
     assert!(refused.contains("not enough valid instances"), "{refused}");
     std::fs::rename(&away, &dir).unwrap();
-    none.run(&mut cluster, "outrigger start");
+    book.run(&mut cluster, "outrigger start");
     cluster.assert_all_rows();
     std::fs::write(cluster.path("moves.txt"), "0|sdw3|8010|/nowhere\n").unwrap();
     cluster.expect_refusal("move-mirrors -i moves.txt -a", "line 1: content 0 has no mirror");
-    none.run(&mut cluster, "add-mirrors --spread");
-    let shown = none.run(&mut cluster, "state -m");
+    book.run(&mut cluster, "add-mirrors --spread");
+    let shown = book.run(&mut cluster, "state -m");
     assert!(shown.contains("Spread"), "{shown}");
     cluster.expect_refusal("add-mirrors -a", "to wait for mirrors that are being created");
     cluster.write(20);
@@ -559,15 +567,15 @@ fn a_certificate_that_expires_soon_is_shown_and_renewed_without_a_restart() {
 #[test]
 fn every_runbook_situation_is_tested() {
     let page = page();
-    let told: BTreeSet<_> = situations(&page).into_iter().map(|(title, _)| title).collect();
+    let documented: BTreeSet<_> = situations(&page).into_iter().map(|(title, _)| title).collect();
     let tests = concat!(
         include_str!("runbook.rs"),
         include_str!("rolling_upgrade.rs"),
         include_str!("identity.rs")
     );
-    let here = tests.split("= situation(\"").skip(1);
-    let here: BTreeSet<_> =
-        here.filter_map(|rest| rest.split('"').next()).map(str::to_owned).collect();
+    let tested = tests.split("= situation(\"").skip(1);
+    let tested: BTreeSet<_> =
+        tested.filter_map(|rest| rest.split('"').next()).map(str::to_owned).collect();
     assert_eq!(told.iter().collect::<Vec<_>>(), here.iter().collect::<Vec<_>>());
 }
 
@@ -603,12 +611,12 @@ fn every_documented_command_is_tested() {
         .map(verb)
         .collect();
     let elsewhere = |verb: &str| {
-        ELSEWHERE.iter().any(|(at, text)| *at == verb && text.contains(&format!("\"{verb}")))
+        ELSEWHERE.iter().any(|(name, text)| *name == verb && text.contains(&format!("\"{verb}")))
     };
     let package = include_str!("../../../deploy/debian/build.sh");
     // `mirrors add` is also spelled `add-mirrors`.
     let is_typed = |verb: &str| {
-        typed.iter().any(|it| it == verb || it.ends_with(&format!("-{verb}")))
+        typed.iter().any(|command| command == verb || command.ends_with(&format!("-{verb}")))
             || package.contains(&format!(" {verb} "))
     };
     let left: Vec<_> = verbs.iter().filter(|verb| !is_typed(verb) && !elsewhere(verb)).collect();

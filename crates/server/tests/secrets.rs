@@ -39,7 +39,7 @@ fn only_the_owner_can_read_what_a_cluster_writes() {
     cluster.shell("umask 0; outrigger recover -o out/plan").ok();
     cluster.ask("stop -a").ok();
     let parts = ["agent", "primary", "mirror", "coordinator"];
-    let parts = parts.map(|it| cluster.path(&format!("data/sdw1/{it}")));
+    let parts = parts.map(|part| cluster.path(&format!("data/sdw1/{part}")));
     for dir in parts.into_iter().chain([shared.path().join("prod"), cluster.path("out")]) {
         assert!(dir.read_dir().unwrap().next().is_some(), "{dir:?} is empty");
         assert_eq!(open_to_others(&dir), "");
@@ -111,9 +111,9 @@ fn no_password_in_a_url_is_printed_or_logged() {
         format!("{list} 'https://user:a HUSH@example.com/bucket'"),
         "outrigger init cluster.toml --dry-run".to_owned(),
     ] {
-        let ran = hosts.shell(&format!("RUST_LOG=trace {line}"));
-        if ran.code != Some(2) || (ran.out + &ran.err).contains("HUSH") {
-            leaks.push(format!("{line}: {:?} {}", ran.code, ran.err));
+        let result = hosts.shell(&format!("RUST_LOG=trace {line}"));
+        if result.code != Some(2) || (result.out + &result.err).contains("HUSH") {
+            leaks.push(format!("{line}: {:?} {}", result.code, result.err));
         }
     }
     assert!(leaks.is_empty(), "{leaks:#?}");

@@ -14,16 +14,16 @@ use crate::support::{BINARY, run};
 fn log(dir: &Path, records: &[&[u8]]) -> Vec<LsnRange> {
     let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(dir, &options).unwrap();
-    let places = records
+    let ranges = records
         .iter()
         .map(|record| {
-            let at = wal.append(record).unwrap();
-            wal.wait_durable(at.end).blocking().unwrap();
-            at
+            let range = wal.append(record).unwrap();
+            wal.wait_durable(range.end).blocking().unwrap();
+            range
         })
         .collect();
     wal.close().unwrap();
-    places
+    ranges
 }
 
 fn records(blocks: &[Value]) -> Vec<Value> {
@@ -35,14 +35,14 @@ fn a_dump_has_every_record_with_its_lsn_and_bytes() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("wal");
     let bodies: [&[u8]; 4] = [b"one", b"", b"\xFF\x00", &[7; 5000]];
-    let places = log(&dir, &bodies);
+    let ranges = log(&dir, &bodies);
     // A data directory and the log's own directory give the same result.
     for given in [home.path(), &dir] {
         let given = given.to_str().unwrap();
         let blocks = run(&["wal", "dump", given, "--json", "--data"]).json();
         let found = records(&blocks);
         assert_eq!(found.len(), bodies.len());
-        for ((record, place), body) in found.iter().zip(&places).zip(bodies) {
+        for ((record, place), body) in found.iter().zip(&ranges).zip(bodies) {
             assert_eq!(record["lsn"], place.start.0);
             assert_eq!(record["end"], place.end.0);
             assert_eq!(record["len"], body.len());
@@ -67,14 +67,14 @@ fn compressed_blocks_are_dumped_and_checked_without_a_setting() {
     options.log.compress = Compress::On;
     let wal = Wal::open(home.path(), &options).unwrap();
     let body = [7; 100_000];
-    let at = wal.append_durable(body).unwrap();
+    let range = wal.append_durable(body).unwrap();
     wal.close().unwrap();
     let dir = home.path().to_str().unwrap();
     let blocks = run(&["wal", "dump", dir, "--json"]).json();
     let record = &records(&blocks)[0];
     assert_eq!(
         (&record["lsn"], &record["crc32"]),
-        (&at.start.0.into(), &crc32fast::hash(&body).into())
+        (&range.start.0.into(), &crc32fast::hash(&body).into())
     );
     let shrank = |block: &&Value| block["stored_len"].as_u64() < block["plain_len"].as_u64();
     let shrunk: Vec<_> = blocks.iter().filter(shrank).collect();
@@ -88,9 +88,9 @@ fn compressed_blocks_are_dumped_and_checked_without_a_setting() {
 #[test]
 fn a_dump_honors_from_and_limit() {
     let home = tempfile::tempdir().unwrap();
-    let places = log(home.path(), &[b"one", b"two", b"three"]);
+    let ranges = log(home.path(), &[b"one", b"two", b"three"]);
     let dir = home.path().to_str().unwrap();
-    let second = places[1].start;
+    let second = ranges[1].start;
     for from in [second.0.to_string(), second.to_string()] {
         let blocks = run(&["wal", "dump", dir, "--json", "--from", &from, "--limit", "1"]).json();
         assert_eq!(blocks.len(), 1);
@@ -108,8 +108,8 @@ fn a_recycled_lsn_is_an_error_that_names_the_log_start() {
     let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(home.path(), &options).unwrap();
     for _ in 0..12 {
-        let at = wal.append([1; 200_000]).unwrap();
-        wal.wait_durable(at.end).blocking().unwrap();
+        let range = wal.append([1; 200_000]).unwrap();
+        wal.wait_durable(range.end).blocking().unwrap();
     }
     let start = wal.recycle_below(wal.durable()).unwrap();
     wal.close().unwrap();
@@ -124,7 +124,7 @@ fn a_recycled_lsn_is_an_error_that_names_the_log_start() {
 #[test]
 fn verify_detects_a_flipped_bit() {
     let home = tempfile::tempdir().unwrap();
-    let places = log(home.path(), &[b"one", b"two"]);
+    let ranges = log(home.path(), &[b"one", b"two"]);
     let dir = home.path().to_str().unwrap();
     let sound = run(&["wal", "verify", dir, "--json"]).json();
     assert_eq!(sound[0]["sound"], true);
@@ -134,7 +134,7 @@ fn verify_detects_a_flipped_bit() {
 
     let segment = home.path().join("0000000000000000.seg");
     let mut bytes = std::fs::read(&segment).unwrap();
-    bytes[usize::try_from(places[1].start.0).unwrap() + 2] ^= 1;
+    bytes[usize::try_from(ranges[1].start.0).unwrap() + 2] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     let broken = run(&["wal", "verify", dir, "--json"]);
     assert_eq!(broken.code, Some(1));
@@ -142,7 +142,7 @@ fn verify_detects_a_flipped_bit() {
     assert_eq!(broken["sound"], false);
     let finding = &broken["findings"][0];
     assert_eq!(finding["segment"], "0000000000000000.seg");
-    assert_eq!(finding["lsn"], places[1].start.0 / 4096 * 4096);
+    assert_eq!(finding["lsn"], ranges[1].start.0 / 4096 * 4096);
     assert!(!finding["cause"].as_str().unwrap().is_empty());
     let text = run(&["wal", "verify", dir]);
     assert_eq!(text.code, Some(1));

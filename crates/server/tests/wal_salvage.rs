@@ -16,13 +16,13 @@ fn log(dir: &Path) -> Vec<Lsn> {
     let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(dir, &options).unwrap();
     let append = |body: &&[u8]| {
-        let at = wal.append(body).unwrap();
-        wal.wait_durable(at.end).blocking().unwrap();
-        at.start
+        let range = wal.append(body).unwrap();
+        wal.wait_durable(range.end).blocking().unwrap();
+        range.start
     };
-    let places = BODIES.iter().map(append).collect();
+    let starts = BODIES.iter().map(append).collect();
     wal.close().unwrap();
-    places
+    starts
 }
 
 /// Reads the exported file: its runs, each with the bytes of its records.
@@ -46,7 +46,7 @@ fn salvage_shows_gaps_and_exports_readable_records() {
     let home = tempfile::tempdir().unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
     let wal = home.path().join("wal");
-    let places = log(&wal);
+    let starts = log(&wal);
     let dir = home.path().to_str().unwrap();
     let whole = run(&["wal", "salvage", dir, "--json"]).json();
     assert_eq!((&whole[0]["whole"], &whole[0]["records"]), (&true.into(), &4.into()));
@@ -54,7 +54,7 @@ fn salvage_shows_gaps_and_exports_readable_records() {
 
     let segment = wal.join("0000000000000000.seg");
     let mut bytes = std::fs::read(&segment).unwrap();
-    bytes[usize::try_from(places[1].0).unwrap() + 2] ^= 1;
+    bytes[usize::try_from(starts[1].0).unwrap() + 2] ^= 1;
     std::fs::write(&segment, &bytes).unwrap();
     let out = elsewhere.path().join("records");
     let salvaged = run(&["wal", "salvage", dir, "--json", "--out", out.to_str().unwrap()]);
@@ -62,7 +62,7 @@ fn salvage_shows_gaps_and_exports_readable_records() {
     let report: Value = serde_json::from_str(&salvaged.out).unwrap();
     assert_eq!(report["whole"], false);
     let gap = &report["parts"][1];
-    assert_eq!((&gap["kind"], &gap["from"]), (&"gap".into(), &(places[1].0 / 4096 * 4096).into()));
+    assert_eq!((&gap["kind"], &gap["from"]), (&"gap".into(), &(starts[1].0 / 4096 * 4096).into()));
     let kept = [vec![BODIES[0].to_vec()], vec![BODIES[2].to_vec(), BODIES[3].to_vec()]];
     let [before, after] = kept;
     assert_eq!(read_back(&out), [("proven".to_owned(), before), ("proven".to_owned(), after)]);
@@ -80,9 +80,9 @@ fn salvage_overwrites_nothing_and_writes_outside_the_log() {
     let inside = home.path().join("wal/records");
     let error = run(&["wal", "salvage", dir, "--out", inside.to_str().unwrap()]).error(2);
     assert!(error.contains("nothing is written") && !inside.exists(), "{error}");
-    let there = tempfile::NamedTempFile::new().unwrap();
-    run(&["wal", "salvage", dir, "--out", there.path().to_str().unwrap()]).error(2);
-    assert_eq!(there.as_file().metadata().unwrap().len(), 0);
+    let existing = tempfile::NamedTempFile::new().unwrap();
+    run(&["wal", "salvage", dir, "--out", existing.path().to_str().unwrap()]).error(2);
+    assert_eq!(existing.as_file().metadata().unwrap().len(), 0);
     let nowhere = tempfile::tempdir().unwrap();
     let error = run(&["wal", "salvage", nowhere.path().to_str().unwrap()]).error(2);
     assert!(error.contains("holds no log"), "{error}");

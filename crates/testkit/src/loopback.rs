@@ -32,11 +32,11 @@ impl LoopbackNetwork {
         // Clusters that start together begin at different networks.
         let first = std::process::id() % count;
         let mut cause = std::io::Error::from(std::io::ErrorKind::AddrInUse);
-        for at in 0..count {
-            let offset = u8::try_from((first + at) % count).unwrap_or_default();
+        for attempt in 0..count {
+            let offset = u8::try_from((first + attempt) % count).unwrap_or_default();
             let network = NETWORKS.start + offset;
             match try_reserve(network, hosts, ports) {
-                Ok(claim) => return Ok(Self { network, _lock: claim }),
+                Ok(lock) => return Ok(Self { network, _lock: lock }),
                 Err(error) => cause = error,
             }
         }
@@ -56,19 +56,19 @@ const fn address(network: u8, host: u8) -> Ipv4Addr {
 
 fn try_reserve(network: u8, hosts: u8, ports: &[u16]) -> std::io::Result<TcpListener> {
     let (host, port) = LOCK_ADDRESS;
-    let claim = TcpListener::bind(SocketAddrV4::new(Ipv4Addr::new(127, 0, network, host), port))?;
+    let lock = TcpListener::bind(SocketAddrV4::new(Ipv4Addr::new(127, 0, network, host), port))?;
     for host in 0..hosts {
         for port in ports {
-            let at = SocketAddrV4::new(address(network, host), *port);
+            let socket_address = SocketAddrV4::new(address(network, host), *port);
             // A child that another thread is spawning keeps a copy of the socket until its `exec`.
             // The socket does not listen, so that such a copy keeps no agent from its port.
             let probe = TcpSocket::new_v4()?;
             probe.set_reuseaddr(true)?;
-            probe.bind(at.into())?;
-            drop(UdpSocket::bind(at)?);
+            probe.bind(socket_address.into())?;
+            drop(UdpSocket::bind(socket_address)?);
         }
     }
-    Ok(claim)
+    Ok(lock)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ mod tests {
     fn pause(millis: &[u64]) -> Option<u128> {
         let span = Duration::from_secs(1)..Duration::from_secs(3);
         longest_pause(millis.iter().copied().map(Duration::from_millis), span)
-            .map(|it| it.as_millis())
+            .map(|pause| pause.as_millis())
     }
 
     #[test]

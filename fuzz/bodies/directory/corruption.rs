@@ -13,33 +13,34 @@ use super::scenario::{LogScenario, SEGMENT, retry_injected_faults};
 
 impl LogScenario {
     /// Flips one bit: near the end of the log, or anywhere in its files.
-    pub(super) fn flip(&self, a: u8, b: u8) {
-        let disk = self.killed_duplicate(a);
+    pub(super) fn flip(&self, choice: u8, position: u8) {
+        let disk = self.killed_duplicate(choice);
         let files = disk.files();
-        let file = files[usize::from(a) % files.len()];
+        let file = files[usize::from(choice) % files.len()];
         let len = disk.file_bytes(file).map_or(0, |bytes| bytes.len() as u64);
         let used = self.end_in(file).min(len).max(1);
-        let at = u64::from(b).wrapping_mul(0x9E37_79B9) ^ u64::from(a) << 7;
-        disk.flip_bit(file, at % used, b);
+        let at = u64::from(position).wrapping_mul(0x9E37_79B9) ^ u64::from(choice) << 7;
+        disk.flip_bit(file, at % used, position);
         self.check_recovery(&disk);
     }
 
     /// Shortens or removes a file, replaces it by another one, or copies one page over another.
-    pub(super) fn mix_up_files(&self, a: u8, b: u8) {
-        let disk = self.killed_duplicate(a);
+    pub(super) fn mix_up_files(&self, choice: u8, position: u8) {
+        let disk = self.killed_duplicate(choice);
         let files = disk.files();
-        let pick = |n: u8| files[usize::from(n) % files.len()];
-        let (file, other) = (pick(a >> 2), pick(b));
+        let pick = |byte: u8| files[usize::from(byte) % files.len()];
+        let (file, other) = (pick(choice >> 2), pick(position));
         let bytes = disk.file_bytes(file).unwrap_or_default();
-        match a % 4 {
-            0 => disk.set_file(file, &bytes[..bytes.len() * usize::from(b) / 256]),
+        match choice % 4 {
+            0 => disk.set_file(file, &bytes[..bytes.len() * usize::from(position) / 256]),
             1 => disk.remove_file(file),
             2 => disk.set_file(other, &bytes),
             _ => {
                 let mut mixed = bytes.to_vec();
                 let pages = self.end_in(file).div_ceil(PAGE_BYTES).max(1);
-                let page = |n: u8| usize::try_from(u64::from(n) % pages * PAGE_BYTES).unwrap();
-                let (from, to) = (page(b), page(b.rotate_left(4) ^ a));
+                let page =
+                    |byte: u8| usize::try_from(u64::from(byte) % pages * PAGE_BYTES).unwrap();
+                let (from, to) = (page(position), page(position.rotate_left(4) ^ choice));
                 if let Some(page) = bytes.get(from..from + 4096)
                     && let Some(into) = mixed.get_mut(to..to + 4096)
                 {
@@ -62,8 +63,8 @@ impl LogScenario {
     /// Returns the offset in this file at which the log ends.
     fn end_in(&self, file: FileId) -> u64 {
         match file {
-            FileId::Segment(n) => {
-                self.log_end().0.saturating_sub(n.saturating_mul(SEGMENT)).min(SEGMENT)
+            FileId::Segment(byte) => {
+                self.log_end().0.saturating_sub(byte.saturating_mul(SEGMENT)).min(SEGMENT)
             }
             _ => u64::MAX,
         }

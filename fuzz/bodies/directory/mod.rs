@@ -34,28 +34,28 @@ pub(crate) fn run(data: &[u8]) {
     scenario.crash(Crash::Power, 0, 0);
 }
 
-fn apply_event(scenario: &mut LogScenario, [what, a, b]: [u8; 3]) {
-    let crash = if a & 1 == 0 { Crash::Kill } else { Crash::Power };
-    match what % 32 {
-        0..6 => scenario.append(1, usize::from(a) << (b % 8)),
-        6 => scenario.append(2 + usize::from(a % 5), usize::from(b) * 5),
-        7 | 8 => scenario.fill(1 + a % 6, usize::from(b) << 10),
-        9..14 => scenario.step(u64::from(a) * 16 + u64::from(b)),
+fn apply_event(scenario: &mut LogScenario, [kind, first, second]: [u8; 3]) {
+    let crash = if first & 1 == 0 { Crash::Kill } else { Crash::Power };
+    match kind % 32 {
+        0..6 => scenario.append(1, usize::from(first) << (second % 8)),
+        6 => scenario.append(2 + usize::from(first % 5), usize::from(second) * 5),
+        7 | 8 => scenario.fill(1 + first % 6, usize::from(second) << 10),
+        9..14 => scenario.step(u64::from(first) * 16 + u64::from(second)),
         14 => drop(scenario.settle()),
         15 => scenario.write_control(),
-        16 => scenario.commit(a),
-        17 => scenario.recycle_below(a),
-        18 => scenario.read_from(a, b),
-        19..22 => scenario.crash(crash, a, b),
-        22 => scenario.close(b),
-        23 => scenario.truncate(a, b),
-        24 => scenario.fail(OpKind::Write, a),
-        25 => scenario.fail(OpKind::Sync, a),
-        26 => scenario.fail(OpKind::Name, a),
-        27 => scenario.fail(OpKind::Read, a),
-        28 => scenario.limit_free_space(u64::from(a) << 13),
+        16 => scenario.commit(first),
+        17 => scenario.recycle_below(first),
+        18 => scenario.read_from(first, second),
+        19..22 => scenario.crash(crash, first, second),
+        22 => scenario.close(second),
+        23 => scenario.truncate(first, second),
+        24 => scenario.fail(OpKind::Write, first),
+        25 => scenario.fail(OpKind::Sync, first),
+        26 => scenario.fail(OpKind::Name, first),
+        27 => scenario.fail(OpKind::Read, first),
+        28 => scenario.limit_free_space(u64::from(first) << 13),
         29 => scenario.evict(),
-        30 => scenario.flip(a, b),
-        _ => scenario.mix_up_files(a, b),
+        30 => scenario.flip(first, second),
+        _ => scenario.mix_up_files(first, second),
     }
 }

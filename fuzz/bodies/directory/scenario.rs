@@ -18,7 +18,7 @@ use outrigger_wal::{
 use super::model::{Model, read_all, records};
 
 pub(super) const LOG: LogId = LogId(0xF0_1DE5);
-const CONTENT: ShardId = ShardId(2);
+const SHARD: ShardId = ShardId(2);
 const HERE: InstanceId = InstanceId(4);
 pub(super) const SEGMENT: u64 = 1 << 20;
 
@@ -66,23 +66,23 @@ pub(super) struct LogScenario {
 }
 
 impl LogScenario {
-    pub(super) fn begin([seed, how, sizes]: [u8; 3]) -> Self {
+    pub(super) fn begin([seed, flags, sizes]: [u8; 3]) -> Self {
         let mut disk = SimDiskOptions::new(u64::from(seed));
-        disk.ordered_names = how & 1 == 0;
+        disk.ordered_names = flags & 1 == 0;
         let disk = SimDisk::new(disk);
         let mut handle = disk.reopen();
-        create(&mut handle, &CreateOptions { log: LOG, shard: CONTENT, segment_bytes: SEGMENT })
+        create(&mut handle, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT })
             .unwrap();
         let mut options = LogOptions::default();
         options.standalone = true;
         options.idle_micros = 3_000;
-        options.max_writes_in_flight = usize::from(1 + (how >> 2) % 4);
-        options.tail_bytes = u64::from(how >> 4) << 14;
+        options.max_writes_in_flight = usize::from(1 + (flags >> 2) % 4);
+        options.tail_bytes = u64::from(flags >> 4) << 14;
         options.target_block_bytes = 256 << (sizes % 10);
         options.max_write_bytes = 4096 << ((sizes >> 4) % 8);
-        let control = (how & 2 == 0).then(Control::default);
-        let told = recover_options(control.as_ref());
-        let recovered = recover(&mut handle, &told).unwrap().unwrap();
+        let control = (flags & 2 == 0).then(Control::default);
+        let recovery = recover_options(control.as_ref());
+        let recovered = recover(&mut handle, &recovery).unwrap().unwrap();
         let mut scenario = Self {
             disk,
             model: Model::default(),
@@ -174,8 +174,8 @@ impl LogScenario {
     /// Writes the control file, which records the current durable LSN.
     pub(super) fn write_control(&mut self) {
         if let Some(control) = &mut self.control {
-            let made = DurableMark { epoch: self.log.epoch().number, lsn: self.log.durable() };
-            control.evidence.durable = Some(made);
+            let mark = DurableMark { epoch: self.log.epoch().number, lsn: self.log.durable() };
+            control.evidence.durable = Some(mark);
         }
     }
 
@@ -198,8 +198,8 @@ impl LogScenario {
     }
 
     /// Reads from any record on, as a reader of a running log does.
-    pub(super) fn read_from(&self, a: u8, b: u8) {
-        let Some(from) = self.model.nth(usize::from(a) * 256 + usize::from(b)) else { return };
+    pub(super) fn read_from(&self, high: u8, low: u8) {
+        let Some(from) = self.model.nth(usize::from(high) * 256 + usize::from(low)) else { return };
         if from < self.log.start() || from >= self.log.durable() {
             return;
         }
@@ -238,15 +238,15 @@ impl LogScenario {
 
     /// Crashes the process or the machine. Recovery can be interrupted too, after `interrupted`
     /// operations.
-    pub(super) fn crash(&mut self, how: Crash, seed: u8, interrupted: u8) {
-        self.end(how, seed);
+    pub(super) fn crash(&mut self, crash: Crash, seed: u8, interrupted: u8) {
+        self.end(crash, seed);
         self.reopen(interrupted);
     }
 
-    fn end(&mut self, how: Crash, seed: u8) {
+    fn end(&mut self, crash: Crash, seed: u8) {
         // Only this event decides what survives, so that one changed input byte changes one thing.
         self.disk = self.disk.duplicate(u64::from(seed));
-        match how {
+        match crash {
             Crash::Kill => self.disk.kill(),
             Crash::Power => self.disk.power_cut(),
         };
@@ -254,13 +254,13 @@ impl LogScenario {
 
     /// Recovers the log, as often as necessary.
     fn reopen(&mut self, interrupted: u8) {
-        let told = recover_options(self.control.as_ref());
+        let recovery = recover_options(self.control.as_ref());
         if interrupted > 0 {
             self.disk.crash_after(u64::from(interrupted));
         }
         let found = loop {
             self.handle = self.disk.reopen();
-            match recover(&mut self.handle, &told) {
+            match recover(&mut self.handle, &recovery) {
                 Ok(found) => break found.expect("the log exists"),
                 Err(Error::Io(DiskError::NoSpace { .. })) => self.disk.set_capacity(None),
                 Err(Error::Io(DiskError::Closed | DiskError::Failed { .. })) => {
@@ -317,8 +317,8 @@ impl LogScenario {
         self.end(if interrupted & 8 == 0 { Crash::Kill } else { Crash::Power }, interrupted);
         self.reopen(0);
         assert_eq!(self.acked, end, "everything was durable");
-        let may_say_so = closed.is_ok() && !self.had_disk_errors;
-        assert!(!may_say_so || self.was_clean, "a cleanly closed log needed recovery");
+        let has_clean_mark = closed.is_ok() && !self.had_disk_errors;
+        assert!(!has_clean_mark || self.was_clean, "a cleanly closed log needed recovery");
     }
 
     /// Truncates the log at a block boundary. This can be interrupted after some operations.
@@ -328,24 +328,26 @@ impl LogScenario {
         }
         // Log that may be recycled is committed, even if a crash has restored its files.
         let lowest = self.log.commit().max(self.log.start().saturating_add(1)).max(self.floor);
-        let may: Vec<Lsn> = self.boundaries.range(lowest..).copied().collect();
-        let Some(to) = may.get(usize::from(which) * may.len() / 256).copied() else { return };
+        let candidates: Vec<Lsn> = self.boundaries.range(lowest..).copied().collect();
+        let Some(to) = candidates.get(usize::from(which) * candidates.len() / 256).copied() else {
+            return;
+        };
         self.acked = to;
         // With a control file, the pending truncation is recorded there first, and the durable
         // marks are lowered to it.
-        let mut told = recover_options(self.control.as_ref());
+        let mut recovery = recover_options(self.control.as_ref());
         if let Some(control) = &mut self.control {
             control.truncate_at = Some(to);
             for mark in [&mut control.evidence.durable, &mut control.evidence.commit] {
-                *mark = mark.map(|made| DurableMark { lsn: made.lsn.min(to), ..made });
+                *mark = mark.map(|mark| DurableMark { lsn: mark.lsn.min(to), ..mark });
             }
-            told = recover_options(self.control.as_ref());
+            recovery = recover_options(self.control.as_ref());
         }
-        told.truncate_at = Some(to);
+        recovery.truncate_at = Some(to);
         if interrupted > 0 {
             self.disk.crash_after(u64::from(interrupted));
         }
-        match recover(&mut self.handle, &told) {
+        match recover(&mut self.handle, &recovery) {
             Ok(found) => {
                 let found = found.expect("the log exists");
                 assert_eq!(found.end, to);
@@ -393,11 +395,11 @@ impl LogScenario {
 }
 
 /// Repeats an operation until no injected fault interrupts it.
-pub(super) fn retry_injected_faults<T>(mut look: impl FnMut() -> Result<T, Error>) -> T {
+pub(super) fn retry_injected_faults<T>(mut operation: impl FnMut() -> Result<T, Error>) -> T {
     loop {
-        match look() {
+        match operation() {
             Err(Error::Io(DiskError::Failed { .. })) => {}
-            seen => return seen.unwrap(),
+            result => return result.unwrap(),
         }
     }
 }
@@ -405,7 +407,7 @@ pub(super) fn retry_injected_faults<T>(mut look: impl FnMut() -> Result<T, Error
 fn recover_options(control: Option<&Control>) -> RecoverOptions {
     let known = RecoverOptions {
         log: Some(LOG),
-        shard: Some(CONTENT),
+        shard: Some(SHARD),
         segment_bytes: Some(SEGMENT),
         instance: HERE,
         ..RecoverOptions::default()

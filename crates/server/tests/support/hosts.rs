@@ -42,7 +42,7 @@ impl Hosts {
     /// ones. Nothing runs yet.
     pub(crate) fn new(hosts: u8, listed: u8, keys: &str) -> Self {
         let network = LoopbackNetwork::reserve(hosts, &PORTS).expect("free addresses");
-        let home = tempfile::tempdir().expect("a directory");
+        let home = tempfile::tempdir().unwrap();
         let hosts = Self {
             home,
             network,
@@ -52,12 +52,12 @@ impl Hosts {
         };
         for host in 1..=15 {
             let etc = hosts.path(&format!("data/sdw{host}/etc"));
-            std::fs::create_dir_all(&etc).expect("a directory");
+            std::fs::create_dir_all(&etc).unwrap();
             let text = format!(
                 "data_dir = \"/data/sdw{host}/agent\"\nlisten = \"sdw{host}:{}\"\n",
                 PORTS[0]
             );
-            std::fs::write(etc.join("agent.toml"), hosts.localize(&text)).expect("writable");
+            std::fs::write(etc.join("agent.toml"), hosts.localize(&text)).unwrap();
         }
         hosts.write_cluster_file("cluster.toml", listed, keys);
         hosts
@@ -66,7 +66,9 @@ impl Hosts {
     /// Returns a running cluster that is in sync and holds no rows.
     pub(crate) fn empty_cluster(hosts: u8, listed: u8, keys: &str) -> Self {
         let mut cluster = Self::new(hosts, listed, keys);
-        (1..=hosts).for_each(|host| cluster.start_agent(host));
+        for host in 1..=hosts {
+            cluster.start_agent(host);
+        }
         cluster.ask("init cluster.toml -a").ok();
         cluster.wait_in_sync();
         cluster
@@ -115,7 +117,7 @@ impl Hosts {
                 self.network.address(host - 1)
             ));
         }
-        std::fs::write(self.path(name), self.localize(&text)).expect("writable");
+        std::fs::write(self.path(name), self.localize(&text)).unwrap();
     }
 
     /// Replaces the host names and `/data/` in a text by the addresses and directories of this
@@ -145,7 +147,7 @@ impl Hosts {
     }
 
     fn shell_command(&self, line: &str) -> Command {
-        let directory = Path::new(BINARY).parent().expect("a directory").display().to_string();
+        let directory = Path::new(BINARY).parent().unwrap().display().to_string();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
         command.args(["-c", &self.localize(line)]).current_dir(self.home.path());
@@ -167,21 +169,21 @@ impl Hosts {
     }
 
     /// Runs an `outrigger` command and checks that it is refused with this text.
-    pub(crate) fn expect_refusal(&self, line: &str, says: &str) {
+    pub(crate) fn expect_refusal(&self, line: &str, reason: &str) {
         let error = self.ask(line).error(2);
-        assert!(error.contains(says), "{line}: {error}");
+        assert!(error.contains(reason), "{line}: {error}");
     }
 
     /// Returns the state as JSON; `None` if nobody answers.
     pub(crate) fn state(&self) -> Option<Value> {
-        let ran = self.ask("state --json");
-        serde_json::from_str(ran.out.lines().next()?).ok()
+        let result = self.ask("state --json");
+        serde_json::from_str(result.out.lines().next()?).ok()
     }
 
     pub(crate) fn replicas(&self, shard: i64) -> Vec<Value> {
         let state = self.state().unwrap_or_default();
         let shards = state["contents"].as_array().cloned().unwrap_or_default();
-        let found = shards.into_iter().find(|at| at["content"] == shard).unwrap_or_default();
+        let found = shards.into_iter().find(|entry| entry["content"] == shard).unwrap_or_default();
         found["copies"].as_array().cloned().unwrap_or_default()
     }
 
@@ -230,30 +232,33 @@ impl Hosts {
     /// Kills the agent of a host, and with it its instances.
     pub(crate) fn kill_host(&mut self, host: u8) {
         let pids = self.pids(host);
-        self.agents.remove(&host).expect("it runs").kill();
+        self.agents.remove(&host).expect("the agent is running").kill();
         eventually("the instances of the host have exited", || {
-            !pids.iter().any(|(_, pid)| is_alive(*pid))
+            !pids.values().any(|pid| is_alive(*pid))
         });
     }
 
     /// Returns the process of a running instance.
     pub(crate) fn pid(&self, dbid: u16) -> Pid {
-        let mut pids = self.agents.keys().flat_map(|host| self.pids(*host));
-        pids.find(|(at, _)| *at == dbid).expect("it runs").1
+        self.find_pid(dbid).expect("the instance is running")
+    }
+
+    fn find_pid(&self, dbid: u16) -> Option<Pid> {
+        self.agents.keys().find_map(|host| self.pids(*host).remove(&dbid))
     }
 
     pub(crate) fn signal(&self, dbid: u16, signal: Signal) {
-        kill_process(self.pid(dbid), signal).expect("was alive");
+        kill_process(self.pid(dbid), signal).unwrap();
     }
 
     pub(crate) fn signal_agent(&self, host: u8, signal: Signal) {
-        kill_process(self.agents[&host].pid(), signal).expect("was alive");
+        kill_process(self.agents[&host].pid(), signal).unwrap();
     }
 
     /// Kills an instance and waits until it has exited.
     pub(crate) fn kill(&self, dbid: u16) {
         let pid = self.pid(dbid);
-        kill_process(pid, Signal::KILL).expect("was alive");
+        kill_process(pid, Signal::KILL).unwrap();
         eventually("the instance has exited", || !is_alive(pid));
     }
 
@@ -274,15 +279,14 @@ impl Hosts {
 
     /// Kills the process that runs for an instance now, if there is one. It may be a rebuild.
     pub(crate) fn kill_if_running(&self, dbid: u16) {
-        let pids = self.agents.keys().flat_map(|host| self.pids(*host));
-        for (_, pid) in pids.into_iter().filter(|(at, _)| *at == dbid) {
+        if let Some(pid) = self.find_pid(dbid) {
             kill_process(pid, Signal::KILL).ok();
             eventually("the process has exited", || !is_alive(pid));
         }
     }
 
-    /// Returns the processes that the agent of a host has started.
-    fn pids(&self, host: u8) -> Vec<(u16, Pid)> {
+    /// Returns the processes that the agent of a host has started, by dbid.
+    fn pids(&self, host: u8) -> BTreeMap<u16, Pid> {
         let directory = self.path(&format!("data/sdw{host}/agent/instances"));
         let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
         let pid = |path: PathBuf| {
@@ -301,7 +305,7 @@ impl Hosts {
             .map(|row| (format!("key{row:06}"), format!("{row} {}", "x".repeat(200))))
             .collect();
         let text: String = rows.iter().map(|(key, value)| format!("{key},{value}\n")).collect();
-        std::fs::write(self.path("rows.csv"), format!("id,value\n{text}")).expect("writable");
+        std::fs::write(self.path("rows.csv"), format!("id,value\n{text}")).unwrap();
         self.ask("kv load rows.csv --key id --timeout 30").ok();
         self.rows.extend(rows);
     }
@@ -310,7 +314,7 @@ impl Hosts {
     pub(crate) fn wide_rows(&self, keys: Range<u32>) -> String {
         let name = format!("rows-from-{}.csv", keys.start);
         let text: String = keys.map(|row| format!("{row:06},{row:0380}\n")).collect();
-        std::fs::write(self.path(&name), format!("id,name\n{text}")).expect("writable");
+        std::fs::write(self.path(&name), format!("id,name\n{text}")).unwrap();
         format!("kv load {name} --key id --timeout 30")
     }
 

@@ -75,7 +75,7 @@ pub(crate) fn situation(title: &'static str) -> Situation {
     let found = [page(), backup_page(), SECOND_SITE_PAGE.to_owned()]
         .iter()
         .flat_map(|page| situations(page))
-        .find(|(at, _)| at == title);
+        .find(|(heading, _)| heading == title);
     let (_, commands) = found.unwrap_or_else(|| panic!("the runbook has no {title:?}"));
     Situation { title, commands: commands.into_iter() }
 }
@@ -92,16 +92,16 @@ impl Situation {
             cluster.start_agent(host);
             return String::new();
         }
-        let mut ran = cluster.shell(&line);
+        let mut result = cluster.shell(&line);
         // On a busy machine the verdict may be that a heartbeat or an upload is late.
-        if line.starts_with("outrigger state") && (exit, ran.code) == (0, Some(1)) {
+        if line.starts_with("outrigger state") && (exit, result.code) == (0, Some(1)) {
             eventually("the state is healthy", || {
-                ran = cluster.shell(&line);
-                ran.code == Some(0)
+                result = cluster.shell(&line);
+                result.code == Some(0)
             });
         }
-        assert_eq!(ran.code, Some(exit), "{}: {line}: {}{}", self.title, ran.out, ran.err);
-        format!("{}{}", ran.out, ran.err)
+        assert_eq!(result.code, Some(exit), "{}: {line}: {}{}", self.title, result.out, result.err);
+        format!("{}{}", result.out, result.err)
     }
 }
 

@@ -90,15 +90,14 @@ impl Cluster {
 
     /// Requests the recovery of all replicas until they are in sync, and returns that state.
     pub async fn recover(&self, limit: Duration) -> Result<ClusterState, Error> {
-        let mode = RecoverMode::Auto;
-        let request = Request::Submit(Task::Recover(mode));
+        let request = Request::Submit(Task::Recover(RecoverMode::Auto));
         let mut due = Instant::now();
         retry(limit, async || {
             let state = self.state().await?;
             let missing = unready(&state);
             if !missing.is_empty() && Instant::now() >= due {
                 due = Instant::now() + RECOVER_INTERVAL;
-                // It is refused until the failure is detected, and the state says what is missing.
+                // The request is refused until the failure is detected, so only the state counts.
                 drop(self.ask(&request).await);
             }
             ensure(missing.is_empty(), &format!("not in sync: {}", missing.join("; ")))?;
@@ -124,19 +123,22 @@ impl Cluster {
 
     /// Makes the standby on this host the coordinator.
     pub async fn activate_standby(&self, host: usize, limit: Duration) -> Result<(), Error> {
-        let standby = self.replicas(CATALOG).find(|it| self.host_index(&it.location.host) == host);
+        let standby =
+            self.replicas(CATALOG).find(|placed| self.host_index(&placed.location.host) == host);
         let addresses = self.addresses(standby.ok_or("this host has no standby")?);
         let request = Request::Activate { force: false };
-        retry(limit, async || self.ask_at(&addresses, &request).await.map(drop)).await
+        retry(limit, async || self.ask_at(&addresses, &request).await).await?;
+        Ok(())
     }
 
-    /// Has their agents start the coordinator and the standby, unless they are running.
+    /// Asks the agents to start the coordinator and the standby, unless these are running.
     pub async fn start_coordinators(&self) -> Result<(), Error> {
         for placed in self.replicas(CATALOG) {
             if self.instance_processes(placed.dbid).is_empty() {
                 let host = self.layout.host(&placed.location.host);
                 let addresses = host.into_iter().flat_map(|host| &host.addresses);
-                let addresses: Vec<_> = addresses.map(|it| format!("{it}:{AGENT_PORT}")).collect();
+                let addresses: Vec<_> =
+                    addresses.map(|address| format!("{address}:{AGENT_PORT}")).collect();
                 let agent = AgentTarget::at(&self.rpc, &addresses);
                 let request = AgentRequest::SetRunning { dbid: placed.dbid, up: true };
                 ask_agent(&agent, &request, REQUEST_TIMEOUT).await?;
@@ -150,12 +152,12 @@ impl Cluster {
     pub async fn shut_down(&self, limit: Duration) -> Result<(), Error> {
         for shard in self.shards() {
             retry(limit, async || {
-                let mut found = Vec::new();
+                let mut statuses = Vec::new();
                 for placed in self.replicas(shard) {
-                    found.push(self.status(placed).await?);
+                    statuses.push(self.status(placed).await?);
                 }
-                let commit = found.iter().map(|status| status.commit).max();
-                let is_applied = found.iter().all(|status| Some(status.applied) == commit);
+                let commit = statuses.iter().map(|status| status.commit).max();
+                let is_applied = statuses.iter().all(|status| Some(status.applied) == commit);
                 ensure(is_applied, "a store has not applied the last commit")
             })
             .await?;
@@ -185,8 +187,11 @@ impl Cluster {
         let client = self.client(Route::ByKey, SCAN_TIMEOUT)?;
         let mut rows = BTreeMap::<Bytes, Bytes>::new();
         loop {
-            let next = rows.keys().next_back().map(|last| [last, &[0][..]].concat());
-            let from = next.unwrap_or_default().into();
+            // The smallest key after the last one is that key with a zero byte appended.
+            let from = match rows.keys().next_back() {
+                Some(last) => [last, &[0][..]].concat().into(),
+                None => Bytes::new(),
+            };
             match client.read(&kv::Request::Scan { from, limit: SCAN_ROWS, buckets: None }).await? {
                 kv::Answer::Rows(page) if page.is_empty() => return Ok(rows),
                 kv::Answer::Rows(page) => rows.extend(page),
@@ -216,9 +221,13 @@ pub(crate) async fn connect(
     shard: ShardId,
     idle_timeout: Duration,
 ) -> Result<RpcConnection, Error> {
-    let (cluster, instance) = (ClusterId::default(), InstanceId::default());
-    let role = outrigger_net::message::Role::Client;
-    let target = RpcTarget { addresses, cluster, shard, instance, role };
+    let target = RpcTarget {
+        addresses,
+        cluster: ClusterId::default(),
+        shard,
+        instance: InstanceId::default(),
+        role: outrigger_net::message::Role::Client,
+    };
     // A replica serves only clients that name it, and the first handshake tells its name.
     let found = RpcConnection::connect(&target, rpc.tls()).await?;
     let target = RpcTarget { cluster: found.cluster(), instance: found.instance(), ..target };
@@ -241,13 +250,13 @@ pub fn find_shard(state: &ClusterState, shard: ShardId) -> Option<&ShardState> {
 /// Returns the replica of a shard that has this role now.
 pub fn acting_replica(state: &ClusterState, shard: ShardId, role: Role) -> Option<&InstanceState> {
     let primary = find_shard(state, shard)?.primary;
-    let mut replicas = state.instances.iter().filter(|it| it.row.shard == shard);
-    replicas.find(|it| (it.row.instance == primary) == (role == Role::Primary))
+    let mut replicas = state.instances.iter().filter(|replica| replica.row.shard == shard);
+    replicas.find(|replica| (replica.row.instance == primary) == (role == Role::Primary))
 }
 
 /// Returns the data shards whose primary is not the preferred one.
 pub fn switched_shards(state: &ClusterState) -> Vec<ShardId> {
-    let shards = state.shards.iter().map(|it| it.shard).filter(|shard| *shard != CATALOG);
+    let shards = state.shards.iter().map(|state| state.shard).filter(|shard| *shard != CATALOG);
     let is_switched = |shard: &ShardId| {
         acting_replica(state, *shard, Role::Primary)
             .is_none_or(|primary| primary.row.preferred_role != Role::Primary)
@@ -264,9 +273,9 @@ fn unready(state: &ClusterState) -> Vec<String> {
         }
     }
     // A process that is starting, or was never reported, is not ready for the next step.
-    for row in state.instances.iter().filter(|row| row.row.shard != CATALOG) {
-        if !matches!(row.process, Some(ProcessState::Running { .. })) {
-            unready.push(format!("dbid {}: {:?}", row.dbid, row.process));
+    for instance in state.instances.iter().filter(|instance| instance.row.shard != CATALOG) {
+        if !matches!(instance.process, Some(ProcessState::Running { .. })) {
+            unready.push(format!("dbid {}: {:?}", instance.dbid, instance.process));
         }
     }
     if state.shards.is_empty() || !state.run_state.is_running() {

@@ -39,7 +39,8 @@ pub fn write_cluster_file(
     }
     for (index, addresses) in hosts.iter().enumerate() {
         let name = host_name(index);
-        let agent: Vec<_> = addresses.iter().map(|it| format!("{it}:{AGENT_PORT}")).collect();
+        let agent: Vec<_> =
+            addresses.iter().map(|address| format!("{address}:{AGENT_PORT}")).collect();
         text.push_str(&format!(
             "[[host]]\nname = {name:?}\naddresses = {addresses:?}\nagent = {agent:?}\n"
         ));
@@ -56,7 +57,10 @@ pub(crate) fn write_agent_file(
 ) -> Result<PathBuf, Error> {
     // Several addresses occur only in a network namespace, which the host has to itself.
     let address = if let [only] = addresses { only } else { "0.0.0.0" };
-    let security = tls.map_or("plaintext = true".to_owned(), |tls| format!("tls = {tls:?}"));
+    let security = match tls {
+        Some(tls) => format!("tls = {tls:?}"),
+        None => "plaintext = true".to_owned(),
+    };
     let data_dir = dir.join("agent");
     let text =
         format!("data_dir = {data_dir:?}\nlisten = \"{address}:{AGENT_PORT}\"\n{security}\n");
@@ -65,7 +69,7 @@ pub(crate) fn write_agent_file(
 
 fn write(dir: &Path, name: &str, text: String) -> Result<PathBuf, Error> {
     let path = dir.join(name);
-    let written = std::fs::create_dir_all(dir).and_then(|()| private::write(&path, text));
-    written.map_err(|cause| error_at(&path, cause))?;
+    std::fs::create_dir_all(dir).map_err(|cause| error_at(dir, cause))?;
+    private::write(&path, text).map_err(|cause| error_at(&path, cause))?;
     Ok(path)
 }

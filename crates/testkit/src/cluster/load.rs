@@ -30,7 +30,7 @@ pub type Row = (Bytes, Bytes);
 
 type Batches = Box<dyn Iterator<Item = Vec<Row>> + Send>;
 
-/// The way of a row to its shard.
+/// How a writer reaches its shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WritePath {
     /// Through the coordinator's port.
@@ -78,14 +78,15 @@ pub struct Ack {
 /// The requests that did not end with a commit.
 #[derive(Clone, Debug, Default)]
 pub struct Failures {
-    /// All of them.
+    /// The number of failed requests.
     pub requests: u64,
-    /// Those that may have been committed nevertheless.
+    /// How many of them may have been committed nevertheless.
     pub in_doubt: u64,
     /// The error of the first one.
     pub first: Option<String>,
 }
 
+/// What the writers of a load share.
 struct Tally {
     began: Instant,
     acks: Mutex<Vec<Ack>>,
@@ -107,7 +108,8 @@ impl Load {
     /// Starts a load without writers. Their requests fail after `request_timeout`.
     pub fn start(request_timeout: Duration) -> Result<Self, Error> {
         let runtime = outrigger_node::process::runtime()?;
-        let (handle, (keep_alive, dropped)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (keep_alive, dropped) = oneshot::channel();
         let thread = std::thread::Builder::new().name("writers".to_owned());
         let thread = thread.spawn(move || drop(runtime.block_on(dropped)))?;
         let tally = Tally {
@@ -116,8 +118,13 @@ impl Load {
             failures: Mutex::default(),
             is_stopped: AtomicBool::new(false),
         };
-        let (tally, writers) = (Arc::new(tally), Vec::new());
-        Ok(Self { tally, request_timeout, runtime: handle, writers, _thread: (keep_alive, thread) })
+        Ok(Self {
+            tally: Arc::new(tally),
+            request_timeout,
+            runtime: handle,
+            writers: Vec::new(),
+            _thread: (keep_alive, thread),
+        })
     }
 
     /// Returns endless rows of a shard for the next writer, whose keys no other writer has. The
@@ -147,8 +154,8 @@ impl Load {
     ) -> Result<(), Error> {
         for shard in cluster.shards() {
             for &path in paths {
-                let batches =
-                    Box::new(self.new_rows(cluster, shard, value_bytes).map(|it| vec![it]));
+                let rows = self.new_rows(cluster, shard, value_bytes);
+                let batches = Box::new(rows.map(|row| vec![row]));
                 self.add(cluster, Writer { shard, path, pause, batches })?;
             }
         }
@@ -160,30 +167,32 @@ impl Load {
         let (number, tally, limit) = (self.writers.len(), self.tally.clone(), self.request_timeout);
         let _within = self.runtime.enter();
         let shard = writer.shard;
-        let route = match writer.path {
-            WritePath::Routed => Route::ByKey,
-            WritePath::Direct => Route::Direct { shard, addresses: cluster.shard_addresses(shard) },
+        let task = match writer.path {
+            WritePath::Routed => {
+                let client = cluster.client(Route::ByKey, limit)?;
+                task::spawn(tally.write(number, writer, client))
+            }
+            WritePath::Direct => {
+                let addresses = cluster.shard_addresses(shard);
+                let client = cluster.client(Route::Direct { shard, addresses }, limit)?;
+                task::spawn(tally.write(number, writer, client))
+            }
             WritePath::Replica(dbid) => {
-                let mut addresses =
-                    cluster.addresses(cluster.layout.instance(dbid).ok_or("no dbid")?);
+                let placed = cluster.layout.instance(dbid).ok_or("no instance has this dbid")?;
+                let mut addresses = cluster.addresses(placed);
                 addresses.truncate(1);
-                self.writers.push(task::spawn(tally.probe(
-                    number,
-                    writer,
-                    cluster.rpc.clone(),
-                    addresses,
-                    limit,
-                )));
-                return Ok(number);
+                task::spawn(tally.probe(number, writer, cluster.rpc.clone(), addresses, limit))
             }
         };
-        self.writers.push(task::spawn(tally.write(number, writer, cluster.client(route, limit)?)));
+        self.writers.push(task);
         Ok(number)
     }
 
     /// Waits until these writers have no more rows. Fails as soon as any request has failed.
     pub async fn wait_finished(&self, writers: &[usize]) -> Result<(), Error> {
-        while !writers.iter().filter_map(|it| self.writers.get(*it)).all(|it| it.is_finished()) {
+        let is_finished =
+            |number: &usize| self.writers.get(*number).is_none_or(task::JoinHandle::is_finished);
+        while !writers.iter().all(is_finished) {
             if let Some(cause) = self.failures().first {
                 return Err(format!("a request failed: {cause}").into());
             }
@@ -202,7 +211,7 @@ impl Load {
         self.tally.acks.lock().len()
     }
 
-    /// Returns those rows from index `from` on.
+    /// Returns the acknowledged rows from index `from` on.
     pub fn acks_since(&self, from: usize) -> Vec<Ack> {
         self.tally.acks.lock().get(from..).unwrap_or_default().to_vec()
     }
@@ -217,8 +226,8 @@ impl Load {
         self.tally.failures.lock().clone()
     }
 
-    /// Has all writers begin no more requests, and waits until those in flight are decided. Further
-    /// writers may be added afterwards.
+    /// Stops all writers, and waits until their requests in flight are decided. Further writers may
+    /// be added afterwards.
     pub async fn stop(&self) {
         self.tally.is_stopped.store(true, Ordering::SeqCst);
         while !self.writers.iter().all(task::JoinHandle::is_finished) {
@@ -266,11 +275,13 @@ impl Tally {
             sequence += 1;
             let request = Request::Write { client, sequence, map_version: 0, changes: puts(&rows) };
             let started_at = self.began.elapsed();
-            if let Ok(Ok(Answer::Committed(at))) = timeout(limit, admin::call(open, &request)).await
-            {
-                self.record(number, &writer, started_at, rows, vec![at]);
+            let answer = timeout(limit, admin::call(open, &request)).await;
+            if let Ok(Ok(Answer::Committed(position))) = answer {
+                self.record(number, &writer, started_at, rows, vec![position]);
             }
-            connection.take_if(|open| open.is_closed());
+            if open.is_closed() {
+                connection = None;
+            }
         }
     }
 
@@ -297,7 +308,9 @@ impl Tally {
     fn record_failure(&self, error: &ClientError) {
         let mut failures = self.failures.lock();
         failures.requests += 1;
-        failures.in_doubt += u64::from(!matches!(error, ClientError::Refused(_)));
+        if !matches!(error, ClientError::Refused(_)) {
+            failures.in_doubt += 1;
+        }
         failures.first.get_or_insert_with(|| error.to_string());
     }
 }

@@ -87,6 +87,7 @@ pub struct Cluster {
     _loopback: Option<LoopbackNetwork>,
 }
 
+/// A shell that runs [`GUARD`]. It is not a [`Process`], because it must never be killed.
 #[derive(Debug)]
 struct Guard(Child);
 
@@ -110,7 +111,7 @@ impl Cluster {
     /// Sets up the network, writes the cluster file and places the instances. No agent runs yet.
     pub fn plan(spec: ClusterSpec) -> Result<Self, Error> {
         // ORDER: the guard starts first, so that nothing ever exists without it.
-        let guard = spec.is_guarded.then(|| Guard::start(&spec)).transpose()?;
+        let guard = if spec.is_guarded { Some(Guard::start(&spec)?) } else { None };
         let (hosts, loopback) = if let Some(namespaces) = spec.namespaces {
             (namespaces.create(spec.hosts)?, None)
         } else {
@@ -119,16 +120,24 @@ impl Cluster {
             let ports = slots.flat_map(|slot| [primaries + slot, mirrors + slot]);
             let ports: Vec<_> = ports.chain([agent, coordinator]).collect();
             let network = LoopbackNetwork::reserve(spec.hosts, &ports)?;
-            ((0..spec.hosts).map(|host| vec![network.address(host)]).collect(), Some(network))
+            let addresses = (0..spec.hosts).map(|host| vec![network.address(host)]).collect();
+            (addresses, Some(network))
         };
         let ClusterSpec { segments_per_host, keys, .. } = &spec;
         let keys = format!("name = \"local\"\nsegments_per_host = {segments_per_host}\n{keys}");
         let file = write_cluster_file(&spec.dir, &hosts, Some("h2"), &keys)?;
         let layout = plan(&config::read::<ClusterConfig>(&file)?.layout_request())?;
         let buckets = Buckets::even(&data_shards(&layout))?;
-        let (coordinators, rpc, agents) = (Vec::new(), RpcClient::new(None), BTreeMap::new());
-        let mut cluster =
-            Self { spec, layout, coordinators, buckets, rpc, agents, guard, _loopback: loopback };
+        let mut cluster = Self {
+            spec,
+            layout,
+            coordinators: Vec::new(),
+            buckets,
+            rpc: RpcClient::new(None),
+            agents: BTreeMap::new(),
+            guard,
+            _loopback: loopback,
+        };
         cluster.coordinators = cluster.shard_addresses(CATALOG);
         Ok(cluster)
     }
@@ -145,7 +154,8 @@ impl Cluster {
         self.start_agents()?;
         let mut command = self.command(verb);
         command.arg(self.file()).arg("-a");
-        succeed(command).await.map(drop)
+        succeed(command).await?;
+        Ok(())
     }
 
     /// Returns the path of the cluster file.
@@ -192,7 +202,7 @@ impl Cluster {
     pub fn replicas(&self, shard: ShardId) -> impl Iterator<Item = &PlacedInstance> {
         [Role::Primary, Role::Mirror]
             .into_iter()
-            .filter_map(move |it| self.layout.replica(shard, it))
+            .filter_map(move |role| self.layout.replica(shard, role))
     }
 
     /// Returns the addresses of an instance, beginning with the one that it prefers.
@@ -242,7 +252,7 @@ impl Cluster {
         while let Some((host, mut agent)) = self.agents.pop_first() {
             let log = self.host_dir(host).join("agent.log");
             let status = tokio::time::timeout(EXIT_TIMEOUT, agent.exited()).await;
-            if !status.is_ok_and(|status| status.is_ok_and(|status| status.success())) {
+            if !matches!(status, Ok(Ok(status)) if status.success()) {
                 return Err(error_at(&log, "the agent did not shut down cleanly"));
             }
         }
@@ -290,10 +300,12 @@ impl Drop for Cluster {
         // The caller may remove the directory next, so nothing may write to it any more.
         let began = Instant::now();
         for host in 0..self.layout.hosts.len() {
-            while let left @ [_, ..] = &*self.host_processes(host)
-                && began.elapsed() < EXIT_TIMEOUT
-            {
-                signal(left, Signal::KILL);
+            while began.elapsed() < EXIT_TIMEOUT {
+                let left = self.host_processes(host);
+                if left.is_empty() {
+                    break;
+                }
+                signal(&left, Signal::KILL);
                 std::thread::sleep(POLL_INTERVAL);
             }
         }

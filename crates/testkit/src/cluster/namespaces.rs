@@ -30,12 +30,12 @@ impl Namespaces {
     /// `nft`.
     pub fn new(networks: u8) -> Result<Self, Error> {
         let name = format!("or{}t", run_id());
-        let tried = run_shell(&format!(
+        let probe = run_shell(&format!(
             "ip netns add {name} && ip netns del {name} && nft add table bridge {name} || exit 1
              nft add chain bridge {name} c '{{ type filter hook forward priority 0; }}'
              e=$?; nft delete table bridge {name}; exit $e"
         ));
-        tried.map_err(|error| format!("no network namespaces: {error}"))?;
+        probe.map_err(|error| format!("no network namespaces: {error}"))?;
         Ok(Self { networks })
     }
 
@@ -47,24 +47,24 @@ impl Namespaces {
     /// Returns the shell commands that remove the networks.
     pub(crate) fn cleanup_script(self) -> String {
         let run_id = run_id();
-        let mut text = format!("nft delete table bridge or{run_id};");
-        for at in 0..self.networks {
-            text.push_str(&format!("ip link del or{run_id}b{at};"));
+        let mut script = format!("nft delete table bridge or{run_id};");
+        for network in 0..self.networks {
+            script.push_str(&format!("ip link del or{run_id}b{network};"));
         }
         // No run has more hosts, and those that do not exist are ignored.
         for host in 0..8 {
-            text.push_str(&format!("ip netns del or{run_id}h{host};"));
+            script.push_str(&format!("ip netns del or{run_id}h{host};"));
         }
-        text
+        script
     }
 
     /// Creates the networks for this many hosts, and returns the addresses of each host.
     pub(crate) fn create(self, hosts: u8) -> Result<Vec<Vec<String>>, Error> {
         let (run_id, hosts) = (run_id(), 0..usize::from(hosts));
-        let mut text = String::from("set -e\n");
-        for at in 0..self.networks {
-            let (bridge, prefix) = (format!("or{run_id}b{at}"), prefix(at));
-            text.push_str(&format!(
+        let mut script = String::from("set -e\n");
+        for network in 0..self.networks {
+            let (bridge, prefix) = (format!("or{run_id}b{network}"), prefix(network));
+            script.push_str(&format!(
                 "ip link add {bridge} type bridge
                  ip addr add {prefix}254/24 dev {bridge}
                  ip link set {bridge} up\n"
@@ -72,25 +72,29 @@ impl Namespaces {
         }
         for host in hosts.clone() {
             let namespace = format!("or{run_id}h{host}");
-            text.push_str(&format!("ip netns add {namespace}\nip -n {namespace} link set lo up\n"));
-            for at in 0..self.networks {
-                let (outer, address) = (format!("o{run_id}n{at}h{host}"), address(at, host));
-                text.push_str(&format!(
-                    "ip link add {outer} type veth peer name e{at} netns {namespace}
-                     ip link set {outer} master or{run_id}b{at}
+            script
+                .push_str(&format!("ip netns add {namespace}\nip -n {namespace} link set lo up\n"));
+            for network in 0..self.networks {
+                let (outer, address) =
+                    (format!("o{run_id}n{network}h{host}"), address(network, host));
+                script.push_str(&format!(
+                    "ip link add {outer} type veth peer name e{network} netns {namespace}
+                     ip link set {outer} master or{run_id}b{network}
                      ip link set {outer} up
-                     ip -n {namespace} addr add {address}/24 dev e{at}
-                     ip -n {namespace} link set e{at} up\n"
+                     ip -n {namespace} addr add {address}/24 dev e{network}
+                     ip -n {namespace} link set e{network} up\n"
                 ));
             }
         }
-        text.push_str(&format!("nft add table bridge or{run_id}\n"));
+        script.push_str(&format!("nft add table bridge or{run_id}\n"));
         for hook in HOOKS {
             let chain = format!("{{ type filter hook {hook} priority 0; }}");
-            text.push_str(&format!("nft add chain bridge or{run_id} {hook} '{chain}'\n"));
+            script.push_str(&format!("nft add chain bridge or{run_id} {hook} '{chain}'\n"));
         }
-        run_shell(&text)?;
-        Ok(hosts.map(|host| (0..self.networks).map(|at| address(at, host)).collect()).collect())
+        run_shell(&script)?;
+        let addresses_of =
+            |host| (0..self.networks).map(|network| address(network, host)).collect();
+        Ok(hosts.map(addresses_of).collect())
     }
 
     pub(crate) fn command_on(host: usize, program: &Path) -> Command {
@@ -104,12 +108,13 @@ impl Namespaces {
         self,
         from: Endpoint,
         to: Endpoint,
-        network: Option<u8>,
+        only_on: Option<u8>,
     ) -> Result<(), Error> {
-        let networks = (0..self.networks).filter(|at| network.is_none_or(|only| only == *at));
-        add_drop_rules(networks.map(|at| {
+        let networks =
+            (0..self.networks).filter(|network| only_on.is_none_or(|only| only == *network));
+        add_drop_rules(networks.map(|network| {
             let end = |end, direction| match end {
-                Endpoint::Host(host) => format!("ip {direction} {}", address(at, host)),
+                Endpoint::Host(host) => format!("ip {direction} {}", address(network, host)),
                 Endpoint::Others => String::new(),
             };
             format!("{} {}", end(from, "saddr"), end(to, "daddr"))
@@ -176,7 +181,7 @@ fn add_drop_rules(conditions: impl Iterator<Item = String>) -> Result<(), Error>
     run_shell(&format!("nft -f - <<'END'\n{}END", rules.collect::<String>()))
 }
 
-fn run_shell(text: &str) -> Result<(), Error> {
-    let done = Command::new("sh").args(["-c", text]).stdin(Stdio::null()).output()?;
-    ensure(done.status.success(), String::from_utf8_lossy(&done.stderr).trim())
+fn run_shell(script: &str) -> Result<(), Error> {
+    let output = Command::new("sh").args(["-c", script]).stdin(Stdio::null()).output()?;
+    ensure(output.status.success(), String::from_utf8_lossy(&output.stderr).trim())
 }

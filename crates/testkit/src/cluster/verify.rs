@@ -75,26 +75,28 @@ pub async fn verify(cluster: &Cluster, acks: Vec<Ack>) -> Result<Verification, E
     let served = cluster.scan().await?.into_iter();
     let served: Values = served.map(|(key, value)| (key, Some(crc32fast::hash(&value)))).collect();
     cluster.shut_down(STOP_TIMEOUT).await?;
-    let mut found = Verification { logs_identical: true, ..Verification::default() };
+    let mut verification = Verification { logs_identical: true, ..Verification::default() };
     for placed in cluster.layout.instances.iter().filter(|placed| placed.shard != CATALOG) {
-        found.logs += 1;
+        verification.logs += 1;
         match cluster.run(&["wal", "verify", &placed.location.data_dir]).await {
-            Ok(_) => found.sound += 1,
-            Err(error) => found.report(error.to_string()),
+            Ok(_) => verification.sound += 1,
+            Err(error) => verification.report(error.to_string()),
         }
     }
     let shards = cluster.shards().into_iter().chain([CATALOG]);
-    let dirs = |shard| cluster.replicas(shard).map(|it| it.location.data_dir.clone().into());
-    let shards: Vec<(_, Vec<PathBuf>)> = shards.map(|it| (it, dirs(it).collect())).collect();
-    // On another thread, so that the caller can still react to Ctrl-C.
+    let data_dirs = |shard| -> Vec<PathBuf> {
+        cluster.replicas(shard).map(|placed| PathBuf::from(&placed.location.data_dir)).collect()
+    };
+    let shards: Vec<_> = shards.map(|shard| (shard, data_dirs(shard))).collect();
+    // The files are read on another thread, so that the caller can still react to Ctrl-C.
     let checking = tokio::task::spawn_blocking(move || {
         for (shard, dirs) in shards {
             let mut acks: Vec<_> = acks.iter().filter(|ack| ack.shard == shard).collect();
             acks.sort_by_key(|ack| ack.acked_at);
-            found.check_epochs(&acks);
-            found.check_shard(shard, &dirs, &acks, &served)?;
+            verification.check_epochs(&acks);
+            verification.check_shard(shard, &dirs, &acks, &served)?;
         }
-        Ok(found)
+        Ok(verification)
     });
     checking.await?
 }
@@ -110,9 +112,12 @@ impl Verification {
     pub fn compared_bytes(&self, shard: ShardId, range: Range<u64>) -> Option<u64> {
         let blocks = self.common_blocks.get(&shard)?;
         let (first, last) = (blocks.keys().next()?, blocks.values().next_back()?);
+        if range.start <= *first || last.end < range.end {
+            return None;
+        }
+
         let within = blocks.iter().filter(|(lsn, _)| range.contains(lsn));
-        let bytes = within.map(|(_, block)| block.stored_bytes).sum();
-        (*first < range.start && range.end <= last.end).then_some(bytes)
+        Some(within.map(|(_, block)| block.stored_bytes).sum())
     }
 
     fn report(&mut self, problem: String) {
@@ -124,15 +129,18 @@ impl Verification {
     /// Takes the acknowledgements of one shard, in the order of their arrival.
     fn check_epochs(&mut self, acks: &[&Ack]) {
         self.acked += acks.len();
-        let (mut newest_so_far, mut replicas) = (Vec::<u64>::new(), BTreeMap::new());
+        // For each acknowledgement, the newest epoch among it and all earlier ones.
+        let mut newest_so_far = Vec::<u64>::new();
+        let mut primary_by_epoch = BTreeMap::new();
         for ack in acks {
             let epoch = ack.position.epoch;
             let before = acks.partition_point(|other| other.acked_at < ack.started_at);
-            let newest = before.checked_sub(1).and_then(|at| newest_so_far.get(at));
+            let newest = before.checked_sub(1).and_then(|index| newest_so_far.get(index));
             let mut is_late = newest.is_some_and(|newest| *newest > epoch);
             if let WritePath::Replica(dbid) = ack.path {
                 self.acked_by_replicas += 1;
-                is_late |= *replicas.entry(epoch).or_insert(dbid) != dbid;
+                let primary = *primary_by_epoch.entry(epoch).or_insert(dbid);
+                is_late |= primary != dbid;
             }
             if is_late && epoch > 0 {
                 self.out_of_turn += 1;
@@ -165,25 +173,31 @@ impl Verification {
         }
         self.common_blocks.insert(shard, common.unwrap_or_default());
         self.lost += lost.iter().map(|(index, _)| index).collect::<BTreeSet<_>>().len();
-        lost.into_iter().for_each(|(_, problem)| self.report(problem));
-        self.compared += usize::from(shard != CATALOG);
-        self.equal += usize::from(stores.len() == 1);
-        if stores.len() > 1 {
-            self.report(format!("the stores of shard {shard} differ: {stores:?}"));
+        for (_, problem) in lost {
+            self.report(problem);
+        }
+
+        if shard != CATALOG {
+            self.compared += 1;
+        }
+        match stores.len() {
+            0 => {}
+            1 => self.equal += 1,
+            _ => self.report(format!("the stores of shard {shard} differ: {stores:?}")),
         }
         Ok(())
     }
 
     /// Returns the blocks of one log in the range that another one has too, and checks that the two
     /// agree there.
-    fn intersect(&mut self, shard: ShardId, mut one: Blocks, other: &Blocks) -> Blocks {
+    fn intersect(&mut self, shard: ShardId, mut blocks: Blocks, other: &Blocks) -> Blocks {
         let (first, last) = (other.keys().next(), other.keys().next_back());
-        one.retain(|lsn, _| first <= Some(lsn) && Some(lsn) <= last);
-        if let Some((lsn, _)) = one.iter().find(|(lsn, block)| other.get(lsn) != Some(block)) {
+        blocks.retain(|lsn, _| first <= Some(lsn) && Some(lsn) <= last);
+        if let Some((lsn, _)) = blocks.iter().find(|(lsn, block)| other.get(lsn) != Some(block)) {
             self.logs_identical = false;
             self.report(format!("the logs of shard {shard} differ at {}", Lsn(*lsn)));
         }
-        one
+        blocks
     }
 }
 
@@ -229,7 +243,9 @@ impl Log {
                     self.latest.insert(key.clone(), Some(crc32));
                     self.rows.insert(record.lsn.0, (key, crc32));
                 }
-                Op::Delete { key } => drop(self.latest.insert(Bytes::copy_from_slice(&key), None)),
+                Op::Delete { key } => {
+                    self.latest.insert(Bytes::copy_from_slice(&key), None);
+                }
                 _ => {}
             }
         }
@@ -272,7 +288,7 @@ pub fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
     let failed = |cause| error_at(&dir, cause);
     let store = LsmStore::open(&dir, LsmOptions::default()).map_err(failed)?;
     let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
-    let (at, mut count, mut hash) = (rows.at(), 0, Xxh3::new());
+    let (lsn, mut count, mut hash) = (rows.at(), 0, Xxh3::new());
     for pair in rows {
         let (key, value) = pair.map_err(failed)?;
         count += 1;
@@ -281,7 +297,7 @@ pub fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
             hash.update(part);
         }
     }
-    Ok((at, count, hash.digest128()))
+    Ok((lsn, count, hash.digest128()))
 }
 
 #[cfg(test)]
@@ -305,9 +321,9 @@ mod tests {
     }
 
     fn out_of_turn(first: Ack, second: Ack) -> usize {
-        let mut found = Verification::default();
-        found.check_epochs(&[&first, &second]);
-        found.out_of_turn
+        let mut verification = Verification::default();
+        verification.check_epochs(&[&first, &second]);
+        verification.out_of_turn
     }
 
     #[test]
@@ -323,18 +339,18 @@ mod tests {
 
     #[test]
     fn two_replicas_that_acknowledge_in_one_epoch_are_found() {
-        let [one, other] = [1, 2].map(|dbid| WritePath::Replica(Dbid(dbid)));
-        assert_eq!(out_of_turn(ack(one, 1, 1, 2), ack(other, 1, 3, 4)), 1);
+        let [first, second] = [1, 2].map(|dbid| WritePath::Replica(Dbid(dbid)));
+        assert_eq!(out_of_turn(ack(first, 1, 1, 2), ack(second, 1, 3, 4)), 1);
     }
 
     #[test]
     fn logs_must_agree_only_where_they_overlap() {
         let are_identical = |other: &[(u64, u128)]| {
             let block = |&(lsn, hash)| (lsn, BlockDigest { end: lsn + 1, stored_bytes: 1, hash });
-            let one = [(0, 7), (1, 8), (2, 9)].iter().map(block).collect();
-            let mut found = Verification { logs_identical: true, ..Verification::default() };
-            found.intersect(ShardId(0), one, &other.iter().map(block).collect());
-            found.logs_identical
+            let blocks = [(0, 7), (1, 8), (2, 9)].iter().map(block).collect();
+            let mut verification = Verification { logs_identical: true, ..Verification::default() };
+            verification.intersect(ShardId(0), blocks, &other.iter().map(block).collect());
+            verification.logs_identical
         };
         assert!(are_identical(&[(1, 8), (2, 9), (3, 1)]));
         assert!(!are_identical(&[(1, 8), (2, 1)]));
