@@ -55,11 +55,13 @@ pub(crate) fn run_inputs(
             };
             *trying.lock().expect("no thread panics while it holds the lock") =
                 (number, input.clone());
+
             let outcome = catch_unwind(AssertUnwindSafe(|| run(&input))).map_err(|panic| {
                 let message = panic.downcast_ref::<String>().cloned();
                 message
                     .or_else(|| panic.downcast_ref::<&str>().map(|message| (*message).to_owned()))
             });
+
             let has_failed = outcome.is_err();
             sender.send(outcome).expect("the receiver waits for the last input");
             if has_failed {
@@ -100,17 +102,22 @@ impl Generator {
             let len = self.below(max_bytes + 1);
             return (0..len).map(|_| self.byte()).collect();
         }
+
         let mut input = corpus[self.below(corpus.len())].clone();
         for _ in 0..=self.below(6) {
             self.change(&mut input, corpus);
         }
+
         input.truncate(max_bytes);
         input
     }
 
     fn change(&mut self, input: &mut Vec<u8>, corpus: &[Vec<u8>]) {
-        let (at, to) = (self.below(input.len() + 1), self.below(input.len() + 1));
-        let (from, after) = (at.min(to), at.max(to));
+        let at = self.below(input.len() + 1);
+        let to = self.below(input.len() + 1);
+        let from = at.min(to);
+        let after = at.max(to);
+
         match self.below(8) {
             // Extreme values.
             0 => {

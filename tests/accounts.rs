@@ -29,6 +29,7 @@ fn ask_within(address: &str, command: &str, limit: Duration) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(limit)).unwrap();
     writeln!(stream, "{command}").ok()?;
+
     let mut reply = String::new();
     match BufReader::new(stream).read_line(&mut reply) {
         Ok(0) | Err(_) => None,
@@ -51,11 +52,14 @@ fn transfer(
 ) -> (u64, u64) {
     let command =
         format!("{{\"Transfer\":{{\"from\":\"bank\",\"to\":\"{writer}\",\"amount\":1}}}}");
-    let (mut done, mut in_doubt) = (0, 0);
+    let mut done = 0;
+    let mut in_doubt = 0;
+
     for address in clients.iter().cycle().skip(writer) {
         if stop.load(Ordering::Relaxed) {
             break;
         }
+
         match ask(address, &command) {
             Some(reply) => {
                 assert!(reply.starts_with("Ok("), "{reply}");
@@ -65,6 +69,7 @@ fn transfer(
             None => in_doubt += 1,
         }
     }
+
     (done, in_doubt)
 }
 
@@ -83,14 +88,18 @@ fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
     assert_eq!(ask_until_answered(&group.clients[0], "\"Total\""), "Ok(0)");
     let deposit = "{\"Deposit\":{\"to\":\"bank\",\"amount\":1000000}}";
     assert_eq!(ask_within(&group.clients[0], deposit, TIMEOUT).as_deref(), Some("Ok(1000000)"));
+
     let stop = Arc::new(AtomicBool::new(false));
     let (sender, acked) = channel();
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| {
-            let (clients, stop, acked) = (group.clients.clone(), Arc::clone(&stop), sender.clone());
+            let clients = group.clients.clone();
+            let stop = Arc::clone(&stop);
+            let acked = sender.clone();
             thread::spawn(move || transfer(writer, &clients, &stop, &acked))
         })
         .collect();
+
     for _ in 0..2 {
         wait_for_transfers(&acked);
         let primary = group.settled_primary();
@@ -98,16 +107,19 @@ fn no_money_is_lost_when_nodes_are_killed_and_stopped() {
         wait_for_transfers(&acked);
         group.restart(primary);
         wait_for_transfers(&acked);
+
         let primary = group.settled_primary();
         group.pause(primary);
         wait_for_transfers(&acked);
         group.resume(primary);
     }
+
     stop.store(true, Ordering::Relaxed);
     let results: Vec<_> = writers.into_iter().map(|writer| writer.join().unwrap()).collect();
     for client in &group.clients {
         assert_eq!(ask_until_answered(client, "\"Total\""), "Ok(1000000)");
     }
+
     for (writer, (done, in_doubt)) in results.into_iter().enumerate() {
         let balance = format!("{{\"Deposit\":{{\"to\":\"{writer}\",\"amount\":0}}}}");
         let balance = ask_until_answered(&group.clients[2], &balance);
@@ -129,15 +141,18 @@ fn nodes_with_certificates_replace_a_killed_primary() {
         command.arg("--tls").arg(authority.sign(&host, 365).unwrap());
         command
     });
+
     let clients = group.clients.clone();
     assert_eq!(ask_until_answered(&clients[0], "\"Total\""), "Ok(0)");
     let deposit = "{\"Deposit\":{\"to\":\"bank\",\"amount\":5}}";
     assert_eq!(ask_within(&clients[2], deposit, TIMEOUT).as_deref(), Some("Ok(5)"));
+
     // The mirror can take over once it is in sync, so this is tried several times.
     let is_replaced = (0..10).any(|_| {
         for _ in 0..SOME_TRANSFERS {
             assert_eq!(ask_until_answered(&clients[2], "\"Total\""), "Ok(5)");
         }
+
         group.kill(0);
         let answer = (0..6).find_map(|_| ask(&clients[2], "\"Total\""));
         group.restart(0);
@@ -145,6 +160,7 @@ fn nodes_with_certificates_replace_a_killed_primary() {
         answer.is_some()
     });
     assert!(is_replaced);
+
     // The total once overflowed, and the panic stopped every node at each start.
     let deposit = format!("{{\"Deposit\":{{\"to\":\"rich\",\"amount\":{}}}}}", u64::MAX);
     let balance = ask_until_answered(&clients[2], &deposit);

@@ -99,6 +99,7 @@ fn block_claiming_one_mebibyte(payload: &[u8]) -> Bytes {
 fn a_compression_bomb_allocates_at_most_the_stated_length() {
     let zeros = vec![0; 32 << 20];
     let with_length = zstd::bulk::compress(&zeros, 3).unwrap_or_default();
+
     // A frame that was started before its length was known.
     let without_length = zstd::stream::encode_all(&zeros[..], 3).unwrap_or_default();
     for (payload, limit) in [(with_length, 1024), (without_length, 1 << 20)] {
@@ -119,6 +120,7 @@ fn blocks_are_compressed_without_a_buffer_of_their_own() {
         largest_allocation_of(|| sealer.seal(open, &seal()))
     };
     drop(seal_one());
+
     for _ in 0..50 {
         let (block, largest) = seal_one();
         assert_eq!(block.header().compression, COMPRESSION_ZSTD);
@@ -132,6 +134,7 @@ fn sealing_and_reading_a_block_do_not_copy_the_payload() {
     for _ in 0..100 {
         open.push(&[7; 10_000], RecordFlag::Record);
     }
+
     let (read, largest) = largest_allocation_of(|| {
         let block = open.seal(&seal());
         let block = Block::open(block.stored().clone(), Lsn::ZERO, LOG)?;

@@ -64,6 +64,7 @@ fn packed(directory: &str, current: Files) -> Files {
         };
         files.insert(file, bytes);
     }
+
     files
 }
 
@@ -80,13 +81,15 @@ fn fork() -> [Files; 2] {
 /// Returns the verified blocks of a log from its start, and the error at its end.
 fn blocks(files: &Files, log: LogId) -> (Vec<Block>, BlockError) {
     let mut all = Vec::new();
-    let (mut at, mut hash) = (Lsn::ZERO, RunningHash::default());
+    let mut at = Lsn::ZERO;
+    let mut hash = RunningHash::default();
     for (number, bytes) in files.values().filter(|bytes| bytes.len() > 64).enumerate() {
         let bytes = Bytes::from(bytes.clone());
         let head = SegmentHead::peek(&bytes[..4096]).unwrap();
         assert_eq!((head.log, head.start), (log, at));
         assert_eq!((head.predecessor_end, head.predecessor_hash), (at, hash));
         assert_eq!(head.segment_bytes, bytes.len() as u64);
+
         let start = number as u64 * head.segment_bytes;
         while at.since(Lsn(start)) < head.segment_bytes {
             let from = usize::try_from(at.since(Lsn(start))).unwrap();
@@ -95,13 +98,17 @@ fn blocks(files: &Files, log: LogId) -> (Vec<Block>, BlockError) {
                 Err(reason) => return (all, reason),
             };
             assert_eq!(block.hash_before(), hash, "LSN {at}");
+
             let stored_end = from + block.stored().len();
             let padding = &bytes[stored_end..stored_end + block.padding_bytes()];
             assert!(padding.iter().all(|byte| *byte == 0), "LSN {at}");
-            (at, hash) = (block.end(), block.hash_after());
+
+            at = block.end();
+            hash = block.hash_after();
             all.push(block);
         }
     }
+
     panic!("the log has no end");
 }
 
@@ -117,19 +124,26 @@ fn epoch_text(epoch: Epoch) -> String {
 /// Appends the description of a control block.
 fn describe_control_block(text: &mut String, block: &Block) {
     if let Some(head) = block.segment_head_entry() {
-        let (size, start, before) = (head.segment_bytes, head.start.0, head.predecessor_end.0);
+        let size = head.segment_bytes;
+        let start = head.start.0;
+        let before = head.predecessor_end.0;
         write!(text, "  log {} content {} segments {size}", head.log, head.shard).unwrap();
         writeln!(text, " start {start} behind {before} {}", head.predecessor_hash).unwrap();
+
         for entry in head.epochs {
-            let (epoch, start) = (epoch_text(entry.epoch), entry.start.0);
+            let epoch = epoch_text(entry.epoch);
+            let start = entry.start.0;
             writeln!(text, "  epoch {epoch} start {start} of {}", entry.instance).unwrap();
         }
     }
+
     if let Some(begin) = block.epoch_begin_entry() {
-        let (epoch, previous) = (epoch_text(begin.epoch), epoch_text(begin.previous));
+        let epoch = epoch_text(begin.epoch);
+        let previous = epoch_text(begin.previous);
         write!(text, "  epoch {epoch} of {} from {}", begin.instance, begin.from.0).unwrap();
         writeln!(text, " previous {previous}").unwrap();
     }
+
     if let Some(open) = block.open_entry() {
         writeln!(text, "  epoch {} of {}", epoch_text(open.epoch), open.instance).unwrap();
     }
@@ -140,19 +154,25 @@ fn describe_blocks(blocks: &[Block]) -> String {
     let mut text = String::new();
     for block in blocks {
         let header = block.header();
-        let (lsn, end, kind) = (block.lsn().0, block.end().0, block.kind());
+        let lsn = block.lsn().0;
+        let end = block.end().0;
+        let kind = block.kind();
         write!(text, "{lsn} to {end} epoch {} {kind}", block.epoch()).unwrap();
         write!(text, " true {} stored {}", header.true_len, header.stored_len).unwrap();
         write!(text, " durable {} commit {}", block.durable().0, block.commit().0).unwrap();
         write!(text, " micros {} crc {:08x}", header.sealed_micros, header.payload_crc).unwrap();
         writeln!(text, " hash {} to {}", block.hash_before(), block.hash_after()).unwrap();
         describe_control_block(&mut text, block);
+
         for record in records(std::slice::from_ref(block)) {
-            let (lsn, end, flag) = (record.lsn.0, record.end.0, record.flag);
+            let lsn = record.lsn.0;
+            let end = record.end.0;
+            let flag = record.flag;
             write!(text, "  {lsn} to {end} {flag:?} {} bytes", record.body.len()).unwrap();
             writeln!(text, " crc {:08x}", crc32fast::hash(&record.body)).unwrap();
         }
     }
+
     text
 }
 
@@ -238,6 +258,7 @@ fn histories_that_diverge_at_a_segment_start_are_read_unchanged() {
     // epoch number. The first block of each is the head of its segment, which names its own epoch.
     // The histories are therefore equal up to the divergence point, and share no block after it.
     let fork_at = Lsn(1 << 20);
+
     let mut histories = Vec::new();
     for (number, name) in ["fork.txt", "fork_other.txt"].into_iter().enumerate() {
         let files = &fork()[number];
@@ -261,6 +282,7 @@ fn histories_that_diverge_at_a_segment_start_are_read_unchanged() {
         assert_eq!(begin.previous.number, 1);
         histories.push(blocks);
     }
+
     for (one, other) in histories[0].iter().zip(&histories[1]) {
         let is_before = one.lsn() < fork_at;
         assert_eq!(one.stored() == other.stored(), is_before, "LSN {}", one.lsn());

@@ -177,6 +177,7 @@ fn module_uses(sources: &[File], crate_name: &str) -> BTreeMap<String, BTreeSet<
             uses.entry(module.to_owned()).or_default().extend(others.map(str::to_owned));
         }
     }
+
     uses
 }
 

@@ -33,6 +33,7 @@ fn rows(page: &str) -> BTreeSet<String> {
             rows.insert(format!("| `{name}` | {kind} |{} ", Vec::from_iter(labels).join(",")));
         }
     }
+
     rows
 }
 
@@ -40,7 +41,8 @@ fn rows(page: &str) -> BTreeSet<String> {
 fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     let recorder =
         PrometheusBuilder::new().set_buckets(&[1.0]).unwrap().install_recorder().unwrap();
-    let (dir, addresses) = (tempfile::tempdir().unwrap(), unused_addresses());
+    let dir = tempfile::tempdir().unwrap();
+    let addresses = unused_addresses();
     let config = |index: usize, peers: &[String]| {
         let config = NodeConfig::new(dir.path().join(index.to_string()), &addresses[index], peers);
         config.with_init(true).with_replicas(peers.len()).with_write_timeout(TIMEOUT)

@@ -28,7 +28,8 @@ fn take(address: &str, lease_ms: u32, wait_ms: u32) -> Option<Option<Lease>> {
 
 /// Adds a job to a new group, and takes one.
 fn first_lease(group: &Group, lease_ms: u32) -> Lease {
-    let (address, mut numbers) = (&group.clients[group.settled_primary()], 0..);
+    let address = &group.clients[group.settled_primary()];
+    let mut numbers = 0..;
     eventually("a job is leased", || {
         ask(address, &json!({ "Push": format!("first {}", numbers.next()?) }))?;
         take(address, lease_ms, 0)?
@@ -48,7 +49,8 @@ struct Jobs {
 fn work(worker: usize, clients: &[String], jobs: &Mutex<Jobs>) {
     let jobs = || jobs.lock().unwrap();
     for (round, address) in clients.iter().cycle().enumerate().skip(worker) {
-        let (job, is_draining) = (format!("{worker}.{round}"), jobs().is_draining);
+        let job = format!("{worker}.{round}");
+        let is_draining = jobs().is_draining;
         if is_draining {
             let jobs = jobs();
             if jobs.pushed.is_subset(&jobs.reported) {
@@ -57,11 +59,13 @@ fn work(worker: usize, clients: &[String], jobs: &Mutex<Jobs>) {
         } else if ask(address, &json!({ "Push": job })).is_some() {
             jobs().pushed.insert(job);
         }
+
         let Some(Some((lease, job))) = take(address, 2_000, 100) else { continue };
         let is_abandoned = !is_draining && round % 10 == 0;
         if is_abandoned {
             continue;
         }
+
         match ask(address, &json!({ "Done": lease })) {
             Some(Some(_)) => assert!(jobs().done.insert(job.clone()), "{job} was done twice"),
             Some(None) => continue,
@@ -78,14 +82,17 @@ fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
     let (_, held) = first_lease(&group, u32::MAX);
     let jobs = Arc::new(Mutex::new(Jobs::default()));
     let workers = [0, 1, 2].map(|worker| {
-        let (clients, jobs) = (group.clients.clone(), Arc::clone(&jobs));
+        let clients = group.clients.clone();
+        let jobs = Arc::clone(&jobs);
         thread::spawn(move || work(worker, &clients, &jobs))
     });
+
     let await_progress = || {
         let done = || jobs.lock().unwrap().done.len();
         let goal = done() + 20;
         eventually("more jobs are done", || done() >= goal);
     };
+
     for _ in 0..3 {
         await_progress();
         let primary = group.settled_primary();
@@ -93,6 +100,7 @@ fn no_job_is_lost_or_done_twice_while_primaries_are_killed() {
         await_progress();
         group.restart(primary);
     }
+
     jobs.lock().unwrap().is_draining = true;
     for worker in workers {
         eventually("every job is done", || worker.is_finished());
@@ -108,6 +116,7 @@ fn a_long_poll_gets_the_job_whose_lease_ends_after_a_failover() {
     let (lease, job) = first_lease(&group, 2_000);
     let primary = group.settled_primary();
     group.kill(primary);
+
     let address = &group.clients[(primary + 1) % NODES];
     eventually("the job returns", || {
         let Some(reply) = take(address, 2_000, u32::MAX) else { return false };

@@ -12,12 +12,15 @@ use crate::support::Group;
 
 /// Returns the rows, or the fault of the statement; `None` if the request is in doubt.
 fn post(address: &str, path: &str, request: &Value) -> Option<Result<Value, String>> {
-    let (mut stream, body) = (TcpStream::connect(address).ok()?, request.to_string());
+    let mut stream = TcpStream::connect(address).ok()?;
+    let body = request.to_string();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+
     let request = format!("POST {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).ok()?;
     let response = std::io::read_to_string(stream).ok()?;
     let (head, body) = response.split_once("\r\n\r\n")?;
+
     match head.split(' ').nth(1)? {
         "200" => serde_json::from_str(body).ok().map(Ok),
         "400" => Some(Err(body.to_owned())),
@@ -33,6 +36,7 @@ fn insert_rows(writer: usize, clients: &[String], acked: &Sender<()>) -> u64 {
         eventually("a node answers", || post(clients.next()?, path, &request)).unwrap()
     };
     let mut row = 0;
+
     loop {
         row += 1;
         ask("/execute", json!(["INSERT OR IGNORE INTO rows VALUES (?, ?)", writer, row]));
@@ -60,7 +64,8 @@ fn an_imported_database_loses_no_row_when_primaries_are_killed_and_lose_their_di
     });
     let (sender, acked) = channel();
     let writers = [0, 1, 2].map(|writer| {
-        let (clients, acked) = (group.clients.clone(), sender.clone());
+        let clients = group.clients.clone();
+        let acked = sender.clone();
         thread::spawn(move || insert_rows(writer, &clients, &acked))
     });
     let wait_for_rows = || {
@@ -95,6 +100,7 @@ fn an_imported_database_loses_no_row_when_primaries_are_killed_and_lose_their_di
         ] {
             ask("/execute", wrong).unwrap_err();
         }
+
         ask("/query", "DELETE FROM total").unwrap_err();
         assert_eq!(ask("/query", "SELECT rowid, n FROM total"), Ok(json!([[7, 1000 + rows]])));
     }

@@ -36,6 +36,7 @@ impl StateMachine for Accounts {
             }
             Command::Total => return Ok(self.0.values().sum()),
         };
+
         let balance = self.0.entry(to).or_default();
         *balance += u128::from(amount);
         Ok(*balance)
@@ -59,6 +60,7 @@ async fn main() -> Result<(), Error> {
     let config = NodeConfig::from_args();
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;
     let node = Node::<Accounts>::open(config).await?;
+
     loop {
         tokio::select! {
             accepted = port.accept() => {

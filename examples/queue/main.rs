@@ -116,6 +116,7 @@ async fn main() -> Result<(), Error> {
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;
     let node = Node::<Queue>::open(config).await?;
     tokio::spawn(expire_leases(node.clone()));
+
     loop {
         tokio::select! {
             accepted = port.accept() => {

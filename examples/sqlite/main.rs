@@ -198,6 +198,7 @@ fn answer(node: &Node<OnDisk<Sqlite>>, request: &mut Request) -> Result<(u16, St
         }
         _ => return Ok((404, "post to /execute or /query".to_owned())),
     };
+
     match reply {
         Ok(rows) => Ok((200, rows)),
         Err(error) => Ok((400, error)),

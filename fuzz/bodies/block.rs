@@ -23,6 +23,7 @@ pub(crate) fn run(input: &[u8]) {
     let Some((mode, bytes)) = input.split_first() else {
         return;
     };
+
     let bytes = Bytes::from(correct_checksums(*mode, bytes.to_vec()));
     let mut remaining = bytes.clone();
     while EpochEntry::take(&mut remaining).is_some() {}
@@ -32,14 +33,17 @@ pub(crate) fn run(input: &[u8]) {
     if let Ok(head) = SegmentHead::peek(&bytes) {
         assert!(head.start.0.is_multiple_of(head.segment_bytes));
     }
+
     let Ok(header) = BlockHeader::decode(&bytes, LOG) else {
         return;
     };
+
     assert_eq!(header.encode(LOG), bytes[..HEADER_BYTES]);
     if let Ok(block) = Block::open(bytes.clone(), header.lsn, LOG) {
         assert_eq!(block.stored()[..], bytes[..block.stored().len()]);
         check_block(&block);
     }
+
     let elsewhere = Lsn(header.lsn.0 ^ 4096);
     assert!(Block::open(bytes, elsewhere, LOG).is_err(), "a block was accepted at a wrong LSN");
 }
@@ -48,6 +52,7 @@ fn check_block(block: &Block) {
     let header = block.header();
     assert!(block.end() > block.lsn() && block.end().is_aligned());
     assert!((block.stored().len() + block.padding_bytes()).is_multiple_of(4096));
+
     if let Ok(records) = block.records() {
         let mut next_lsn = Lsn(block.lsn().0 + HEADER_BYTES as u64);
         let mut is_sound = true;
@@ -62,15 +67,18 @@ fn check_block(block: &Block) {
                 Err(_) => is_sound = false,
             }
         }
+
         let end = block.lsn().0 + u64::from(header.true_len);
         assert!(next_lsn.0 <= end);
         assert!(!is_sound || next_lsn.0 == end || block.kind() != Kind::Data);
+
         if is_sound && block.kind() == Kind::Data {
             let resealed = CompressingSealer::new(1).seal(builder, &seal_of(block));
             let read = Block::open(resealed.stored().clone(), block.lsn(), LOG);
             assert_eq!(read.and_then(|read| read.plain()), block.plain());
         }
     }
+
     let seal = seal_of(block);
     let head = block.segment_head_entry().map(|head| Block::segment_head(&head, &seal));
     let begin = block.epoch_begin_entry().map(|begin| Block::epoch_begin(&begin, &seal));
@@ -97,16 +105,19 @@ fn correct_checksums(mode: u8, mut bytes: Vec<u8>) -> Vec<u8> {
     if bytes.len() < HEADER_BYTES {
         return bytes;
     }
+
     if mode & 1 != 0 {
         bytes[..8].copy_from_slice(&MAGIC);
         bytes[8..12].copy_from_slice(&[1, 0, 96, 0]);
     }
+
     if mode & 2 != 0 {
         let stored_len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         bytes[32..36].copy_from_slice(&stored_len.to_le_bytes());
         let checksum = crc32fast::hash(&bytes[HEADER_BYTES..]);
         bytes[24..28].copy_from_slice(&checksum.to_le_bytes());
     }
+
     if mode & 4 != 0 {
         let length = usize::from(u16::from_le_bytes([bytes[10], bytes[11]]));
         bytes[20..24].fill(0);

@@ -29,9 +29,11 @@ pub(crate) fn run(input: &[u8]) {
         if mode >> (2 + slot) & 1 == 1 {
             continue;
         }
+
         let bytes =
             if mode >> slot & 1 == 1 { with_header(bytes) } else { Bytes::copy_from_slice(bytes) };
         write_slot(&mut disk, slot, &bytes);
+
         match ControlFile::decode(&bytes) {
             Ok((generation, control)) => {
                 assert_survives_encoding(generation, &control);
@@ -96,6 +98,7 @@ fn with_header(bytes: &[u8]) -> Bytes {
     slot.extend_from_slice(&1_u16.to_le_bytes());
     slot.extend_from_slice(&u32::try_from(body.len()).unwrap().to_le_bytes());
     slot.extend_from_slice(&u64::from(*generation).to_le_bytes());
+
     let checksum = crc32fast::hash(&[&slot, body].concat());
     slot.extend_from_slice(&checksum.to_le_bytes());
     slot.extend_from_slice(body);

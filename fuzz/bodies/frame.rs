@@ -18,6 +18,7 @@ pub(crate) fn run(data: &[u8]) {
     let [mode, piece, rest @ ..] = data else {
         return;
     };
+
     let limits = if mode & 1 == 1 { Limits::open(1024 * 1024) } else { Limits::GREETING };
     let wrapped;
     let stream = if mode & 2 == 2 {
@@ -26,11 +27,13 @@ pub(crate) fn run(data: &[u8]) {
     } else {
         rest
     };
+
     let whole = decode_all(stream, limits, usize::MAX);
     if *piece > 0 {
         let pieces = decode_all(stream, limits, usize::from(*piece));
         assert_eq!(whole, pieces, "the result depends on how the stream is split");
     }
+
     for frame in &whole {
         assert_survives_encoding(frame);
     }
@@ -41,6 +44,7 @@ fn decode_all(stream: &[u8], limits: Limits, piece: usize) -> Vec<Frame> {
     let mut buffer = BytesMut::new();
     let mut frames = Vec::new();
     let mut limit = stream.len();
+
     for part in stream.chunks(piece.min(stream.len()).max(1)) {
         buffer.extend_from_slice(part);
         loop {
@@ -50,10 +54,12 @@ fn decode_all(stream: &[u8], limits: Limits, piece: usize) -> Vec<Frame> {
                 Err(_) => return frames,
             }
         }
+
         // At most one meta part and one body, doubled for a growing buffer.
         limit = limit.max(1024 * 1024).max(limits.body_bytes() as usize);
         assert!(buffer.capacity() <= 2 * limit + 64 * 1024, "{} bytes", buffer.capacity());
     }
+
     frames
 }
 
@@ -61,9 +67,11 @@ fn assert_survives_encoding(frame: &Frame) {
     assert_eq!(body_bytes(&frame.message), frame.body.len() as u64);
     let mut bytes = BytesMut::from(&encode(&frame.envelope, &frame.message).unwrap()[..]);
     bytes.extend_from_slice(&frame.body);
+
     let again = FrameDecoder::new(Limits::open(u32::MAX)).decode(&mut bytes).unwrap().unwrap();
     assert_eq!(&again, frame, "a decoded frame does not survive its encoding");
     assert!(bytes.is_empty());
+
     if let Message::Data { start, lens, .. } = &frame.message
         && let Ok(blocks) = split_blocks(*start, lens, frame.body.clone(), LogId(1))
     {
@@ -77,17 +85,21 @@ fn with_head(rest: &[u8]) -> Vec<u8> {
     let [kind, meta @ ..] = rest else {
         return Vec::new();
     };
+
     let mut head = [0; HEAD_BYTES];
     head[..4].copy_from_slice(&MAGIC);
     head[4] = 1;
     head[6] = *kind;
     head[8..12].copy_from_slice(&u32::try_from(meta.len()).unwrap().to_le_bytes());
+
     let body = stated_body_bytes(*kind, meta);
     head[12..16].copy_from_slice(&body.to_le_bytes());
     head[16..20].copy_from_slice(&crc32fast::hash(meta).to_le_bytes());
+
     let crc = crc32fast::hash(&head[..28]);
     head[28..].copy_from_slice(&crc.to_le_bytes());
     let mut out = [&head[..], meta].concat();
+
     // Frames with a large stated length get no body. The decoder must then wait without allocating
     // it.
     if body <= 64 * 1024 {
@@ -101,6 +113,7 @@ fn stated_body_bytes(kind: u8, meta: &[u8]) -> u32 {
     if kind != 8 {
         return 0;
     }
+
     let pairs = meta.get(68 + 20..).unwrap_or_default();
     pairs
         .chunks_exact(8)

@@ -16,8 +16,10 @@ pub(crate) fn run(input: &[u8]) {
     let mut input = Input(input);
     check_handshake(&mut input);
     check_histories(&mut input);
+
     // A peer can also send arbitrary histories.
-    let (mine, theirs) = (any_history(&mut input), any_history(&mut input));
+    let mine = any_history(&mut input);
+    let theirs = any_history(&mut input);
     if let Some(at) = continues_at(&compare(&mine, &theirs)) {
         assert!(at >= theirs.commit && at <= mine.end.min(theirs.end));
     }
@@ -63,11 +65,13 @@ fn any_peer(input: &mut Input<'_>) -> LocalIdentity {
 }
 
 fn check_handshake(input: &mut Input<'_>) {
-    let (caller, called) = (any_peer(input), any_peer(input));
+    let caller = any_peer(input);
+    let called = any_peer(input);
     let role =
         [Role::Primary, Role::Instance, Role::Client, Role::Operator][input.below(4) as usize];
     let to = InstanceId(input.below(4).into());
     let envelope = Envelope { cluster: caller.cluster, shard: caller.shard, ..Envelope::default() };
+
     let hello = Message::Hello {
         role,
         from: caller.instance,
@@ -76,11 +80,13 @@ fn check_handshake(input: &mut Input<'_>) {
         capabilities: caller.capabilities,
         history: History::default(),
     };
+
     match check_hello(&called, &envelope, &hello) {
         Ok(chosen) => {
             assert!((caller.cluster, caller.shard) == (called.cluster, called.shard));
             assert!(to == called.instance || to == InstanceId::default());
             assert_supported(&chosen, &caller.capabilities, &called.capabilities);
+
             let is_copy = called.log == LogId::default() || called.log == caller.log;
             assert!(role != Role::Primary || is_copy && chosen.max_block_bytes >= 4096);
             let welcome = Message::Welcome {
@@ -155,6 +161,7 @@ impl Branch {
             self.end = next.start;
             self.epochs.truncate(kept.max(1));
         }
+
         if !self.epochs.is_empty() {
             self.write(input.below(3));
         }
@@ -184,18 +191,22 @@ impl Branch {
 fn check_histories(input: &mut Input<'_>) {
     let mut shared = Branch::default();
     shared.add_epochs(input, 1);
-    let (mut mine, mut theirs) = (shared.clone(), shared);
+    let mut mine = shared.clone();
+    let mut theirs = shared;
     mine.shorten(input);
     mine.add_epochs(input, 2);
     theirs.shorten(input);
     theirs.add_epochs(input, 3);
+
     let mut divergence = Lsn::ZERO;
     while divergence < mine.end.min(theirs.end)
         && mine.epoch_at(divergence) == theirs.epoch_at(divergence)
     {
         divergence = Lsn(divergence.0 + PAGE_BYTES);
     }
-    let (mine, theirs) = (mine.history(input), theirs.history(input));
+
+    let mine = mine.history(input);
+    let theirs = theirs.history(input);
     let verdict = compare(&mine, &theirs);
     match verdict {
         Verdict::Continue { at } => assert_eq!((at, theirs.end), (divergence, divergence)),
@@ -220,6 +231,7 @@ fn check_histories(input: &mut Input<'_>) {
         },
         other => panic!("unknown verdict {other:?}"),
     }
+
     assert!(continues_at(&verdict).is_none_or(|at| at >= theirs.commit));
 }
 
@@ -237,7 +249,10 @@ fn continues_at(verdict: &Verdict) -> Option<Lsn> {
 fn any_history(input: &mut Input<'_>) -> History {
     let mut lsn =
         || Lsn([0, 4096, u64::MAX][input.below(8).min(2) as usize] ^ u64::from(input.byte()));
-    let (start, end, commit) = (lsn(), lsn(), lsn());
+    let start = lsn();
+    let end = lsn();
+    let commit = lsn();
+
     let mut epochs = Vec::new();
     for _ in 0..input.below(5) {
         let epoch = Epoch { number: input.below(8), nonce: input.below(3).into() };

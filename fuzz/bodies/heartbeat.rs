@@ -9,12 +9,14 @@ pub(crate) fn run(data: &[u8]) {
     let [mode, datagram @ ..] = data else {
         return;
     };
+
     let mut datagram = datagram.to_vec();
     if mode & 1 == 1
         && let Some((fields, crc)) = datagram.split_last_chunk_mut::<4>()
     {
         *crc = crc32fast::hash(fields).to_le_bytes();
     }
+
     if let Ok(request) = HeartbeatRequest::decode(&datagram) {
         assert_eq!(request.encode()[..], datagram, "one request has one encoding");
     }

@@ -25,9 +25,11 @@ pub(crate) fn run(input: &[u8]) {
     let Some((mode, bytes)) = input.split_first() else {
         return;
     };
+
     let mut page = bytes[..bytes.len().min(PAGE)].to_vec();
     page.resize(PAGE, 0);
     correct_checksums(*mode, &mut page);
+
     let head = SegmentHead::peek(&page).ok();
     if let Some(head) = &head {
         let seal = Seal {
@@ -42,6 +44,7 @@ pub(crate) fn run(input: &[u8]) {
         let again = Block::segment_head(head, &seal);
         assert_eq!(again.stored()[HEADER_BYTES..], page[HEADER_BYTES..again.stored().len()]);
     }
+
     let size = head.as_ref().map_or(1 << 20, |head| head.segment_bytes);
     if size <= MAX_SEGMENT_BYTES {
         let own_number = head.as_ref().map_or(0, |head| head.start.0 / size);
@@ -72,10 +75,12 @@ fn check_opening(page: &[u8], size: u64, own_number: u64, number: u64, head: Opt
 
     match recover(&mut disk, &RecoverOptions::default()) {
         Ok(found) => {
-            let (found, head) = (found.unwrap(), head.expect("the segment head names the log"));
+            let found = found.unwrap();
+            let head = head.expect("the segment head names the log");
             assert_eq!((found.log, found.shard), (head.log, head.shard));
             assert_eq!(found.start.0, number * size);
             assert!(number == own_number || found.end == found.start, "a head of another segment");
+
             let again = recover(&mut disk, &RecoverOptions::default());
             // Without its only block, the directory no longer names its log.
             if found.end > found.start {
@@ -98,10 +103,12 @@ fn correct_checksums(mode: u8, page: &mut [u8]) {
         // Version, header length, kind, flags, algorithm, compression, reserved.
         page[8..20].copy_from_slice(&[1, 0, 96, 0, 3, 0, 0, 1, 0, 0, 0, 0]);
     }
+
     if mode & 2 != 0 {
         // The number of epochs determines the length of the payload.
         let epochs = u32::from_le_bytes([page[124], page[125], page[126], page[127]]) % 65;
         page[124..128].copy_from_slice(&epochs.to_le_bytes());
+
         let length = 96 + 64 + 48 * epochs;
         page[28..32].copy_from_slice(&length.to_le_bytes());
         page[32..36].copy_from_slice(&length.to_le_bytes());
@@ -109,6 +116,7 @@ fn correct_checksums(mode: u8, page: &mut [u8]) {
         let checksum = crc32fast::hash(&page[HEADER_BYTES..length as usize]);
         page[24..28].copy_from_slice(&checksum.to_le_bytes());
     }
+
     if mode & 4 != 0 {
         page[20..24].fill(0);
         let checksum = crc32fast::hash(&[&page[96..112], &page[..HEADER_BYTES]].concat());

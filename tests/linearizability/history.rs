@@ -73,6 +73,7 @@ impl History {
                 (node + 1..node + NODES).map(ask).find(|outcome| found(*outcome).is_some());
             outcome = answer.unwrap_or(outcome);
         }
+
         // A write in doubt may take effect at any later time.
         let return_time = if outcome == Outcome::InDoubt { u64::MAX } else { unique() };
         let operation = Operation { node, time: call_time..return_time, request, outcome };
@@ -86,6 +87,7 @@ impl History {
         let mut operations = self.operations.lock().unwrap().clone();
         operations
             .retain(|operation| operation.request == reads || written(operation.request).is_some());
+
         let seen: BTreeSet<_> =
             operations.iter().filter_map(|operation| found(operation.outcome)).collect();
         operations.retain(|operation| match operation.outcome {
@@ -96,6 +98,7 @@ impl History {
                 written(operation.request).is_some_and(|value| seen.contains(&value))
             }
         });
+
         let mut events = Vec::new();
         for (id, operation) in operations.iter().enumerate() {
             events.push((
@@ -107,11 +110,13 @@ impl History {
                 (id, Action::Response((operation.request, operation.outcome))),
             ));
         }
+
         events.sort_by_key(|(time, _)| *time);
         let actions = events.into_iter().map(|(_, action)| action).collect();
         if WGLChecker::<Register>::is_linearizable(todc_utils::History::from_actions(actions)) {
             return Ok(operations.len());
         }
+
         let line = |Operation { node, time, request, outcome }| {
             format!("{time:?} at node {node}: {request:?}, {outcome:?}\n")
         };

@@ -56,6 +56,7 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
     if let Ok(config) = env::var(NODE_CONFIG) {
         return server::serve(serde_json::from_str(&config).unwrap()).unwrap();
     }
+
     let faults = env::var("OUTRIGGER_FAULTS").map_or(FAULTS.len(), |count| count.parse().unwrap());
     let listen = unused_addresses();
     let mut group = Group::start({
@@ -63,12 +64,14 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
         move |group, node| node_command(group, node, &listen[node])
     });
     let network = Network::start(&group, listen);
+
     let mut has_rejected = false;
     for (round, (fault, hits_primary)) in FAULTS.into_iter().cycle().enumerate() {
         // On an overloaded machine, an isolated node may not have answered within `PATIENCE`.
         if round >= faults && has_rejected {
             break;
         }
+
         assert!(round < faults + 4 * FAULTS.len(), "no isolated node answers a local read");
         let history = History::new(group.clients.clone(), round);
         let has_stale_read = thread::scope(|scope| {
@@ -77,11 +80,13 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
             let victim = if hits_primary { primary } else { (primary + 1) % NODES };
             inject(fault, victim, &mut group, &network, &history)
         });
+
         let name = format!("round {round}, {fault:?}, primary: {hits_primary}");
         match history.check(Request::Read) {
             Ok(operations) => println!("{name}: {operations} operations are linearizable"),
             Err(listing) => panic!("{listing}{name}: these operations are not linearizable"),
         }
+
         if has_stale_read {
             assert!(history.check(Request::LocalRead).is_err(), "{name}: a stale read passes");
             has_rejected = true;
@@ -101,6 +106,7 @@ fn node_command(group: &Group, node: usize, listen: &str) -> Command {
         // So that restarts begin from snapshots.
         "checkpoint_bytes": 1 << 20,
     });
+
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--include-ignored", "--nocapture", "histories_under_faults_are_linearizable"]);
     command.env(NODE_CONFIG, config.to_string()).stdout(Stdio::null());
@@ -146,6 +152,7 @@ fn inject(
     };
     write_through(victim);
     group.settled_primary();
+
     match fault {
         Fault::Kill => group.kill(victim),
         Fault::KillAll => {
@@ -160,17 +167,21 @@ fn inject(
         Fault::Isolate => network.cut(group, &[[victim, second], [victim, third]]),
         Fault::CutOneLink => network.cut(group, &[[victim, second]]),
     }
+
     write_through(third);
+
     // An isolated node lacks those writes, so whatever it answers now is stale.
     let has_stale_read = matches!(fault, Fault::Isolate)
         && history.call(victim, Request::LocalRead, PATIENCE).is_some();
     history.call(victim, Request::Read, PATIENCE);
+
     match fault {
         Fault::Kill => group.restart(victim),
         Fault::KillAll => {}
         Fault::Pause => group.resume(victim),
         Fault::Isolate | Fault::CutOneLink => network.heal(),
     }
+
     write_through(victim);
     for node in 0..NODES {
         eventually("a read succeeds", || history.call(node, Request::Read, TIMEOUT));

@@ -30,11 +30,13 @@ impl Network {
             let network = Arc::clone(&network);
             thread::spawn(move || {
                 for caller in port.incoming().flatten() {
-                    let (network, target) = (Arc::clone(&network), target.clone());
+                    let network = Arc::clone(&network);
+                    let target = target.clone();
                     thread::spawn(move || network.relay(&caller, node, &target));
                 }
             });
         }
+
         network
     }
 
@@ -54,7 +56,8 @@ impl Network {
         let ends = [caller.peer_addr()?, caller.local_addr()?];
         let copy = |mut from: &TcpStream, mut to: &TcpStream| {
             to.set_nodelay(true).ok();
-            let (mut buffer, mut origin) = ([0; 16 << 10], None);
+            let mut buffer = [0; 16 << 10];
+            let mut origin = None;
             loop {
                 let bytes = from.read(&mut buffer).unwrap_or(0);
                 let is_open = self.wait_for_link(&mut origin, ends, node) && bytes > 0;
@@ -63,6 +66,7 @@ impl Network {
                 }
             }
         };
+
         thread::scope(|scope| {
             scope.spawn(|| copy(callee, caller));
             copy(caller, callee)
@@ -76,6 +80,7 @@ impl Network {
         else {
             return true;
         };
+
         *origin = origin.or_else(|| owner(ends, pids));
         let Some(from) = *origin else { return false };
         let is_cut = |partition: &mut Option<Partition>| {
@@ -93,7 +98,8 @@ fn owner(ends: [SocketAddr; 2], pids: [Pid; NODES]) -> Option<usize> {
         let SocketAddr::V4(end) = end else { panic!("{end} is not IPv4") };
         format!("{:08X}:{:04X}", u32::from_ne_bytes(end.ip().octets()), end.port())
     });
-    let (ends, sockets) = (ends.join(" "), fs::read_to_string("/proc/net/tcp").unwrap());
+    let ends = ends.join(" ");
+    let sockets = fs::read_to_string("/proc/net/tcp").unwrap();
     let inode = sockets.lines().find(|line| line.contains(&ends))?.split_whitespace().nth(9)?;
     let socket = format!("socket:[{inode}]");
     pids.iter().position(|pid| {

@@ -47,7 +47,8 @@ pub(crate) fn serve(config: NodeConfig) -> io::Result<()> {
     let address = SocketAddr::from_abstract_name(config.client_address.as_ref().unwrap())?;
     let node = Node::<Registers>::open_blocking(config).unwrap();
     for client in UnixListener::bind_addr(&address)?.incoming() {
-        let (node, mut client) = (node.clone(), client?);
+        let node = node.clone();
+        let mut client = client?;
         std::thread::spawn(move || {
             let (register, request) = serde_json::from_reader(BufReader::new(&client))?;
             client.write_all(&serde_json::to_vec(&execute(&node, register, request))?)
@@ -63,6 +64,7 @@ fn execute(node: &Node<Registers>, register: usize, request: Request) -> Outcome
         });
         found.map_or(Outcome::NoEffect, Outcome::Found)
     };
+
     let written = match request {
         Request::Read => return read(ReadLevel::Linearizable),
         Request::LocalRead => return read(ReadLevel::Local),
@@ -71,6 +73,7 @@ fn execute(node: &Node<Registers>, register: usize, request: Request) -> Outcome
             node.write_once_blocking(session.into(), value, (register, value))
         }
     };
+
     match written {
         Ok(replaced) => Outcome::Found(replaced),
         Err(WriteError::NotWritten { .. }) => Outcome::NoEffect,

@@ -110,6 +110,7 @@ impl Group {
             if ready.count() != NODES {
                 return None;
             }
+
             let primary = state.primary()?;
             self.peers.iter().position(|peer| peer == primary)
         })

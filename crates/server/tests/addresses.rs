@@ -26,18 +26,22 @@ fn a_cluster_works_with_ipv6_alone() {
     let ip = ip_of(&cluster, "sdw1");
     let network: u16 = ip.split('.').nth(2).unwrap().parse().unwrap();
     let [agent, coordinator, primary] = [0, 1, 2].map(|offset| 24_000 + 3 * network + offset);
-    let (old_agent, agent) = (format!("{ip}:7070"), format!("[::1]:{agent}"));
+    let old_agent = format!("{ip}:7070");
+    let agent = format!("[::1]:{agent}");
     edit(&cluster, "data/sdw1/etc/agent.toml", &[(&old_agent, &agent)]);
+
     let ports = [coordinator, primary].map(|port| format!("= {port}"));
     let changes =
         [(&*old_agent, &*agent), (&*ip, "::1"), ("= 7000", &*ports[0]), ("= 6000", &*ports[1])];
     edit(&cluster, "cluster.toml", &changes);
     cluster.start_agent(1);
+
     let created = cluster.ask("init cluster.toml -a").ok();
     assert!(created.contains(&format!("connect to [::1]:{coordinator}")), "{created}");
     let ask = |line| cluster.ask(&format!("{line} --coordinator '[::1]:{coordinator}'"));
     ask("kv put a 1").ok();
     assert_eq!(ask("kv get a --direct --content 0").ok(), "1\n");
+
     // Heartbeats that arrive only over TCP would be a finding.
     eventually("the cluster is healthy", || ask("state -e"));
 }
@@ -49,6 +53,7 @@ fn init_waits_for_heartbeats_and_warns_of_an_address_that_sends_none() {
     let [ip, own, silent] = ["sdw2", "sdw3", "sdw4"].map(|host| ip_of(&cluster, host));
     let both = format!("[\"{ip}\", \"second.invalid\"]");
     edit(&cluster, "cluster.toml", &[(&format!("[\"{ip}\"]"), &both)]);
+
     // The coordinator's host looks for the second address where nobody listens.
     for (host, second) in [(1, silent), (2, own)] {
         let dir = cluster.path(&format!("data/sdw{host}/agent"));
@@ -57,6 +62,7 @@ fn init_waits_for_heartbeats_and_warns_of_an_address_that_sends_none() {
         fs::write(dir.join("addresses.json"), known).unwrap();
         cluster.start_agent(host);
     }
+
     let created = cluster.ask("init cluster.toml -a");
     let warning = "warning: no heartbeats from second.invalid:6000";
     assert!(created.err.contains(warning), "{}{}", created.out, created.err);

@@ -30,6 +30,7 @@ fn instruct(cluster: &Hosts, epoch_step: u64, specs: Vec<(Dbid, InstanceSpec)>) 
     else {
         panic!("no inventory");
     };
+
     let request = AgentRequest::SetDesiredStates {
         number: 1,
         cluster: id,
@@ -64,10 +65,11 @@ fn a_forged_removal_deletes_neither_other_files_nor_a_running_replica() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
     cluster.shell("mkdir -p /data/other/store && touch /data/other/store/photo").ok();
     forge(&cluster, 100, |spec| {
-        (spec.desired_state, spec.data_dir) =
-            (DesiredState::Removed, cluster.localize("/data/other"));
+        spec.desired_state = DesiredState::Removed;
+        spec.data_dir = cluster.localize("/data/other");
     });
     assert!(cluster.path("data/other/store/photo").exists());
+
     let process = forge(&cluster, 101, |spec| spec.desired_state = DesiredState::Removed);
     assert!(matches!(process, ProcessState::Exited { .. }), "{process:?}");
     cluster.assert_all_rows();
@@ -90,11 +92,13 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
     let answer = instruct(&cluster, u64::MAX, Vec::new());
     assert!(matches!(answer, AgentResponse::Denied(_)), "{answer:?}");
+
     let voter = || match ask(&cluster, &AgentRequest::ReadVoter) {
         AgentResponse::Voted { body } => Acceptor::decode(&body).unwrap(),
         other => panic!("{other:?}"),
     };
     eventually("the voter has promised an epoch", || voter().promised().number > 0);
+
     let before = voter();
     let request = VoterRequest {
         cluster: before.cluster(),
@@ -103,6 +107,7 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
         op: 1,
         request: PaxosRequest::Prepare { epoch: Epoch { number: u64::MAX, nonce: 1 } },
     };
+
     let target = RpcTarget {
         addresses: vec![cluster.localize("sdw2:7070")],
         cluster: before.cluster(),
@@ -110,6 +115,7 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
         instance: InstanceId::default(),
         role: Role::Operator,
     };
+
     let client = RpcClient::new(None).for_cluster(before.cluster());
     let vote = client.call(&target, &request, Duration::from_secs(30));
     drop(outrigger_node::process::runtime().unwrap().block_on(vote).unwrap());
@@ -122,6 +128,7 @@ fn an_agent_that_follows_a_forged_epoch_is_named_and_can_be_reset() {
     let mut cluster = Hosts::cluster(3, 3, PATIENT);
     instruct(&cluster, 1000, Vec::new());
     cluster.wait_for_state("-e", "an agent refuses this coordinator");
+
     // The instances of a test die with their agent, so they need a recovery.
     cluster.kill_host(2);
     cluster.shell("mv /data/sdw2/agent/agent-? /data/sdw2/etc/").ok();

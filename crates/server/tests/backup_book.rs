@@ -14,9 +14,11 @@ pub(crate) fn site(shared: &TempDir, agents: u8, listed: u8, keys: &str) -> Host
     let mut hosts = Hosts::new(agents, listed, "");
     let shared = format!("{}/", shared.path().display());
     hosts.replacements = vec![("/backups/", shared.clone()), ("/etc/outrigger/", shared)];
+
     for name in ["cluster.toml", "new.toml", "site2.toml"] {
         hosts.write_cluster_file(name, listed, &format!("{PATIENT}\n{keys}"));
     }
+
     for host in 1..=agents {
         hosts.start_agent(host);
     }
@@ -65,6 +67,7 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
     book.run(&mut old, "configure");
     assert!(book.run(&mut old, "state").contains("Newest restorable moment"));
     book.run(&mut old, "list");
+
     let mut settings = situation("Change or stop it");
     settings.run(&mut old, "--interval");
     old.write(50);
@@ -72,11 +75,13 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
     points.run(&mut old, "mark");
     old.expect_refusal("backup create before-upgrade", "exists already");
     old.assert_rows_of("backup export --to before-upgrade");
+
     fail_over(&mut old, 2);
     let moment = ("2026-03-01T09:30:00Z", Time::now().to_string());
     old.ask("kv delete key000007").ok();
     wait_archived(&old);
     old.replacements.extend([moment.clone(), ("customer-17", "key000007".to_owned())]);
+
     let mut book = situation("Read one row or one content");
     assert!(book.run(&mut old, "get").contains("7 xxx"));
     book.run(&mut old, "export");
@@ -116,6 +121,7 @@ fn a_mistake_is_undone_after_all_hosts_are_lost() {
         "restore --from file:///backups/prod --to latest one.toml -a",
         "cannot be merged",
     );
+
     let mut book = situation("Restore a cluster");
     for command in ["list", "--dry-run", "restore", "state", "count"] {
         book.run(&mut new, command);
@@ -142,10 +148,12 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     eventually("the cluster has read its archive", || {
         old.state().unwrap_or_default()["archive"]["read_at"].is_string()
     });
+
     let mut book = situation("Verify the archive");
     book.run(&mut old, "verify");
     book.run(&mut old, "--deep");
     let mut new = site(&shared, 2, 2, "");
+
     // A moment is provable only up to the last sound block of each content.
     let sound = old.rows.len();
     old.write(20);
@@ -154,6 +162,7 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
     let known = logs().lines().count();
     old.write(20);
     let moment = wait_archived(&old);
+
     // A running cluster might read one of these objects as its sample, and take a new snapshot.
     old.ask("stop -a").ok();
     old.shell(&format!(
@@ -166,6 +175,7 @@ fn corruption_is_found_and_the_nearest_sound_moment_is_restored() {
         "fails its checksum",
     );
     assert!(new.state().is_none(), "nothing serves");
+
     let mut book = situation("The archive is corrupt");
     assert!(book.run(&mut new, "verify").contains("shards/1/log/"));
     book.run(&mut new, "--nearest");
@@ -205,6 +215,7 @@ fn an_encrypted_archive_needs_its_key() {
     let mut second = site(&shared, 2, 2, follow);
     second.ask("init site2.toml -a").ok();
     cluster.write(50);
+
     cluster.ask("stop -a").ok();
     second.ask("backup promote -a").ok();
     let from = "--from file:///backups/secret --key-file /etc/outrigger/archive.key";
@@ -220,6 +231,7 @@ fn an_encrypted_archive_needs_its_key() {
     second.expect_refusal("wipe drill.toml -a", "not to drill");
     assert_ne!(second.ask("wipe cluster.toml").code, Some(0), "nobody has confirmed");
     second.shell(&format!("test -d {PRIMARY}/store && touch {MIRROR}/notes")).ok();
+
     // The lock interrupts the command after the first host, and a part of the second.
     let lock = outrigger_wal::disk::lock::DirLock::acquire(&second.path(MIRROR)).unwrap();
     second.expect_refusal("wipe cluster.toml -a", "sdw2");
@@ -238,6 +250,7 @@ fn assert_commands_need_no_key(cluster: &Hosts) {
     let key = format!("/proc/self/cwd{}/etc/outrigger/archive.key", "/..".repeat(30));
     let desk = "d/".repeat(30);
     let backup = |line: &str| cluster.shell(&format!("cd {desk} && outrigger backup {line}"));
+
     // These rows do not compress, so their snapshot needs several answers of the coordinator.
     let rows = "(echo id,v; head -c 1500000 /dev/urandom | base64 -w 4000 | nl -w1 -s,) > big.csv";
     cluster
@@ -246,6 +259,7 @@ fn assert_commands_need_no_key(cluster: &Hosts) {
     backup(&format!("configure --archive file:///backups/far --interval 200ms --key-file {key}"))
         .ok();
     assert!(backup(&format!("list --key-file {key}")).error(2).contains("the key file"));
+
     for line in ["create point", "list", "verify", "get 1", "delete point -a", "snapshot"] {
         backup(line).ok();
     }
@@ -262,6 +276,7 @@ fn an_archive_that_fails_is_shown_and_catches_up() {
     cluster.write(50);
     cluster.wait_for_state("-e", "archiving fails");
     assert!(situation("The archive stops").run(&mut cluster, "state -e").contains("not available"));
+
     cluster.ask("restart --content 0 -a").ok();
     cluster.shell("ln -s disk /backups/link; mv -T /backups/link /backups/prod").ok();
     cluster.wait_in_sync();
@@ -272,6 +287,7 @@ fn an_archive_that_fails_is_shown_and_catches_up() {
         1,
         "no gap"
     );
+
     // A host that starts without its mount must not begin an archive on its own disk.
     cluster.ask("stop -a").ok();
     cluster.shell("rm /backups/prod").ok();
@@ -291,11 +307,13 @@ fn a_content_that_the_archive_has_lost_is_named_and_spares_the_others() {
     let (_shared, cluster) = source(2, ARCHIVED);
     cluster.ask("backup create whole").ok();
     cluster.ask("stop -a").ok();
+
     let export = |to| {
         cluster
             .ask(&format!("backup export --content 0 --from file:///backups/prod --to {to}"))
             .ok()
     };
+
     let rows = export("whole");
     cluster.shell("rm -r /backups/prod/shards/1").ok();
     assert!(!rows.is_empty() && export("whole") == rows && export("latest") == rows);
@@ -311,6 +329,7 @@ fn a_second_site_follows_through_failovers_and_is_promoted() {
     for command in ["init", "state", "count", "put"] {
         book.run(&mut second, command);
     }
+
     fail_over(&mut first, 2);
     first.write(3000);
     second.kill(3);
@@ -318,11 +337,13 @@ fn a_second_site_follows_through_failovers_and_is_promoted() {
     wait_followed(&second);
     second.rows.clone_from(&first.rows);
     second.assert_all_rows();
+
     second.ask("recover -a -F").ok();
     second.ask("recover -r -a").ok();
     for key in 0..8 {
         second.expect_refusal(&format!("kv put {key} x"), "read-only");
     }
+
     // On a slow machine the source may be silent for a whole watch.
     eventually("the second site sees its source write", || {
         second.ask("backup promote --dry-run").err.contains("still writes")
@@ -335,6 +356,7 @@ fn a_second_site_follows_through_failovers_and_is_promoted() {
     first.ask("backup configure --interval 1h").ok();
     first.write(50);
     second.rows.clone_from(&first.rows);
+
     let mut book = situation("Change sites");
     book.run(&mut first, "stop");
     assert!(book.run(&mut second, "promote").contains("nothing is lost"));
@@ -376,9 +398,11 @@ fn a_second_site_and_its_own_archive_survive_the_expansion_of_the_source() {
     second.rows.clone_from(&first.rows);
     wait_followed(&second);
     second.assert_all_rows();
+
     for key in 0..8 {
         second.expect_refusal(&format!("kv put {key} x"), "read-only");
     }
+
     wait_archived(&second);
     second.assert_rows_of("backup export");
     drop(first);
@@ -400,6 +424,7 @@ fn every_situation_is_tested() {
             "{title}"
         );
     }
+
     let outside = [page.split("\n### ").next(), page.split("\n## Reference").last()];
     assert!(outside.iter().flatten().all(|text| !text.contains("```sh")), "a command has no test");
 }

@@ -28,22 +28,28 @@ fn every_changed_object_is_found() {
     cluster.ask("backup snapshot").ok();
     cluster.write(20);
     cluster.ask("stop -a").ok();
-    let (archive, mut named) = (open(&root), 0);
+
+    let archive = open(&root);
+    let mut named = 0;
     assert!(verify(&archive, &mut |_| named += 1).unwrap().findings.is_empty());
+
     let is_found = |name: &str| {
         let findings = verify(&archive, &mut |_| {}).unwrap().findings;
         findings.iter().any(
             |finding| matches!(finding, ArchiveError::Corrupt { object, .. } if object == name),
         )
     };
+
     let names = cluster.shell("find /backups/prod -type f -printf '%P\\n'").ok();
     let mut checked = 0;
     for (name, other) in names.lines().zip(names.lines().cycle().skip(1)) {
-        let (path, other) = (root.join(name), std::fs::read(root.join(other)).unwrap());
+        let path = root.join(name);
+        let other = std::fs::read(root.join(other)).unwrap();
         let sound = std::fs::read(&path).unwrap();
         let mut flipped = sound.clone();
         flipped[sound.len() / 2] ^= 4;
         std::fs::remove_file(&path).unwrap();
+
         // An upload that lost a race is no part of the archive.
         if is_found(name) {
             checked += 1;
@@ -54,9 +60,11 @@ fn every_changed_object_is_found() {
         }
         std::fs::write(&path, sound).unwrap();
     }
+
     assert!(checked >= named + 10, "{checked}: log and chunks, six manifests, and four indexes");
     std::fs::write(root.join("shards/0/manifest"), older).unwrap();
     assert!(is_found("shards/0/manifest"));
+
     cluster.shell("rm /backups/prod/cluster /backups/prod/shards/1/manifest").ok();
     cluster.expect_refusal("backup export --from file:///backups/prod", "its copy may lack");
     cluster.assert_rows_of("backup export --from file:///backups/prod --nearest");
@@ -81,20 +89,25 @@ fn a_hanging_archive_shows_its_lag_and_retains_log_only_within_its_budget() {
     cluster.kill_host(1);
     cluster.start_agent(1);
     cluster.ask("init cluster.toml -a").ok();
+
     for setting in ["slot_max_bytes=2097152", "retain_bytes=0", "checkpoint_bytes=1048576"] {
         cluster.ask(&format!("config --set {setting}")).ok();
     }
+
     cluster.ask("restart --cluster cluster.toml -a").ok();
     cluster.wait_in_sync();
     wait_archived(&cluster);
     eventually("the archive has no lag", || lag_bytes(&cluster) == Some(0.0));
+
     let inventory = || Inventory::read(&open(&shared.path().join("prod"))).unwrap();
     let needed = FileId::Segment(inventory().shards().next().unwrap().end.lsn >> 20).name();
     let needed = ["sdw1/primary", "sdw2/mirror"]
         .map(|replica| cluster.path(&format!("data/{replica}/gpseg0/wal/{needed}")));
     assert!(needed.iter().all(|segment| segment.exists()));
+
     // The archivers of content 0 hang at a pipe in the place of their manifest.
     cluster.shell("cd /backups/prod/shards && mkdir pipe && mkfifo pipe/manifest").ok();
+
     // Between two separate renames, an upload would create the missing directory again.
     let [own, pipe] = ["0", "pipe"].map(|name| shared.path().join("prod/shards").join(name));
     let swap = || renameat_with(CWD, &own, CWD, &pipe, RenameFlags::EXCHANGE).unwrap();
@@ -122,9 +135,11 @@ fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
     new.shell("mkdir -p /data/sdw2/mirror/gpseg0 && touch /data/sdw2/mirror/gpseg0/photo").ok();
     new.expect_refusal(RESTORE, "is not empty");
     new.shell("rm /data/sdw2/mirror/gpseg0/photo").ok();
+
     // The restore of content 0 hangs at a pipe in the place of its log.
     let object = new.shell("ls /backups/prod/shards/0/log/* | head -n 1").ok().trim().to_owned();
     new.shell(&format!("cp {object} saved && mkfifo pipe && mv pipe {object}")).ok();
+
     let mut restore = new.begin(RESTORE);
     eventually("both replicas have begun to restore", || {
         ["sdw1/primary", "sdw2/mirror"]
@@ -132,21 +147,26 @@ fn a_killed_restore_continues_with_its_plan_and_fills_more_contents() {
             .all(|dir| new.path(&format!("data/{dir}/gpseg0/restore/store")).exists())
     });
     restore.kill();
+
     for host in 1..=3 {
         new.kill_host(host);
     }
+
     new.shell(&format!("mv saved {object}")).ok();
     old.write(50);
     wait_archived(&old);
+
     for host in 1..=3 {
         new.start_agent(host);
     }
+
     let warning = new.ask(&format!("{RESTORE} --dry-run")).err;
     assert!(warning.contains("continues an interrupted restore"), "{warning}");
     new.ask(RESTORE).ok();
     new.assert_all_rows();
     wait_expanded(&new);
     assert_ne!(new.ask("kv count --direct --content 2").ok().trim(), "0");
+
     new.write(20);
     new.ask(RESTORE).ok();
     new.assert_all_rows();
@@ -166,6 +186,7 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     let mut second = site(&shared, 4, 2, "follow = 'file:///backups/prod'");
     second.ask("init site2.toml -a").ok();
     second.rows.clone_from(&old.rows);
+
     // The restart also gives the moves a higher epoch than a new coordinator has.
     old.ask("config --set expand_rate_bytes=3000").ok();
     old.ask("restart --cluster cluster.toml -a").ok();
@@ -178,10 +199,12 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     };
     eventually("the archive has moved rows", || is_moving(Target::Latest));
     old.ask("backup create moving").ok();
+
     expand.kill();
     for host in 1..=4 {
         old.kill_host(host);
     }
+
     // On a slow machine, the moves may have ended by now.
     let was_moving = is_moving(Target::Latest);
     assert!(!was_moving || is_moving(Target::Name("moving".to_owned())));
@@ -232,6 +255,7 @@ fn a_site_that_is_forced_without_the_new_contents_reads_all_before_the_expansion
     old.ask("expand four.toml -a").ok();
     old.ask("backup create expanded").ok();
     second.ask("start --cluster site2.toml").ok();
+
     let plan = second.ask("backup promote --force -a").ok();
     assert!(plan.contains("read only in part: the source was expanded"), "{plan}");
     second.rows.clone_from(&old.rows);
@@ -248,11 +272,13 @@ fn retention_deletes_old_objects_and_keeps_restore_points() {
         cluster.write(20);
         wait_archived(&cluster);
     }
+
     let later = cluster.shell("ls /backups/prod/shards/0/log/* | grep -v '#' | tail -n 1").ok();
     eventually("retention deletes the object", || {
         cluster.write(5);
         !Path::new(later.trim()).exists()
     });
+
     cluster.ask("stop -a").ok();
     cluster.ask("backup verify --deep --from file:///backups/prod").ok();
     cluster.assert_rows_of("backup export --from file:///backups/prod");
@@ -281,22 +307,27 @@ fn no_row_is_lost_in_an_s3_server_that_is_slowed_and_killed() {
     assert!(
         old.ask("backup configure --archive s3://bucket/careless").error(1).contains("If-Match")
     );
+
     set_mode("");
     old.ask("backup configure --archive s3://bucket/prod --interval 500ms --keep 6s -a").ok();
     set_mode("slow");
+
     for _ in 0..20 {
         old.write(500);
     }
+
     wait_archived(&old);
     old.write(5000);
     drop(server);
     fail_over(&mut old, 2);
     old.wait_for_state("-e", "archiving fails");
     old.write(5000);
+
     let _server = start_s3_server(dir.path());
     set_mode("");
     wait_archived(&old);
     old.ask("backup create last").ok();
+
     let mut new = site(&shared, 2, 2, "");
     new.rows.clone_from(&old.rows);
     old.write(50);

@@ -20,6 +20,7 @@ const REPLICAS: [[&str; 2]; 2] =
 fn puts(cluster: &Hosts, dir: &str) -> BTreeMap<u64, (String, u32)> {
     use base64::Engine;
     use outrigger_kv::store::{Op, Write};
+
     let mut found = BTreeMap::new();
     for block in cluster.ask(&format!("wal dump {dir} --json --data")).json() {
         for record in block["records"].as_array().unwrap() {
@@ -31,6 +32,7 @@ fn puts(cluster: &Hosts, dir: &str) -> BTreeMap<u64, (String, u32)> {
             }
         }
     }
+
     found
 }
 
@@ -56,7 +58,7 @@ fn every_acknowledged_row_is_in_both_logs() {
 
     let file = cluster.path("rows.csv");
     // Most rows of `x` wait for an earlier one, and are written together.
-    let repeated: String = (4..1000).map(|n| format!("x,{n}\n")).collect();
+    let repeated: String = (4..1000).map(|row| format!("x,{row}\n")).collect();
     std::fs::write(&file, format!("id,name\nx,1\ny,2\n{repeated}x,3\n")).unwrap();
     let output = kv("load rows.csv --key id --ack-log acks").ok();
     assert!(output.starts_with("999 of 999 rows committed"), "{output}");
@@ -92,6 +94,7 @@ fn every_acknowledged_row_is_in_both_logs() {
                 assert_eq!(ack["epoch"], 1);
             }
         }
+
         stored.append(&mut cluster.stored_rows(dirs[0]));
     }
     assert_eq!(stored.keys().collect::<Vec<_>>(), ["b", "x", "y"]);
@@ -103,19 +106,24 @@ fn every_acknowledged_row_is_in_both_logs() {
 fn a_failed_load_still_records_every_acknowledged_row() {
     // The file is valid when it is checked, and gets a bad line while its rows are being loaded.
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
-    let (file, acks) = (cluster.path("rows.csv"), cluster.path("acks"));
+    let file = cluster.path("rows.csv");
+    let acks = cluster.path("acks");
+
     // Larger than the read-ahead, so that the end is only read when the last row is due.
     let pad = "x".repeat(128 << 10);
-    let rows: String = (0..150).map(|n| format!("{n},{pad}\n")).collect();
+    let rows: String = (0..150).map(|row| format!("{row},{pad}\n")).collect();
     std::fs::write(&file, format!("id,pad\n{rows}")).unwrap();
+
     let load = cluster.begin("kv load rows.csv --key id --ack-log acks --rate 20");
     eventually("a row is acknowledged", || {
         std::fs::read_to_string(&acks).is_ok_and(|text| !text.is_empty())
     });
+
     let mut bad = std::fs::File::options().append(true).open(&file).unwrap();
     bad.write_all(b"no second field\n").unwrap();
     let error = load.finish().error(2);
     assert!(error.contains("line 152: column 2"), "{error}");
+
     // Every row before the bad line is committed, and so is in the acknowledgement log.
     assert_eq!(std::fs::read_to_string(&acks).unwrap().lines().count(), 150);
     assert_eq!(cluster.ask("kv count").ok(), "150\n");
@@ -128,10 +136,12 @@ fn a_killed_primary_is_replaced_and_catches_up() {
     cluster.kill(2);
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(20);
+
     cluster.ask("recover -a").ok();
     cluster.write(20);
     cluster.assert_all_rows();
     cluster.ask("stop -a").ok();
+
     let [first, second] = REPLICAS.map(|dirs| dirs.map(|dir| puts(&cluster, dir)));
     assert_eq!(first[0], first[1]);
     assert_eq!(first[0].len() + second[0].len(), cluster.rows.len());
@@ -144,8 +154,9 @@ fn a_store_failure_stops_the_instance() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     let primary = cluster.pid(2);
     std::fs::remove_dir_all(cluster.path(PRIMARY).join("store")).unwrap();
+
     let pad = "x".repeat(200 << 10);
-    let rows: String = (0..200).map(|n| format!("{n},{pad}\n")).collect();
+    let rows: String = (0..200).map(|row| format!("{row},{pad}\n")).collect();
     std::fs::write(cluster.path("rows.csv"), format!("id,pad\n{rows}")).unwrap();
     cluster.ask("kv load rows.csv --key id --timeout 30").ok();
     eventually("the primary exits", || !is_alive(primary));
@@ -158,10 +169,11 @@ fn a_store_failure_stops_the_instance() {
 fn a_load_keeps_the_order_of_equal_keys_and_ends_at_a_refused_row() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     let file = cluster.path("rows.csv");
-    let rows: String = (0..20_000).map(|n| format!("{},{n}\n", n % 10)).collect();
+    let rows: String = (0..20_000).map(|row| format!("{},{row}\n", row % 10)).collect();
     std::fs::write(&file, format!("id,n\n{rows}")).unwrap();
     cluster.ask("kv load rows.csv --key id").ok();
     assert!(cluster.ask("kv get 7").ok().contains("19997"));
+
     // The first row is too large for this log, and the second one waits for its place.
     std::fs::write(&file, format!("id,n\na,{}\nb,1\n", "x".repeat(300 << 10))).unwrap();
     let error = cluster.ask("kv load rows.csv --key id --in-flight 1").error(1);
@@ -175,9 +187,11 @@ fn all_processes_killed_at_once_come_back_with_every_row() {
     for host in 1..=2 {
         cluster.kill_host(host);
     }
+
     for host in 1..=2 {
         cluster.start_agent(host);
     }
+
     cluster.assert_all_rows();
     cluster.ask_until_ok("recover -a");
 }
@@ -220,6 +234,7 @@ fn a_process_that_cannot_start_says_why_and_what_to_do() {
         assert!(attempt(&elsewhere, &init).contains("is not empty"));
         assert_eq!(std::fs::read(dir.join("mine")).unwrap(), b"x");
     }
+
     cluster.expect_refusal("instance --config none.toml", "none.toml: cannot be read");
 }
 
@@ -231,6 +246,7 @@ fn an_unreachable_coordinator_is_an_error_within_the_timeout() {
         let error = run(&[verb, &nobody].concat()).error(2);
         assert!(error.contains("127.0.0.1:1: the request to the coordinator failed"), "{error}");
     }
+
     let error = run(&[&["kv", "get", "a"][..], &nobody].concat()).error(2);
     assert!(error.contains("no primary answered"), "{error}");
     let error = run(&[&["kv", "put", "a", "1"][..], &nobody].concat()).error(2);
@@ -243,12 +259,15 @@ fn every_shard_can_be_read_directly_without_a_coordinator() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.ask(&format!("{} --ack-log acks", cluster.wide_rows(0..100))).ok();
     assert_eq!(cluster.ask("kv count").ok(), "100\n");
+
     let scanned = cluster.ask("kv scan").ok();
     let keys: Vec<_> = scanned.lines().filter_map(|line| line.split('\t').next()).collect();
-    assert_eq!(keys, (0..100).map(|n| format!("{n:06}")).collect::<Vec<_>>());
+    assert_eq!(keys, (0..100).map(|row| format!("{row:06}")).collect::<Vec<_>>());
+
     // Its agent would start the coordinator again.
     cluster.signal_agent(1, Signal::STOP);
     cluster.kill(1);
+
     for (shard, primary) in ["sdw1:6000", "sdw2:6000"].into_iter().enumerate() {
         let acks = acknowledged(&cluster, shard);
         let key = acks[0]["key"].as_str().unwrap();
@@ -256,9 +275,11 @@ fn every_shard_can_be_read_directly_without_a_coordinator() {
             cluster.ask(&format!("kv {line} --direct --content {shard} --at {primary}")).ok()
         };
         assert_eq!(kv("count").trim().parse(), Ok(acks.len()));
+
         kv(&format!("get {key}"));
         kv(&format!("put {key} again"));
     }
+
     let error = cluster.ask("kv get 000000 --content 0");
     assert_eq!(error.code, Some(2), "a content is named with --direct alone: {}", error.err);
 }
@@ -271,8 +292,10 @@ fn a_full_disk_for_log_lines_does_not_stop_the_process() {
     let home = tempfile::tempdir().unwrap();
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let config = home.path().join("agent.toml");
-    let (dir, text) = (home.path().join("agent"), "log = \"debug\"\nlisten = ");
+    let dir = home.path().join("agent");
+    let text = "log = \"debug\"\nlisten = ";
     std::fs::write(&config, format!("data_dir = {dir:?}\n{text}[\"{free}\"]\n")).unwrap();
+
     let nowhere = std::fs::File::options().write(true).open("/dev/full").unwrap();
     let mut agent = Process::spawn(
         Command::new(BINARY).args(["agent", "--config"]).arg(config).stderr(nowhere),

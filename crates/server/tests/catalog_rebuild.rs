@@ -17,7 +17,7 @@ use crate::support::run;
 const KEYS: &str = "fts_probe_timeout = '10s'";
 const CATALOG_DIR: &str = "data/sdw1/coordinator";
 
-/// Returns the pid file of the coordinator, which changes when its agent notices a start or an exit.
+/// Returns the coordinator's pid file, which changes when its agent notices a start or an exit.
 fn coordinator_pid_file(cluster: &Hosts) -> Option<String> {
     std::fs::read_to_string(cluster.path("data/sdw1/agent/instances/1.pid")).ok()
 }
@@ -104,6 +104,7 @@ fn a_lost_catalog_is_rebuilt_and_no_acknowledged_row_is_lost() {
 /// The old data directory is found again.
 fn the_old_coordinator_is_refused(cluster: &Hosts, old: &Path, old_file: &str) {
     let file = cluster.path("old.toml");
+
     // The agent's own keys of these names follow in a table of their own.
     let (own, tables) = old_file.split_once("\n[").unwrap();
     let is_replaced = |line: &str| ["data_dir", "listen"].iter().any(|key| line.starts_with(key));
@@ -111,6 +112,7 @@ fn the_old_coordinator_is_refused(cluster: &Hosts, old: &Path, old_file: &str) {
     let listen = cluster.localize("sdw1:5491");
     let text = format!("data_dir = {old:?}\nlisten = [{listen:?}]\n{kept}\n[{tables}");
     std::fs::write(&file, text).unwrap();
+
     let ended = run(&["coordinator", "--config", file.to_str().unwrap()]);
     assert_eq!(ended.code, Some(2), "{}", ended.err);
     assert!(ended.err.contains("has no replica of the catalog"), "{}", ended.err);
@@ -126,13 +128,16 @@ fn rebuild_with_a_host_missing(cluster: &mut Hosts) {
     let doubts = not_proved(&page).join("\n");
     assert!(doubts.contains("host sdw3: its agent did not answer"), "{doubts}");
     assert!(doubts.contains("2 of 3 voters answered"), "{doubts}");
+
     for shard in [1, 2] {
         assert!(doubts.contains(&format!("content {shard}: not every")), "{doubts}");
     }
     assert!(!doubts.contains("content 0: not every"), "{doubts}");
+
     // No shard fails over while its configuration is not confirmed.
     eventually("shards 1 and 2 are unverified", || unproved_shards(cluster) == [1, 2]);
     cluster.start_agent(3);
+
     // An administrator starts the instances of the host again, and they report.
     eventually("all pairs are recovered", || {
         cluster.ask("recover -a --timeout 5");
@@ -156,6 +161,7 @@ fn rebuild_after_a_kill(cluster: &mut Hosts) {
     lose_catalog(cluster, "third-loss");
     let before = coordinator_pid_file(cluster);
     let begun = cluster.begin("rebuild-catalog -a --agent sdw1:7070");
+
     // Killed as soon as the coordinator is being created: it may already have its catalog or not.
     eventually("the new coordinator is started", || coordinator_pid_file(cluster) != before);
     drop(begun);

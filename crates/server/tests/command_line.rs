@@ -62,6 +62,7 @@ fn dry_runs_name_the_cluster_and_change_nothing(cluster: &Hosts) {
             "{line}: {plan}"
         );
     }
+
     assert_eq!(cluster.ask("stop --dry-run --json").json()[0]["cluster"], "runbook");
     cluster.ask("cert tls --client app --dry-run").ok();
     assert!(!cluster.path("tls").exists() && !cluster.path("data/archive").exists());
@@ -76,6 +77,7 @@ fn init_keeps_the_context_of_a_namesake(cluster: &Hosts) {
     std::fs::write(&other, &namesake).unwrap();
     assert!(bare(cluster, "init cluster.toml -a").ok().contains("context is runbook-2"));
     assert_eq!(std::fs::read_to_string(&other).unwrap(), namesake);
+
     std::fs::write(&own, "corrupt").unwrap();
     assert!(bare(cluster, "state").err.contains("runbook-2.toml"));
     std::fs::remove_file(own).unwrap();
@@ -85,14 +87,17 @@ fn contexts_follow_the_cluster(cluster: &Hosts) {
     bare(cluster, "context delete runbook").ok();
     cluster.expect_refusal("state --cluster runbook", "nor a saved context");
     assert_eq!(bare(cluster, "kv count --json --cluster cluster.toml").json()[0]["count"], 1);
+
     bare(cluster, "context save mine --coordinator sdw1:7000").ok();
     cluster
         .shell("OUTRIGGER_COORDINATOR=127.0.0.1:1 OUTRIGGER_CLUSTER=mine outrigger kv get a")
         .ok();
     bare(cluster, "standby init --host sdw2 -a").ok();
+
     let addresses = cluster.localize("sdw1:7000,sdw2:7000");
     let expected = json!([{ "name": "mine", "current": true, "addresses": addresses }]);
     assert_eq!(bare(cluster, "context list --json").json()[0]["contexts"], expected);
+
     let plan = bare(cluster, "standby activate --dry-run").ok();
     assert!(plan.contains(&cluster.localize("at sdw2:7000")), "{plan}");
 }

@@ -40,6 +40,7 @@ fn assert_interrupt_cleans_up(demo: Process, dir: &Path, at_least: usize) {
     // One count may miss a process, because its command line is empty during `exec`.
     eventually("the demo has started its processes", || processes(dir).len() > at_least);
     demo.signal(Signal::INT);
+
     let result = demo.finish();
     assert_eq!(result.code, Some(130), "{}{}", result.out, result.err);
     assert!(result.err.contains("everything was stopped and cleared away"), "{}", result.err);
@@ -57,10 +58,12 @@ fn run_disturbed_demo(options: &[&str], disturb: impl FnOnce(&Path)) -> Value {
     let home = tempfile::tempdir().unwrap();
     let (demo, dir) = demo(home.path(), &[&SMALL[..], &["--json"], options].concat());
     disturb(&dir);
+
     let result = demo.finish();
     assert_eq!(result.code, Some(0), "{}{}", result.out, result.err);
     assert_eq!(processes(&dir), [0_u32; 0]);
     assert!(!dir.parent().unwrap().exists(), "the directories that it made are gone");
+
     let report: Value = serde_json::from_str(result.out.lines().last().unwrap()).unwrap();
     assert_eq!((number(&report, "rows_lost"), &report["logs_identical"]), (0, &true.into()));
     assert!(number(&report, "rows_acked") > number(&report, "acked_before_kill"), "{report}");
@@ -79,6 +82,7 @@ fn assert_recovered(report: &Value) {
         "{report}"
     );
     assert_eq!(report["recover_mode"], "incremental", "{report}");
+
     let missed = number(report, "missed_bytes");
     assert!(missed >= 1 << 20, "{report}");
     assert!(number(report, "recover_bytes") <= missed + missed / 100 + (64 << 10), "{report}");
@@ -119,6 +123,7 @@ fn keep_leaves_the_files_and_says_where() {
     let (mut demo, dir) = demo(home.path(), &[&SMALL[..], &["--keep"]].concat());
     demo.read_until("instances run below");
     demo.signal(Signal::INT);
+
     let result = demo.finish();
     assert_eq!(result.code, Some(130));
     assert!(result.err.contains(&format!("kept in {}", dir.display())), "{}", result.err);
@@ -133,15 +138,19 @@ fn invalid_options_are_refused_before_anything_is_created() {
     fs::write(home.path().join("file"), "id,name\na,1\n").unwrap();
     fs::create_dir(home.path().join("full")).unwrap();
     fs::write(home.path().join("full/mine"), "x").unwrap();
+
     let demo = |arguments: &[&str]| run(&[&["demo"], arguments].concat()).error(2);
     let error = demo(&["--dir", &path("file/below")]);
     assert!(error.contains("file/below") && error.contains("cannot be made"), "{error}");
+
     let error = demo(&["--dir", &path("full")]);
     assert!(error.contains("is not empty"), "{error}");
     assert_eq!(fs::read(home.path().join("full/mine")).unwrap(), b"x");
+
     let new = path("new");
     let error = demo(&["--dir", &new, "--input", &path("none.csv"), "--key", "id"]);
     assert!(error.contains("none.csv"), "{error}");
+
     let error = demo(&["--dir", &new, "--input", &path("file"), "--key", "nope"]);
     assert!(error.contains("no column \"nope\""), "{error}");
     for (arguments, reason) in [
@@ -161,12 +170,14 @@ fn invalid_options_are_refused_before_anything_is_created() {
 fn a_lost_host_loses_no_row_and_the_kept_logs_verify() {
     let home = tempfile::tempdir().unwrap();
     let (mut demo, dir) = demo(home.path(), &[&SMALL[..], &["--json", "--keep"]].concat());
+
     // It stays up until it is interrupted.
     let line = demo.next_line().unwrap();
     let report: Value = serde_json::from_str(&line).unwrap();
     assert_eq!((&report["kill"], &report["mirroring"]), (&"host".into(), &"group".into()));
     assert_eq!(number(&report, "rows_lost"), 0, "{report}");
     assert_recovered(&report);
+
     let acks = fs::read_to_string(dir.join("acks.jsonl")).unwrap();
     assert_eq!(acks.lines().count() as u64, number(&report, "rows_acked"));
     let coordinator = report["coordinator"].as_str().unwrap();
@@ -174,12 +185,15 @@ fn a_lost_host_loses_no_row_and_the_kept_logs_verify() {
     let key = ack["key"].as_str().unwrap();
     let tls = report["tls"].as_str().unwrap();
     run(&["kv", "get", key, "--coordinator", coordinator, "--tls", tls]).ok();
+
     let refused = run(&["kv", "get", key, "--coordinator", coordinator]).error(2);
     assert!(refused.contains("certificate"), "{refused}");
     demo.signal(Signal::INT);
+
     let result = demo.finish();
     assert_eq!(result.code, Some(0), "{}{}", result.out, result.err);
     assert_eq!(processes(&dir), [0_u32; 0]);
+
     let replicas = [("h1", "primaries", 0), ("h2", "mirrors", 0), ("h3", "primaries", 2)];
     for (host, kind, shard) in replicas {
         let replica = dir.join(host).join(kind).join(format!("gpseg{shard}"));
@@ -256,13 +270,15 @@ fn without_mirrors_the_cluster_shuts_down_and_starts_only_with_all_data() {
 fn every_input_row_is_loaded_despite_the_kill() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("rows.csv");
-    let rows = (0..900).map(|n| format!("k{},v{n}\n", n % 890));
+    let rows = (0..900).map(|row| format!("k{},v{row}\n", row % 890));
     fs::write(&file, std::iter::once("id,v\n".to_owned()).chain(rows).collect::<String>()).unwrap();
+
     let file = file.display().to_string();
     let options = ["--input", &file, "--key", "id", "--kill", "primary", "--json"];
     let (demo, _) = demo(home.path(), &[&SMALL[..], &options].concat());
     let result = demo.finish();
     assert_eq!(result.code, Some(0), "{}{}", result.out, result.err);
+
     let report: Value = serde_json::from_str(result.out.lines().last().unwrap()).unwrap();
     assert!(number(&report, "rows_acked") > 900, "{report}");
 }

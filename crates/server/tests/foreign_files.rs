@@ -35,7 +35,8 @@ fn a_directory_that_is_not_free_is_refused_when_it_is_named() {
 
     cluster.kill_host(2);
     cluster.write(5);
-    let (sdw2, sdw3) = (cluster.localize("sdw2:"), cluster.localize("sdw3:"));
+    let sdw2 = cluster.localize("sdw2:");
+    let sdw3 = cluster.localize("sdw3:");
     let line = format!("{sdw2}8000|/data/sdw2/mirror/gpseg0 {sdw3}8001|/data/other");
     cluster.shell(&format!("echo '{}' > plan", line.replace(':', "|"))).ok();
     cluster.expect_refusal("recover -i plan -a", "is not empty");
@@ -53,9 +54,11 @@ fn a_cluster_is_neither_created_nor_enlarged_over_other_files() {
     let keys = format!("{PATIENT}\nmirroring = 'none'");
     let mut cluster = Hosts::new(3, 2, &keys);
     cluster.shell("echo 'data_roots = [\"/data/sdw2\"]' >> data/sdw2/etc/agent.toml").ok();
+
     for host in 1..=3 {
         cluster.start_agent(host);
     }
+
     let refuse = |command: &str, dir: &str| {
         let file = format!("data/{dir}/photo");
         put_file(&cluster, &file);
@@ -80,6 +83,7 @@ fn a_removed_instance_takes_only_its_own_files_with_it() {
     cluster.ask(create).ok();
     cluster.ask("remove-standby -a").ok();
     assert!(!cluster.path("data/sdw2/standby").exists());
+
     cluster.ask(create).ok();
     put_file(&cluster, "data/sdw2/standby/notes");
     cluster.ask("remove-standby -a").ok();

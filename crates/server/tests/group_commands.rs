@@ -34,6 +34,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
         )
         .unwrap()
     };
+
     // The witness names the other nodes.
     let group = |verb: &[&str]| run(&[&["group", "--peers", &peers[2]], verb].concat());
     let wait_for_roles = |roles: [&str; 3]| {
@@ -70,7 +71,8 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let config = NodeConfig::new(dir.path().join("other"), &peers[0], &peers[..1]);
     let stranger = Node::<Counter>::open_blocking(config).unwrap();
     stranger.init_blocking().unwrap();
-    let (state, other) = (group(&["state"]), stranger.status().borrow().group.unwrap());
+    let state = group(&["state"]);
+    let other = stranger.status().borrow().group.unwrap();
     let finding = format!("{} belongs to another group, {other}", peers[0]);
     assert!(state.code == Some(1) && state.out.contains(&finding), "{}", state.out);
     assert!(group(&["switchover", "--to", &peers[0]]).error(2).contains("no node of this group"));

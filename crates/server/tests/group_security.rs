@@ -44,6 +44,7 @@ impl Group {
         let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("group-security");
         drop(std::fs::remove_dir_all(&home));
         std::fs::create_dir_all(&home).unwrap();
+
         let path = |name: &str| home.join(name).display().to_string();
         // An embedder's subscriber writes every line that it gets.
         let log = Arc::new(std::fs::File::create(path("log")).unwrap());
@@ -51,11 +52,13 @@ impl Group {
         run(&["cert", &path("tls"), "--host", "h1", "--operator", "ann", "--client", "app"]).ok();
         run(&["cert", &path("other"), "--operator", "ann"]).ok();
         ["data", "archive"].iter().for_each(|name| std::fs::create_dir(path(name)).unwrap());
+
         let [_, _, high, low] = std::process::id().to_be_bytes();
         let address = format!("127.78.{high}.{low}:7411");
         let mut config = NodeConfig::new(path("data"), &address, [&address]).with_replicas(1);
         config.tls = Some(path("tls/host-h1").into());
         config.archive = Some(format!("file://{}", path("archive")));
+
         let node = Node::open_blocking(config).unwrap();
         node.init_blocking().unwrap();
         eventually("the node takes a write", || node.write_blocking(1).is_ok());
@@ -87,13 +90,16 @@ fn a_node_refuses_clients_other_authorities_and_plaintext() {
 #[ignore = "slow"]
 fn strangers_cannot_flood_the_log_of_an_embedder() {
     const STRANGERS: usize = 500;
+
     for _ in 0..STRANGERS {
         let mut stream = TcpStream::connect(&GROUP.address).unwrap();
         stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
         drop(stream.read_to_end(&mut Vec::new()));
     }
+
     let written = || GROUP.log().matches("rejecting a peer").count();
     assert!((1..STRANGERS / 2).contains(&written()), "{} lines", written());
+
     // The rest is counted, although no further stranger comes.
     eventually("every stranger is logged or counted", || {
         let log = GROUP.log();
@@ -114,7 +120,8 @@ fn only_the_owner_can_read_the_files_of_a_node_under_any_umask() {
 #[test]
 #[ignore = "slow"]
 fn a_node_without_a_certificate_stays_on_loopback() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), "192.0.2.1:7411");
+    let dir = tempfile::tempdir().unwrap();
+    let address = "192.0.2.1:7411";
     let opened = Node::<Counter>::open_blocking(NodeConfig::new(dir.path(), address, [address]));
     assert!(opened.err().unwrap().to_string().contains("plaintext"));
 }

@@ -26,6 +26,7 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
     let witness = cluster.path(MIRROR).join("wal");
     let inode = witness.metadata().unwrap().ino();
     let taken = TcpListener::bind(cluster.localize("sdw2:8000")).unwrap();
+
     cluster.write(20);
     for mode in ["", "-F"] {
         let line = format!("recover --content 0 -a --timeout 2 {mode}");
@@ -36,6 +37,7 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
                     cluster.ask(&line).out.contains(message)
                 });
             });
+
             eventually("the recovery has finished", || {
                 cluster.shell("for key in a b c d e f; do outrigger kv delete $key; done").ok();
                 recovery.is_finished()
@@ -43,6 +45,7 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
         });
         assert_eq!(witness.metadata().unwrap().ino(), inode, "{mode}");
     }
+
     drop(taken);
     cluster.ask_until_ok("recover -a");
     cluster.assert_all_rows();
@@ -72,19 +75,23 @@ fn recover_restarts_processes_that_hang() {
             .shell(&format!("kill -STOP $(cut -d' ' -f1 data/*/agent/instances/{dbid}.pid)"))
             .ok();
     };
+
     // The primary of content 1 has lost its mirror, so nothing can replace it.
     suspend(&cluster, 6);
     cluster.write(20);
+
     // That primary, the mirror of content 0, and the standby.
     [3, 5, 8].into_iter().for_each(|dbid| suspend(&cluster, dbid));
     eventually("three instances count as dead", || {
         cluster.ask("state -e").out.matches("= dead: no heartbeat").count() == 3
     });
+
     let output = cluster.ask("recover -a").ok();
     assert!(
         output.contains("dbid 3 runs, but counts as dead") && !output.contains(" full "),
         "{output}"
     );
+
     // A mirror that is back in sync before the old primary has exited takes over from it.
     cluster.ask_until_ok("recover -r -a");
     cluster.wait_in_sync();
@@ -95,9 +102,11 @@ fn recover_restarts_processes_that_hang() {
 #[ignore = "slow"]
 fn a_primary_exits_when_an_old_copy_takes_the_place_of_its_directory() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
-    let (dir, copy) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("copy"));
+    let dir = cluster.path("data/sdw2/primary/gpseg1");
+    let copy = cluster.path("copy");
     eventually("the directory is copied", || cluster.shell("cp -aT data/sdw2/primary/gpseg1 copy"));
     cluster.write(20);
+
     // As with a mount, the path leads to a directory at every moment.
     renameat_with(CWD, &dir, CWD, &copy, RenameFlags::EXCHANGE).unwrap();
     let log = "data/sdw2/agent/instances/3.log";
@@ -115,12 +124,15 @@ fn a_coordinator_whose_log_output_hangs_still_fails_over() {
     let mut cluster = Hosts::new(2, 2, KEYS);
     let log = "data/sdw1/agent/instances/1.log";
     cluster.shell(&format!("mkdir -p $(dirname {log}) && mkfifo {log}")).ok();
+
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let pipe = rustix::fs::open(cluster.path(log), flags, Mode::empty()).unwrap();
     while rustix::io::write(&pipe, &[0; 512]).is_ok() {}
+
     for host in 1..=2 {
         cluster.start_agent(host);
     }
+
     let init = cluster.ask("init cluster.toml -a");
     fs::remove_file(cluster.path(log)).unwrap();
     init.ok();
@@ -136,10 +148,12 @@ fn replaced_data_stays_aside_until_the_replica_is_in_sync() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
     cluster.write(20);
+
     // As an agent runs it, but without the start that follows.
     cluster.shell(&format!("OUTRIGGER_EXIT_REPORT=1 outrigger {REBUILD}")).ok();
     let aside = cluster.path(MIRROR).join("set-aside");
     assert!(aside.join("wal").is_dir());
+
     cluster.ask("recover -a").ok();
     eventually("the replaced data is deleted", || !aside.exists());
 }
@@ -151,12 +165,14 @@ fn processes_start_with_the_last_known_addresses_of_a_name_that_does_not_resolve
     let ip = format!("[\"{}\"]", cluster.localize("sdw2:").trim_end_matches(':'));
     let file = fs::read_to_string(cluster.path("cluster.toml")).unwrap();
     fs::write(cluster.path("cluster.toml"), file.replace(&ip, "[\"sdw2.invalid\"]")).unwrap();
+
     for host in 1..=2 {
         let dir = cluster.path(&format!("data/sdw{host}/agent"));
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("addresses.json"), format!("{{\"sdw2.invalid\": {ip}}}")).unwrap();
         cluster.start_agent(host);
     }
+
     assert!(cluster.ask("init cluster.toml -a").ok().contains("sdw2.invalid"));
     cluster.write(20);
     cluster.assert_all_rows();
@@ -181,6 +197,7 @@ impl Service {
         let mut command = Command::new(program);
         command.args(["agent", "--config"]).arg(cluster.path("data/sdw2/etc/agent.toml"));
         command.stdout(Stdio::null()).stderr(Stdio::null());
+
         let service = Self(Process::spawn(&mut command).unwrap());
         eventually("the agent listens", || {
             std::net::TcpStream::connect(cluster.localize("sdw2:7070")).is_ok()
@@ -209,6 +226,7 @@ fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() 
     let program = bin.path().join("outrigger");
     fs::hard_link(BINARY, &program).unwrap();
     let mut cluster = Hosts::new(2, 2, KEYS);
+
     cluster.start_agent(1);
     let mut agent = Service::start(&cluster, &program);
     cluster.ask("init cluster.toml -a").ok();
@@ -235,6 +253,7 @@ fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() 
     fs::write(cluster.path("new"), script).unwrap();
     cluster.shell(&format!("install new {}", program.display())).ok();
     cluster.shell("cd data/sdw2/agent/instances && rm 4.log && mkdir 4.log 4.pid 4.toml.new").ok();
+
     cluster.ask("stop --host sdw2 -a").ok();
     cluster.ask("recover -a").ok();
     assert_eq!(fs::read_to_string(cluster.path("data/upgraded")).unwrap(), "instance\ninstance\n");
@@ -259,12 +278,14 @@ fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
     for host in 1..=2 {
         cluster.start_agent(host);
     }
+
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
     let port = range.split_whitespace().next().unwrap();
     let own = cluster.localize("sdw2:").replace(':', "\"");
     let file = fs::read_to_string(cluster.path("cluster.toml")).unwrap();
     let file = file.replace("= 6000", &format!("= {port}")).replace(&own, "192.0.2.99\"");
     fs::write(cluster.path("cluster.toml"), file).unwrap();
+
     let output = cluster.ask("init cluster.toml -a").err;
     assert!(output.contains(&format!("on sdw1 may take port {port}")), "{output}");
     assert!(output.contains("192.0.2.99 is no address of sdw2"), "{output}");
@@ -277,10 +298,13 @@ fn instances_whose_disks_are_swapped_say_so_and_keep_their_data() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.write(20);
     cluster.ask("stop --host sdw2 -a").ok();
-    let (primary, mirror) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path(MIRROR));
+
+    let primary = cluster.path("data/sdw2/primary/gpseg1");
+    let mirror = cluster.path(MIRROR);
     let swap = || renameat_with(CWD, &primary, CWD, &mirror, RenameFlags::EXCHANGE).unwrap();
     let inodes = || [&primary, &mirror].map(|dir| dir.join("wal").metadata().unwrap().ino());
     let before = inodes();
+
     swap();
     let message = "holds another instance";
     eventually("both instances report the swap", || {

@@ -75,6 +75,7 @@ impl Hostile {
             version: ConfigVersion(0),
             session: SessionId(1),
         };
+
         let hello = Message::Hello {
             role: Role::Client,
             from: InstanceId::default(),
@@ -84,6 +85,7 @@ impl Hostile {
             history: History::default(),
         };
         stream.write_all(&encode(&envelope, &hello).unwrap()).ok()?;
+
         // A `Welcome`, or a part of it.
         let welcomed = stream.read(&mut [0; 64]).is_ok_and(|bytes| bytes > 0);
         welcomed.then_some(Self { stream, envelope, op: 0 })
@@ -105,6 +107,7 @@ impl Hostile {
             Flood::Puts => put(self.op, &large_row()),
             Flood::Nonsense => Bytes::from_static(b"\x01\xff"),
         };
+
         let mut sent = 0;
         while sent < bytes {
             let request = self.request(&body);
@@ -113,10 +116,12 @@ impl Hostile {
             }
             sent += request.len();
         }
+
         // The largest frame without its last byte: the server reserves its memory until that byte
         // comes.
         let request = self.request(&put(self.op, "half"));
         let sent = self.stream.write_all(&request[..request.len() - 1]);
+
         // An error means that the connection is full or closed, so the server has taken all it
         // takes.
         drop(sent);
@@ -194,6 +199,7 @@ fn instance_memory_is_bounded_with_clients_that_never_read() {
     let sampler = sample_memory(&cluster);
     let clients = attack(&cluster, &[Flood::Gets, Flood::Puts, Flood::Nonsense], 4 << 20);
     assert_below_limit(&sampler, "all kinds");
+
     // Other clients are served meanwhile.
     assert!(!cluster.ask(&format!("kv get {}", large_row())).ok().is_empty());
     drop(clients);
@@ -209,7 +215,9 @@ fn coordinator_memory_is_bounded_with_clients_that_never_read() {
     let kinds = [Flood::Gets, Flood::Puts, Flood::Nonsense];
     let clients =
         flood(&cluster.localize("sdw1:7000"), &identity, ShardId(-1), 64, &kinds, 4 << 20);
+
     assert_below_limit(&sampler, "through the coordinator");
+
     // Other clients are served meanwhile.
     assert!(cluster.ask("kv put other row --timeout 60").ok().starts_with("committed"));
     assert_eq!(cluster.ask("kv get other --timeout 60").ok(), "row\n");
@@ -231,9 +239,11 @@ fn instance_memory_is_bounded_under_every_load() {
             if frozen {
                 cluster.signal(4, Signal::STOP);
             }
+
             for _ in 0..3 {
                 drop(attack(&cluster, kinds, 48 << 20));
             }
+
             let names: Vec<_> = kinds
                 .iter()
                 .map(|kind| match kind {
@@ -242,6 +252,7 @@ fn instance_memory_is_bounded_under_every_load() {
                     Flood::Nonsense => "nonsense",
                 })
                 .collect();
+
             assert_below_limit(
                 &sampler,
                 &format!("{}, mirror frozen: {frozen}", names.join(" and ")),

@@ -59,14 +59,19 @@ async fn every_listener_serves_only_connections_that_name_it() {
         // A standby serves nothing else.
         ("sdw2:7000", -1, Role::Operator, encoded(&Request::Activate { force: false })),
     ];
+
     let mut served = Vec::new();
     for (address, shard, role, body) in listeners {
         let target = nameless(&cluster, address, shard, role);
         let named = RpcClient::new(None).connect(&target).await.unwrap();
-        let (own, other) = (named.cluster(), ClusterId(7));
-        let (this, another) = (named.instance(), InstanceId(7));
-        let (no_cluster, nobody) = (target.cluster, target.instance);
+        let own = named.cluster();
+        let other = ClusterId(7);
+        let this = named.instance();
+        let another = InstanceId(7);
+        let no_cluster = target.cluster;
+        let nobody = target.instance;
         let mistakes = [(other, this), (own, another), (no_cluster, this), (own, nobody)];
+
         for (cluster, instance) in mistakes {
             let target = RpcTarget { cluster, instance, ..target.clone() };
             if let Ok(connection) = RpcConnection::connect(&target, None).await
@@ -75,12 +80,15 @@ async fn every_listener_serves_only_connections_that_name_it() {
                 served.push(target);
             }
         }
+
         if RpcClient::new(None).for_cluster(other).connect(&target).await.is_ok() {
             served.push(target);
         }
+
         // The request itself is valid, and the refusals have not disturbed the process.
         ask(&named, &body).await.unwrap();
     }
+
     assert_eq!(served, []);
     cluster.assert_all_rows();
 }
@@ -94,15 +102,19 @@ fn boot_copies(cluster: &Hosts) -> (LoopbackNetwork, Vec<Process>) {
         let old = cluster.localize(&format!("sdw{host}:")).replace(':', "");
         let new = network.address(host - 1);
         file = file.replace(&old, &new.to_string());
+
         // The copy is repeated if the agent has replaced a file meanwhile.
         let copy = format!("rm -rf copy{host} && cp -a data/sdw{host}/agent copy{host}");
         eventually("the agent's directory is copied", || cluster.shell(&copy));
         cluster.shell(&format!("rm copy{host}/instances/*")).ok();
-        let (dir, config) = (cluster.path(&format!("copy{host}")), cluster.path("agent.toml"));
+
+        let dir = cluster.path(&format!("copy{host}"));
+        let config = cluster.path("agent.toml");
         let text = format!("data_dir = '{}'\nlisten = '{new}:7070'\n", dir.display());
         std::fs::write(&config, text).unwrap();
         agents.push(agent(BINARY, &config));
     }
+
     std::fs::write(cluster.path("copy.toml"), file).unwrap();
     (network, agents)
 }
@@ -115,6 +127,7 @@ fn copies_start_no_process_and_say_why() {
     let copy = format!("--cluster copy.toml --coordinator {}:7000", network.address(0));
     let state = cluster.ask(&format!("state {copy}")).out;
     assert!(state.contains("this machine stays out of the cluster"), "{state}");
+
     cluster.expect_refusal(&format!("start {copy} --timeout 1"), "stays out");
     cluster.expect_refusal(&format!("rebuild-catalog {copy} --force -a"), "stays out");
     assert_eq!(cluster.shell("ls copy?/instances/*.log").out, "");
@@ -129,9 +142,11 @@ fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
     let readdress = "start --cluster copy.toml --readdress --timeout 10";
     cluster.expect_refusal(readdress, "still answers at its old address");
     cluster.expect_refusal("start --cluster cluster.toml --new-id", "is not a copy");
+
     // The copies have kept the addresses of a second network, which lead to production from here.
     let file = |name: &str| std::fs::read_to_string(cluster.path(name)).unwrap();
-    let (copy, original) = (file("copy.toml"), file("cluster.toml"));
+    let copy = file("copy.toml");
+    let original = file("cluster.toml");
     let with_both = |(new, old): (&str, &str)| match (
         new.strip_prefix("agent = "),
         old.strip_prefix("agent = "),
@@ -139,13 +154,16 @@ fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
         (Some(new), Some(old)) => format!("agent = [{new}, {old}]\n"),
         _ => format!("{new}\n"),
     };
+
     let shared: String = copy.lines().zip(original.lines()).map(with_both).collect();
     std::fs::write(cluster.path("shared.toml"), shared).unwrap();
     cluster.expect_refusal("start --cluster shared.toml --new-id -a", "of the original");
     cluster.expect_refusal(&format!("{PRODUCTION} restart --cluster shared.toml -a"), "stays out");
+
     for command in ["state", "start", "restart -a", "restart --content 0 -a", "recover -a"] {
         cluster.expect_refusal(&format!("{PRODUCTION} {command} --cluster copy.toml"), "stays out");
     }
+
     cluster.write(20);
     cluster.wait_in_sync();
     assert_eq!(cluster.state().unwrap()["cluster"], before["cluster"]);
@@ -166,8 +184,10 @@ fn the_file_of_another_cluster_changes_nothing_in_production() {
     }
 
     // One address of production was left in the file.
-    let (own, foreign) = (test.localize("sdw3:"), cluster.localize("sdw3:"));
-    let (own, foreign) = (own.trim_end_matches(':'), foreign.trim_end_matches(':'));
+    let own = test.localize("sdw3:");
+    let foreign = cluster.localize("sdw3:");
+    let own = own.trim_end_matches(':');
+    let foreign = foreign.trim_end_matches(':');
     test.shell(&format!("sed s/{own}/{foreign}/ cluster.toml > mixed.toml")).ok();
     test.expect_refusal("init mixed.toml -a --timeout 10", "belongs to cluster");
 
@@ -209,12 +229,14 @@ impl OldAddresses {
 #[test]
 #[ignore = "slow"]
 fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
-    let (shared, keys) = (tempfile::tempdir().unwrap(), format!("{ARCHIVED}\n{STANDBY}"));
+    let shared = tempfile::tempdir().unwrap();
+    let keys = format!("{ARCHIVED}\n{STANDBY}");
     let mut cluster = site(&shared, 3, 3, &keys);
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
     wait_archived(&cluster);
     let original = cluster.state().unwrap()["cluster"].clone();
+
     // The directories of hosts that crashed are what disk snapshots of them would hold.
     for host in 1..=3 {
         cluster.kill_host(host);
@@ -222,7 +244,8 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     let old = cluster.renumber(3, &format!("{PATIENT}\n{keys}"));
     cluster.shell("cp cluster.toml copy.toml").ok();
     let list = "find /backups/ -type f -printf '%p %s %T@\\n' | sort";
-    let (archive, old_addresses) = (cluster.shell(list).ok(), OldAddresses::watch(&old));
+    let archive = cluster.shell(list).ok();
+    let old_addresses = OldAddresses::watch(&old);
     for host in 1..=3 {
         cluster.start_agent(host);
     }
@@ -238,6 +261,7 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     let state = cluster.state().unwrap();
     assert_ne!(state["cluster"], original);
     assert!(state["archive"].is_null(), "{state}");
+
     // The standby and the voters belong to the new cluster, too.
     cluster.kill_host(1);
     cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
@@ -258,6 +282,7 @@ async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the
     agent.call(&stop).await.unwrap();
     cluster.wait_for_state("--agent sdw1:7070", "was stopped");
     std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
+
     // Nothing kept the first connection alive while this thread waited.
     let agent = RpcClient::new(None).connect(&target).await.unwrap();
     let Ok(AgentResponse::Inventory { cluster: id, coordinator_epoch, catalog_backup, .. }) =

@@ -26,23 +26,28 @@ const STEPS: [&str; 6] = [
 fn back_to(step: usize, dir: &Path) {
     let name = Replica::read_identity(dir).unwrap().instance.to_string();
     fs::write(dir.join("newborn"), name).unwrap();
+
     // These files are created after all of the steps.
     for later in ["owned-by", "probe", "release", "wal/probe", "wal/method"] {
         fs::remove_file(dir.join(later)).ok();
     }
+
     if step == 5 {
         return;
     }
+
     let segment = fs::read_dir(dir.join("wal"))
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .find(|path| path.is_file() && path.file_name().is_some_and(|name| name != "lock"))
         .unwrap();
+
     if step == 4 {
         fs::rename(dir.join("control-0"), dir.join("control-new")).unwrap();
     } else {
         fs::remove_file(dir.join("control-0")).unwrap();
     }
+
     fs::remove_file(dir.join("control-1")).unwrap();
     fs::remove_dir_all(dir.join("store")).unwrap();
     match step {
@@ -84,6 +89,7 @@ fn an_interrupted_creation_resumes_with_the_same_identity() {
         let identity = Replica::read_identity(&dir).unwrap();
         fs::remove_dir_all(&dir).unwrap();
         create(&cluster, verb, dbid);
+
         for (step, what) in STEPS.iter().enumerate() {
             back_to(step, &dir);
             create(&cluster, verb, dbid);
@@ -104,9 +110,11 @@ fn a_resumed_creation_keeps_foreign_files() {
         assert!(error.contains("is not empty"), "{error}");
         assert!(dir.join("wal").exists());
     };
+
     back_to(3, &dir);
     fs::write(dir.join("mine"), "x").unwrap();
     assert_refused();
+
     // Without the marker, nothing proves that the log belongs to an unfinished creation.
     fs::remove_file(dir.join("mine")).unwrap();
     fs::remove_file(dir.join("newborn")).unwrap();

@@ -26,12 +26,14 @@ fn file(home: &Path, hosts: usize, segments_per_host: usize, mirroring: &str) ->
          coordinator = {{ host = \"sdw0\", data_dir = \"/data/coordinator\" }}\n\
          data_dirs = [\"/data/primary\"]\nmirror_data_dirs = [\"/data/mirror\"]\n"
     );
+
     for host in 0..hosts {
         let number = host + 1;
         text += &format!(
             "[[host]]\nname = \"sdw{host}\"\naddresses = [\"10.0.0.{number}\"]\nagent = \"10.0.0.{number}:7070\"\n"
         );
     }
+
     let path = home.join(format!("{hosts}x{segments_per_host}-{mirroring}.toml"));
     std::fs::write(&path, text).unwrap();
     path
@@ -55,6 +57,7 @@ fn four_hosts_of_four_in_group_have_all_mirrors_on_the_next_host() {
     assert_eq!(hosts_of(&plan, "primary"), named((0..16).map(|shard| shard / 4)));
     assert_eq!(hosts_of(&plan, "mirror"), named((0..16).map(|shard| (shard / 4 + 1) % 4)));
     assert_eq!(plan["most_acting_primaries"], 8);
+
     let loss = &plan["losses"][1];
     assert_eq!(loss["lost"], "sdw1");
     let load = |number: usize| loss["acting_primaries"][number]["after"].as_u64().unwrap();
@@ -68,6 +71,7 @@ fn four_hosts_of_four_in_spread_are_refused_and_five_are_laid_out() {
     let reason = "refused: spread mirroring needs more hosts than primaries per host: 4 hosts, 4 \
                   primaries per host";
     assert!(refused.contains(reason), "{refused}");
+
     let plan = plan(&file(home.path(), 5, 4, "spread"));
     let expected = (0..20).map(|shard| (shard / 4 + 1 + shard % 4) % 5);
     assert_eq!(hosts_of(&plan, "mirror"), named(expected));
@@ -103,6 +107,7 @@ fn the_example_in_spread_uses_both_networks_for_each_shard() {
         assert_eq!(pair[0]["content"], pair[1]["content"]);
         assert_ne!(network(&pair[0]), network(&pair[1]), "{pair:?}");
     }
+
     // The hosts of the catalog have no other instances.
     assert!(!hosts_of(&plan, "primary").iter().any(|host| host.contains("cdw")));
 }
@@ -124,6 +129,7 @@ fn a_missing_standby_and_too_few_voters_are_noted() {
     let alone = plan(&file(home.path(), 3, 1, "none"));
     assert_eq!(alone["fatal_hosts"].as_array().unwrap().len(), 3);
     assert!(alone["notes"][0].as_str().unwrap().starts_with("there is no standby"));
+
     let few = file(home.path(), 2, 1, "group");
     let text = std::fs::read_to_string(&few).unwrap();
     let standby = "standby = { host = \"sdw1\", data_dir = \"/data/standby\" }\n";
@@ -138,13 +144,16 @@ fn an_invalid_file_names_key_and_line() {
     let path = file(home.path(), 2, 1, "group");
     let text = std::fs::read_to_string(&path).unwrap();
     std::fs::write(&path, text.replace("mirroring", "mirorring")).unwrap();
+
     let error = dry_run(&path).error(2);
     assert!(error.ends_with("line 2: unknown key mirorring; did you mean mirroring?"), "{error}");
     let missing = dry_run(&home.path().join("none.toml")).error(2);
     assert!(missing.contains("cannot be read"), "{missing}");
+
     let left: Vec<_> = std::fs::read_dir(home.path()).unwrap().collect();
     assert_eq!(left.len(), 1, "only the file itself");
     std::fs::write(&path, text).unwrap();
+
     let undecided = run(&["init", path.to_str().unwrap()]);
     assert_eq!(undecided.code, Some(2));
     assert!(undecided.err.contains("use -a to skip"), "{}", undecided.err);

@@ -25,6 +25,7 @@ fn writes_wait_for_a_lost_replica_until_it_is_recovered_or_the_floor_is_lowered(
             std::fs::remove_dir_all(replica["datadir"].as_str().unwrap()).unwrap();
         }
     }
+
     cluster.start_agent(2);
     cluster.ask_until_ok("recover -a -F");
     cluster.write(100);

@@ -18,6 +18,7 @@ fn a_private_authority_is_trusted_if_named_and_rotated_keys_are_read_again() {
     let desk = Hosts::new(1, 1, "");
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     std::fs::write(desk.path("ca.pem"), own.cert.pem()).unwrap();
+
     let key = PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
     #[expect(deprecated, reason = "the provider that the cluster's connections use")]
     let config =
@@ -30,6 +31,7 @@ fn a_private_authority_is_trusted_if_named_and_rotated_keys_are_read_again() {
         private::write(&file, text).unwrap();
     };
     set_key("old");
+
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -44,12 +46,14 @@ fn a_private_authority_is_trusted_if_named_and_rotated_keys_are_read_again() {
             } else {
                 "404 Not Found"
             };
+
             drop(write!(
                 tls,
                 "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
             ));
         }
     });
+
     let list = |more| {
         let store = format!("AWS_ENDPOINT_URL=https://{address} AWS_SHARED_CREDENTIALS_FILE=keys");
         desk.shell(&format!("env -i PATH=\"$PATH\" {store} {more} {LIST} --timeout 300")).error(2)

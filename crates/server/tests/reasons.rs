@@ -59,6 +59,7 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
     eventually("the history has the failover", || {
         cluster.ask("catalog gp_configuration_history").ok().contains(failover)
     });
+
     // The cause is still known when the agent has started the process again.
     let out = finding(&cluster, "what", "runs, but is left out");
     assert_says(&out["where"], "dbid 3 (sdw2:6000)");
@@ -71,6 +72,7 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
     assert!(has_colours("NO_COLOR= CLICOLOR_FORCE=1"));
     assert!(!has_colours("CLICOLOR_FORCE=") && !has_colours("NO_COLOR=1 CLICOLOR_FORCE=1"));
     assert_says(&cluster.ask("recover -r -a").out, "are not in sync; run `outrigger");
+
     cluster.ask("recover -a").ok();
     for log in logs {
         assert_one_warning(&cluster, log, "dbid 3 (sdw2:6000) is back in the in-sync set");
@@ -103,6 +105,7 @@ fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
         assert_says(&error, "in use by process");
     }
     cluster.wait_in_sync();
+
     cluster.ask("stop -a").ok();
     cluster.expect_refusal("init cluster.toml -a", "exists already, and is stopped");
     assert_says(&cluster.ask("state").out, "was stopped; start it with `outrigger start --agent");
@@ -154,10 +157,12 @@ fn a_coordinator_reports_its_failed_disk_before_a_failover_is_due() {
     let cluster = Hosts::cluster(3, 3, KEYS);
     cluster.shell("cd data/sdw1/coordinator && rm probe && mkdir probe").ok();
     cluster.kill(1);
+
     let failure = finding(&cluster, "what", "the coordinator's disk accepts no writes");
     assert_says(&failure["where"], "data/sdw1/coordinator");
     finding(&cluster, "next", &cluster.localize("activate-standby --standby sdw2:7000"));
     assert_one_warning(&cluster, "data/sdw3/etc/agent.log", "(sdw1:7000), accepts no writes");
+
     cluster.shell("rmdir data/sdw1/coordinator/probe").ok();
     cluster.wait_in_sync();
 }

@@ -21,9 +21,11 @@ fn everything_comes_back_without_a_person() {
     for host in 1..=3 {
         cluster.kill_host(host);
     }
+
     for host in 1..=3 {
         cluster.start_agent(host);
     }
+
     cluster.write(20);
     wait_for_standby(&cluster);
     cluster.kill(STANDBY);
@@ -42,14 +44,17 @@ fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vo
         cluster.ask(&format!("config {}", "--set switchover_timeout=1000ms ".repeat(50))).ok();
         !cluster.path("data/sdw1/coordinator/wal/0000000000000000.seg").exists()
     });
+
     cluster.kill_host(2);
     cluster.wait_for_state("-e", "2 of 3 agents vote; one more lost stops all failovers");
     cluster.write(20);
     cluster.shell("cd data/sdw2 && rm -r agent primary mirror standby").ok();
+
     cluster.start_agent(2);
     cluster.ask("recover -a").ok();
     cluster.ask("recover -r -a").ok();
     cluster.wait_in_sync();
+
     // This needs the new standby, the new vote and a new mirror.
     cluster.kill_host(1);
     cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
@@ -65,6 +70,7 @@ fn a_second_host_may_be_lost_as_soon_as_the_first_one_is_replaced() {
     cluster.kill_host(3);
     cluster.write(20);
     cluster.ask("recover -p sdw4 --cluster cluster4.toml -a").ok();
+
     cluster.kill_host(2);
     cluster.write(20);
     cluster.assert_all_rows();
@@ -77,14 +83,17 @@ fn a_new_host_that_is_lost_before_its_replicas_are_in_sync_is_replaced_too() {
     cluster.write_cluster_file("cluster5.toml", 5, KEYS);
     cluster.kill_host(3);
     cluster.write(20);
+
     // No instance can start on the new host.
     cluster.kill_host(4);
     cluster.shell("echo 'program = [\"/missing\"]' >> data/sdw4/etc/agent.toml").ok();
     cluster.start_agent(4);
+
     for _ in 0..2 {
         let result = cluster.ask("recover -p sdw4 --cluster cluster5.toml -a --timeout 5");
         assert_eq!(result.code, Some(1), "{}", result.err);
     }
+
     cluster.kill_host(4);
     cluster.wait_for_state("-e", "2 of 3 agents vote");
     cluster.ask("recover -p sdw5 --cluster cluster5.toml -a").ok();
@@ -103,22 +112,27 @@ fn an_agent_that_was_rolled_back_lets_no_old_coordinator_start() {
     cluster
         .shell("mkdir snapshot && cp data/sdw3/agent/agent-? data/sdw3/agent/voter-? snapshot")
         .ok();
+
     let restore = |cluster: &mut Hosts| {
         cluster.kill_host(3);
         cluster.shell("cp snapshot/* data/sdw3/agent").ok();
         cluster.start_agent(3);
     };
+
     cluster.kill_host(1);
     cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
     cluster.write(50);
     cluster.kill_host(2);
+
     // Only the instances of the host know of the activation.
     restore(&mut cluster);
     cluster.start_agent(1);
+
     let log = cluster.path("data/sdw1/agent/instances/1.log");
     eventually("the old coordinator is refused", || {
         std::fs::read_to_string(&log).unwrap().contains("no primary can start")
     });
+
     // Now only the agent of sdw2 can tell it, because no coordinator runs.
     cluster.kill_host(1);
     cluster.shell("mv data/sdw2/standby away").ok();
@@ -128,6 +142,7 @@ fn an_agent_that_was_rolled_back_lets_no_old_coordinator_start() {
         cluster.shell("cmp snapshot/voter-0 data/sdw3/agent/voter-0").code == Some(1)
     });
     cluster.shell("mv -T away data/sdw2/standby").ok();
+
     cluster.start_agent(1);
     cluster.write(20);
     cluster.assert_all_rows();
@@ -139,10 +154,12 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.kill_host(2);
     cluster.shell("cp -a data/sdw2/standby snapshot").ok();
+
     // Until its loss is recorded, the state would pass for that of the restarted standby.
     eventually("the standby is out of sync", || cluster.in_sync(-1) == 1);
     cluster.start_agent(2);
     wait_for_standby(&cluster);
+
     // The first save of the voter may still hold a commit LSN that the snapshot reaches.
     for millis in [1001, 1002] {
         cluster.shell("cp data/sdw3/agent/voter-0 seen").ok();
@@ -151,6 +168,7 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
             cluster.shell("cmp seen data/sdw3/agent/voter-0").code == Some(1)
         });
     }
+
     cluster.kill_host(1);
     cluster.kill_host(2);
     cluster.shell("rm -r data/sdw2/standby && mv snapshot data/sdw2/standby").ok();
@@ -160,6 +178,7 @@ fn a_standby_whose_disk_was_rolled_back_is_not_activated() {
         assert_ne!(result.code, Some(0), "it was activated");
         result.err.contains("lacks commits")
     });
+
     cluster.start_agent(1);
     wait_for_standby(&cluster);
     assert!(cluster.ask("config").ok().contains("1s 2ms"));

@@ -40,6 +40,7 @@ fn largest(directory: &Path, ending: &str) -> Option<PathBuf> {
             }
         }
     }
+
     found.into_iter().max().map(|(_, path)| path)
 }
 
@@ -56,6 +57,7 @@ fn write_past_retained_log(cluster: &mut Hosts, dir: &Path) {
         let names = names.map(|entry| entry.file_name().to_string_lossy().into_owned());
         names.filter(|name| name.ends_with(".seg")).collect::<Vec<_>>()
     };
+
     let (_, primary) = dbid_and_dir(&cluster.replica(0, "primary"));
     let last = segments(dir).into_iter().max().unwrap();
     eventually("the primary has recycled the missing log", || {
@@ -87,6 +89,7 @@ fn recover_with_kills(cluster: &Hosts, dbid: u16, kills: u64) -> Value {
         cluster.shell(&format!("timeout -s KILL {after} outrigger recover -a --json"));
         cluster.kill_if_running(dbid);
     }
+
     let output = cluster.ask_until_ok("recover -a --json");
     cluster.wait_in_sync();
     last_report(&output)
@@ -101,10 +104,12 @@ fn recovers_from_every_fault(kills: u64) {
     for setting in FRUGAL {
         cluster.ask(&format!("config --set {setting}")).ok();
     }
+
     cluster.ask("stop -a").ok();
     cluster.ask("start --cluster cluster.toml").ok();
     cluster.wait_in_sync();
     cluster.write(3_000);
+
     let (dbid, dir) = dbid_and_dir(&cluster.replica(0, "mirror"));
     for fault in
         [Fault::Stopped, Fault::CorruptLog, Fault::CorruptStore, Fault::FellBehind, Fault::Wiped]
@@ -116,9 +121,11 @@ fn recovers_from_every_fault(kills: u64) {
         if matches!(fault, Fault::FellBehind) {
             write_past_retained_log(&mut cluster, &dir);
         }
+
         inject(fault, &dir);
         let found = recover_with_kills(&cluster, dbid, kills);
         println!("{fault:?}: {}", found["recovered"]);
+
         let least = match fault {
             // All rows, or those of the unreadable ranges.
             Fault::Wiped | Fault::CorruptStore if kills == 0 => 100_000,
@@ -126,17 +133,20 @@ fn recovers_from_every_fault(kills: u64) {
             // everything.
             _ => 0,
         };
+
         assert!(found["recovered"][0]["type"].is_string(), "{fault:?}");
         assert!(found["recovered"][0]["moved_bytes"].as_u64() > Some(least), "{fault:?}");
         cluster.assert_all_rows();
         let compared = cluster.ask("compare --json");
         assert_eq!(compared.code, Some(0), "{fault:?}: {}{}", compared.out, compared.err);
     }
+
     // An old primary whose mirror took over.
     let (dbid, _) = dbid_and_dir(&cluster.replica(0, "primary"));
     cluster.kill(dbid);
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(200);
+
     let found = recover_switched_with_kills(&cluster, dbid, kills);
     println!("deposed primary: {}", found["recovered"]);
     cluster.assert_all_rows();
@@ -150,6 +160,7 @@ fn recover_switched_with_kills(cluster: &Hosts, dbid: u16, kills: u64) -> Value 
         cluster.shell(&format!("timeout -s KILL {after} outrigger recover -a --json"));
         cluster.kill_if_running(dbid);
     }
+
     eventually("the old primary is back in sync", || {
         let result = cluster.ask("recover -a --json");
         if result.code == Some(0) && cluster.in_sync(0) == 2 {

@@ -74,6 +74,7 @@ fn leave_torn_write(dir: &Path) {
     let lsn = Lsn(last.to.0 + 4096);
     let mut block = BlockBuilder::new();
     block.push(b"never acknowledged", RecordFlag::Record);
+
     let block = block.seal(&Seal {
         log: found.log.unwrap(),
         lsn,
@@ -83,6 +84,7 @@ fn leave_torn_write(dir: &Path) {
         commit: Lsn::ZERO,
         sealed_micros: 0,
     });
+
     // The whole log is in its first segment.
     let file = OpenOptions::new().write(true).open(wal.join("0000000000000000.seg")).unwrap();
     file.write_all_at(block.stored(), lsn.0).unwrap();
@@ -97,6 +99,7 @@ fn a_lone_primary_repairs_its_log_despite_a_torn_tail() {
     cluster.wait_for_state("-e", "Downed Segments");
     cluster.ask(&cluster.wide_rows(18_000..18_020)).ok();
     cluster.wait_dropped(4);
+
     // The primary must not start again before its log is corrupt.
     cluster.signal_agent(1, Signal::STOP);
     cluster.kill(2);
@@ -117,10 +120,12 @@ fn corruption_on_both_replicas_makes_the_shard_read_only() {
     let shard = "--direct --content 0 --at sdw1:6000";
     let row = cluster.ask(&format!("kv scan --limit 1 {shard}")).ok();
     let (key, _) = row.split_once('\t').unwrap();
+
     // The mirror first, so that any check from now on finds both.
     flip_bit(&cluster.path(MIRROR), 2);
     flip_bit(&cluster.path(PRIMARY), 2);
     assert_eq!(compare(&cluster).code, Some(1));
+
     let output = eventually("a write is refused", || {
         let result = cluster.ask(&format!("kv put {key} value --timeout 5"));
         if result.code == Some(2) { Some(result.err) } else { None }
@@ -130,9 +135,11 @@ fn corruption_on_both_replicas_makes_the_shard_read_only() {
         "{output}"
     );
     assert!(output.contains("LSN 0/2"), "{output}");
+
     let state = cluster.ask("state -e");
     assert_eq!(state.code, Some(1));
     assert!(state.out.contains("corrupt log") && state.out.contains("refused"), "{}", state.out);
+
     // Reads still work.
     cluster.ask(&format!("kv get {key}")).ok();
 }

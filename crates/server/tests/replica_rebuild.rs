@@ -40,6 +40,7 @@ fn assert_mirror_catches_up(cluster: &Hosts) {
     assert_eq!(report["recovered"][0]["type"], "incremental", "it was rebuilt again: {report}");
     cluster.ask("compare --content 0").ok();
     cluster.ask("stop -a").ok();
+
     let [primary, mirror] = [PRIMARY, MIRROR].map(|dir| cluster.stored_rows(dir));
     assert!(primary == mirror, "{} rows, and {} on the mirror", primary.len(), mirror.len());
     let [primary, mirror] = [PRIMARY, MIRROR].map(|dir| -> BTreeMap<u64, Value> {
@@ -47,6 +48,7 @@ fn assert_mirror_catches_up(cluster: &Hosts) {
         let lines = cluster.ask(&format!("wal dump {dir} --json")).json();
         lines.into_iter().map(|line| (line["lsn"].as_u64().unwrap(), line)).collect()
     });
+
     // Both logs must hold the same blocks where they overlap.
     let common: Vec<_> = mirror.iter().filter(|(lsn, _)| primary.contains_key(lsn)).collect();
     assert!(common.len() + 1 >= mirror.len().min(primary.len()) && common.len() > 2);
@@ -97,7 +99,9 @@ fn a_mirror_with_a_corrupt_log_refuses_to_start_until_it_is_rebuilt() {
     let progress = rebuild(&cluster, "--mode differential --keep-old");
     let last = progress.last().unwrap();
     assert_eq!((&last["step"], &last["mode"]), (&"ready".into(), &"differential".into()), "{last}");
-    let (moved, total) = (&last["moved_bytes"], &last["total_bytes"]);
+    let moved = &last["moved_bytes"];
+    let total = &last["total_bytes"];
+
     // The last checkpoint of the store was some time ago, and a log segment is fetched as a whole.
     assert!(moved.as_u64().unwrap() < total.as_u64().unwrap(), "{last}");
     assert!(dir.join("set-aside").join("wal").is_dir());
@@ -124,6 +128,7 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
     let mut slow =
         cluster.begin(&rebuild_command("-a --mode full --progress json --max-rate 600000"));
     slow.read_until("fetching");
+
     // More than two ranges.
     eventually("the rebuild has fetched some tables", || {
         fetched_bytes(&dir.join("rebuilding")) > 600_000
@@ -136,6 +141,7 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
     let progress = rebuild(&cluster, "--mode full");
     let last = progress.last().unwrap();
     assert_eq!(last["step"], "ready");
+
     // Data that was fetched before the kill is not fetched again.
     let saved = last["total_bytes"].as_u64().unwrap() - last["moved_bytes"].as_u64().unwrap();
     assert!(saved > 300_000, "{last}");
@@ -147,6 +153,7 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
 fn running_and_in_sync_replicas_are_not_rebuilt_and_a_mirror_is_no_source() {
     let cluster = Hosts::empty_cluster(2, 2, PATIENT);
     cluster.expect_refusal(&rebuild_command("-a --timeout 1"), "in use by process");
+
     // The same instances in other directories.
     for (file, source, reason) in [
         (MIRROR_FILE, "sdw1:6000", "cannot rebuild an in-sync replica"),

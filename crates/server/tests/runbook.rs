@@ -26,6 +26,7 @@ fn lost_replicas_are_recovered() {
     }
     cluster.ask("init cluster.toml -a").ok();
     cluster.wait_in_sync();
+
     // A repeated command succeeds, because the cluster already exists.
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
@@ -77,6 +78,7 @@ fn lost_replicas_are_recovered() {
     book.run(&mut cluster, "recover -o way.txt");
     let way = std::fs::read_to_string(cluster.path("way.txt")).unwrap();
     assert!(way.contains("\nI|sdw2|") && way.lines().count() == 2, "{way}");
+
     // Edits the letter that selects the mode.
     std::fs::write(cluster.path("way.txt"), way.replace("\nI|", "\nF|")).unwrap();
     let report = book.run(&mut cluster, "recover -i way.txt -a");
@@ -111,6 +113,7 @@ fn lost_replicas_are_recovered() {
     assert!(map.contains("sdw5") && !map.contains("sdw3"), "{map}");
     cluster.write(50);
     cluster.assert_all_rows();
+
     // The lost host returns after all, and its old instances are removed.
     cluster.start_agent(3);
     cluster.wait_in_sync();
@@ -146,6 +149,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
         let shown = book.run(&mut cluster, letter);
         assert!(shown.contains(expected), "{letter}: {shown}");
     }
+
     let mut set = situation("Change a setting");
     set.run(&mut cluster, "config --set fts_probe_interval=50ms");
     set.run(&mut cluster, "config --set fts_probe_interval=1ms");
@@ -159,6 +163,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     cluster.kill(8);
     cluster.wait_dropped(8);
     cluster.expect_refusal("stop --host sdw3 -a", "content 2 would have no");
+
     cluster.ask("recover -a").ok();
     work.run(&mut cluster, "stop --host sdw1");
     cluster.kill_host(1);
@@ -166,6 +171,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     cluster.write(50);
     cluster.expect_refusal("stop --host sdw2 -a", "in-sync replica outside of host sdw2");
     work.run(&mut cluster, "state -e");
+
     cluster.start_agent(1);
     work.run(&mut cluster, "start --host sdw1");
     cluster.wait_in_sync();
@@ -182,6 +188,7 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     book.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
     book.run(&mut cluster, "stop -a");
+
     // Each of these commands finds the agents in the cluster file.
     cluster.expect_refusal("start --agent sdw3:7070", "none of these agents has a coordinator");
     book.run(&mut cluster, "start --cluster");
@@ -230,6 +237,7 @@ fn the_standby_takes_over() {
     let shown = book.run(&mut cluster, "state -f");
     assert!(shown.contains("streaming"), "{shown}");
     cluster.assert_all_rows();
+
     // The old coordinator returns but is not obeyed, and its data is removed.
     cluster.start_agent(1);
     eventually("the old catalog is removed", || !cluster.path("data/sdw1/coordinator").exists());
@@ -279,6 +287,7 @@ fn a_lost_or_corrupt_standby_is_replaced() {
     cluster.wait_for_state("-e", refused_to_open);
     let shown = book.run(&mut cluster, "state -f");
     assert!(!shown.contains("streaming"), "{shown}");
+
     // Its agent tries again and again, so at times it has a process.
     cluster.wait_for_state("-f", "not running");
     // A standby that cannot open cannot become the coordinator, not even by force. The cluster
@@ -306,6 +315,7 @@ fn a_lost_or_corrupt_standby_is_replaced() {
         assert!(cluster.ask("state -f").ok().contains("streaming"), "{how}");
         assert!(cluster.path("data/sdw2/another/control-0").exists());
     }
+
     // The last standby is as good as any.
     cluster.kill_host(1);
     cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
@@ -323,21 +333,25 @@ fn commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(cluster: &Hosts,
         cluster.ask(&format!("{line} --timeout {timeout}"))
     };
     cluster.kill(1);
+
     // Its agent would start the mirror again just when the write is about to time out.
     cluster.signal_agent(3, Signal::STOP);
     cluster.kill(7);
+
     let held = put("key000001", 1, "sdw2:6000,sdw3:8000", 1);
     cluster.signal_agent(3, Signal::CONT);
     assert_eq!(held.code, Some(1), "{}{}", held.out, held.err);
     assert!(held.err.contains("in doubt"), "{}", held.err);
+
     // Finds a row of another shard and writes its own value again.
-    let value = |n: u32| format!("kv get key00000{n} --direct --content 2 --at sdw3:6000");
-    let other = (0..10).find(|n| cluster.ask(&value(*n)).code == Some(0)).expect("some key");
+    let value = |row: u32| format!("kv get key00000{row} --direct --content 2 --at sdw3:6000");
+    let other = (0..10).find(|row| cluster.ask(&value(*row)).code == Some(0)).expect("some key");
     let same = cluster.ask(&value(other)).ok();
     let line = format!("kv put key00000{other} '{}' --direct --content 2", same.trim());
     cluster.ask(&format!("{line} --at sdw3:6000,sdw4:8000")).ok();
     cluster.ask("start --agent sdw1:7070").ok();
     eventually("the primary commits again", || put("key000001", 1, "sdw2:6000,sdw3:8000", 10));
+
     // The primary's request to go on alone may arrive after its mirror is back.
     eventually("the cluster is recovered", || {
         cluster.ask("recover -a");
@@ -351,18 +365,22 @@ fn all_addresses_can_change() {
     let mut cluster = Hosts::cluster(3, 3, &mirrored());
     let mut moved = situation("The addresses change");
     moved.run(&mut cluster, "stop -a");
+
     for host in 1..=3 {
         cluster.kill_host(host);
     }
+
     let _old = cluster.renumber(3, &mirrored());
     for host in 1..=3 {
         cluster.start_agent(host);
     }
+
     moved.run(&mut cluster, "--readdress");
     cluster.wait_in_sync();
     moved.run(&mut cluster, "state -e");
     cluster.ask("start --cluster cluster.toml --readdress").ok();
     cluster.write(20);
+
     // The standby and the voters have moved, too.
     cluster.kill_host(1);
     cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
@@ -379,9 +397,11 @@ fn a_lost_catalog_is_rebuilt() {
     cluster.ask("remove-standby -a").ok();
     cluster.kill(1);
     std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
+
     let mut lost = situation("The catalog is lost");
     let output = lost.run(&mut cluster, "rebuild-catalog");
     assert!(output.contains("there is no standby"), "{output}");
+
     cluster.wait_in_sync();
     lost.run(&mut cluster, "state -e");
     lost.run(&mut cluster, "init-standby");
@@ -397,15 +417,19 @@ fn a_standby_can_be_forced_without_a_voter_majority() {
     for host in [1, 3, 4] {
         cluster.kill_host(host);
     }
+
     let refused = book.run(&mut cluster, "activate-standby");
     assert!(refused.contains("voters"), "{refused}");
     let report = book.run(&mut cluster, "activate-standby --standby sdw2:7000 --force");
     assert!(report.contains("voters"), "{report}");
+
     book.run(&mut cluster, "state -e");
+
     // The old coordinator returns with a majority of the agents and learns that it was replaced.
     for host in [3, 4, 1] {
         cluster.start_agent(host);
     }
+
     cluster.ask("recover -a").ok();
     cluster.ask("recover -r -a").ok();
     eventually("the catalog has two replicas", || cluster.replicas(-1).len() == 2);
@@ -449,6 +473,7 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
     // Most voters have new ids now. A lost catalog is rebuilt with them all the same.
     cluster.kill_host(1);
     std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
+
     cluster.start_agent(1);
     eventually("the rebuild is no longer refused", || {
         cluster.ask("rebuild-catalog --agent sdw1:7070 -a").code != Some(2)
@@ -464,9 +489,11 @@ fn added_hosts_have_their_rows_and_votes_when_expand_ends() {
     for host in 1..=3 {
         cluster.start_agent(host);
     }
+
     cluster.ask("init cluster.toml -a").ok();
     cluster.write(200);
     cluster.write_cluster_file("cluster.toml", 5, &mirrored());
+
     let mut added = situation("Add hosts");
     added.run(&mut cluster, "agent --config /data/sdw4");
     added.run(&mut cluster, "agent --config /data/sdw5");
@@ -485,6 +512,7 @@ fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
     cluster.expect_refusal("promote --content 1 --accept-data-loss -a", "need be lost");
     cluster.kill(3);
     cluster.wait_for_state("-e", "serves no requests");
+
     let mut double = situation("Both replicas of a content are down");
     double.run(&mut cluster, "state -e");
     let dir = cluster.path("data/sdw2/primary/gpseg1");
@@ -506,7 +534,9 @@ fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
 fn a_cluster_without_mirrors_shuts_down_and_can_add_mirrors() {
     let mut cluster = Hosts::cluster(3, 3, &format!("{PATIENT}\nmirroring = \"none\""));
     let mut book = situation("The cluster has no mirrors");
-    let (dir, away) = (cluster.path("data/sdw2/primary/gpseg1"), cluster.path("away"));
+    let dir = cluster.path("data/sdw2/primary/gpseg1");
+    let away = cluster.path("away");
+
     cluster.kill(3);
     std::fs::rename(&dir, &away).unwrap();
     cluster.wait_for_state("-e", "shut down automatically");
@@ -545,16 +575,19 @@ fn a_certificate_that_expires_soon_is_shown_and_renewed_without_a_restart() {
     let mut cluster = Hosts::new(2, 2, PATIENT);
     cluster.ask("cert tls --host sdw1 --operator ann").ok();
     cluster.ask("cert tls --host sdw2 --days 29").ok();
+
     for host in 1..=2 {
         let etc = format!("/data/sdw{host}/etc");
         cluster.shell(&format!("cp -a tls/host-sdw{host} {etc}/tls")).ok();
         cluster.shell(&format!("echo \"tls = '{etc}/tls'\" >> {etc}/agent.toml")).ok();
         cluster.start_agent(host);
     }
+
     cluster.ask("init cluster.toml -a --tls tls/operator-ann").ok();
     let pids = |cluster: &Hosts| cluster.shell("cat data/*/agent/instances/*.pid").ok();
     let before = pids(&cluster);
     cluster.wait_for_state("-e --tls tls/operator-ann", "certificate of host sdw2 expires on 2");
+
     let mut renewal = situation("A certificate expires");
     assert!(!renewal.run(&mut cluster, "state -e").contains("of host sdw1"));
     renewal.run(&mut cluster, "cert tls --host sdw2");
@@ -573,10 +606,11 @@ fn every_runbook_situation_is_tested() {
         include_str!("rolling_upgrade.rs"),
         include_str!("identity.rs")
     );
+
     let tested = tests.split("= situation(\"").skip(1);
     let tested: BTreeSet<_> =
         tested.filter_map(|rest| rest.split('"').next()).map(str::to_owned).collect();
-    assert_eq!(told.iter().collect::<Vec<_>>(), here.iter().collect::<Vec<_>>());
+    assert_eq!(documented.iter().collect::<Vec<_>>(), tested.iter().collect::<Vec<_>>());
 }
 
 /// Commands that no situation uses, and the files that test them.
@@ -603,6 +637,7 @@ fn every_documented_command_is_tested() {
     let verb = |row: &str| row.split([' ', '`']).next().unwrap_or_default().to_owned();
     let verbs: BTreeSet<_> = rows.map(verb).collect();
     assert!(verbs.len() > 15, "{verbs:?}");
+
     let situations = situations(&page);
     let typed: BTreeSet<_> = situations
         .iter()
@@ -610,10 +645,12 @@ fn every_documented_command_is_tested() {
         .filter_map(|command| command.line.strip_prefix("outrigger "))
         .map(verb)
         .collect();
+
     let elsewhere = |verb: &str| {
         ELSEWHERE.iter().any(|(name, text)| *name == verb && text.contains(&format!("\"{verb}")))
     };
     let package = include_str!("../../../deploy/debian/build.sh");
+
     // `mirrors add` is also spelled `add-mirrors`.
     let is_typed = |verb: &str| {
         typed.iter().any(|command| command == verb || command.ends_with(&format!("-{verb}")))

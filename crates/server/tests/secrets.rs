@@ -38,6 +38,7 @@ fn only_the_owner_can_read_what_a_cluster_writes() {
     cluster.ask("backup snapshot").ok();
     cluster.shell("umask 0; outrigger recover -o out/plan").ok();
     cluster.ask("stop -a").ok();
+
     let parts = ["agent", "primary", "mirror", "coordinator"];
     let parts = parts.map(|part| cluster.path(&format!("data/sdw1/{part}")));
     for dir in parts.into_iter().chain([shared.path().join("prod"), cluster.path("out")]) {
@@ -59,6 +60,7 @@ fn no_key_that_other_users_can_read_is_used() {
                  cp tls/operator-ann/identity.pem pages.pem; \
                  chmod 604 archive.key pages.pem tls/*/identity.pem";
     hosts.shell(files).ok();
+
     for line in [
         "outrigger cert tls --client app",
         "outrigger state --tls tls/operator-ann",
@@ -66,6 +68,7 @@ fn no_key_that_other_users_can_read_is_used() {
     ] {
         assert_key_is_refused(&hosts, line);
     }
+
     let keys = format!("metrics_tls = {:?}", hosts.path("pages.pem"));
     start_with_pages(&mut hosts, &keys);
     eventually("the agent refuses the key", || {
@@ -98,6 +101,7 @@ fn no_password_in_a_url_is_printed_or_logged() {
     let s3 = "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b";
     let azure = "AZURE_STORAGE_ACCOUNT_NAME=a AZURE_STORAGE_ACCOUNT_KEY=YQ== AZURE_ALLOW_HTTP=true";
     let list = "outrigger backup list --from";
+
     let mut leaks = Vec::new();
     for line in [
         format!("{s3} AWS_ENDPOINT_URL=http://user:HUSH@127.0.0.1:1 {list} s3://a/b"),
@@ -116,6 +120,7 @@ fn no_password_in_a_url_is_printed_or_logged() {
             leaks.push(format!("{line}: {:?} {}", result.code, result.err));
         }
     }
+
     assert!(leaks.is_empty(), "{leaks:#?}");
 }
 
@@ -135,6 +140,7 @@ fn pages_are_served_only_under_the_names_of_their_host() {
     hosts.start_agent(2);
     hosts.ask("init cluster.toml -a").ok();
     hosts.ask("kv put HUSH HUSH").ok();
+
     let own = hosts.shell("uname -n").ok();
     // The agent, the coordinator and an instance.
     for port in [17070, 17000, 16000] {
@@ -144,10 +150,12 @@ fn pages_are_served_only_under_the_names_of_their_host() {
         for host in [&hosts.localize("sdw1:1"), "localhost", own.trim(), "status.example:80"] {
             eventually("the metrics are served", || status("/metrics", host) == "200");
         }
+
         for path in ["/metrics", "/status.json", "/targets", "/"] {
             assert_eq!(status(path, "rebound.example"), "421", "{port} {path}");
             assert!(!fetch(&hosts, port, path, "localhost").contains("HUSH"));
         }
+
         eventually("the process is healthy", || {
             status("/health", "load-balancer.example") == "200"
         });

@@ -9,6 +9,7 @@ fn hosts_with_certificates(keys: &str) -> Hosts {
     let mut cluster = Hosts::new(2, 2, keys);
     cluster.ask("cert tls --host sdw1 --host sdw2 --operator ann --client app --reader bi").ok();
     cluster.ask("cert other --operator ann").ok();
+
     for host in 1..=2 {
         let file = format!("data/sdw{host}/etc/agent.toml");
         cluster.shell(&format!("echo \"tls = '$PWD/tls/host-sdw{host}'\" >> {file}")).ok();
@@ -89,6 +90,7 @@ fn a_public_port_in_plaintext_needs_the_plaintext_key() {
     hosts.shell(&format!("sed -i 's/^listen.*/listen = \"0.0.0.0:0\"/' {file}")).ok();
     hosts.expect_refusal(&format!("agent --config {file}"), "is not a loopback address");
     hosts.shell(&format!("echo 'plaintext = true' >> {file}")).ok();
+
     hosts.start_agent(1);
     eventually("the agent warns of plaintext", || {
         hosts.shell("grep PLAINTEXT data/sdw1/etc/agent.log")

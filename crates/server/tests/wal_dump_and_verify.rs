@@ -36,12 +36,14 @@ fn a_dump_has_every_record_with_its_lsn_and_bytes() {
     let dir = home.path().join("wal");
     let bodies: [&[u8]; 4] = [b"one", b"", b"\xFF\x00", &[7; 5000]];
     let ranges = log(&dir, &bodies);
+
     // A data directory and the log's own directory give the same result.
     for given in [home.path(), &dir] {
         let given = given.to_str().unwrap();
         let blocks = run(&["wal", "dump", given, "--json", "--data"]).json();
         let found = records(&blocks);
         assert_eq!(found.len(), bodies.len());
+
         for ((record, place), body) in found.iter().zip(&ranges).zip(bodies) {
             assert_eq!(record["lsn"], place.start.0);
             assert_eq!(record["end"], place.end.0);
@@ -49,6 +51,7 @@ fn a_dump_has_every_record_with_its_lsn_and_bytes() {
             assert_eq!(record["crc32"], crc32fast::hash(body));
             assert_eq!(record["data"], BASE64_STANDARD.encode(body));
         }
+
         let mut end = 0;
         for block in &blocks {
             assert_eq!(block["lsn"], end, "blocks lie one after the other");
@@ -65,10 +68,12 @@ fn compressed_blocks_are_dumped_and_checked_without_a_setting() {
     let home = tempfile::tempdir().unwrap();
     let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
     options.log.compress = Compress::On;
+
     let wal = Wal::open(home.path(), &options).unwrap();
     let body = [7; 100_000];
     let range = wal.append_durable(body).unwrap();
     wal.close().unwrap();
+
     let dir = home.path().to_str().unwrap();
     let blocks = run(&["wal", "dump", dir, "--json"]).json();
     let record = &records(&blocks)[0];
@@ -76,9 +81,11 @@ fn compressed_blocks_are_dumped_and_checked_without_a_setting() {
         (&record["lsn"], &record["crc32"]),
         (&range.start.0.into(), &crc32fast::hash(&body).into())
     );
+
     let shrank = |block: &&Value| block["stored_len"].as_u64() < block["plain_len"].as_u64();
     let shrunk: Vec<_> = blocks.iter().filter(shrank).collect();
     assert_eq!(shrunk.len(), 1, "{shrunk:?}");
+
     let report = &run(&["wal", "verify", dir, "--json"]).json()[0];
     assert_eq!(report["sound"], true);
     let saved = report["plain_bytes"].as_u64().unwrap() - report["stored_bytes"].as_u64().unwrap();
@@ -91,12 +98,14 @@ fn a_dump_honors_from_and_limit() {
     let ranges = log(home.path(), &[b"one", b"two", b"three"]);
     let dir = home.path().to_str().unwrap();
     let second = ranges[1].start;
+
     for from in [second.0.to_string(), second.to_string()] {
         let blocks = run(&["wal", "dump", dir, "--json", "--from", &from, "--limit", "1"]).json();
         assert_eq!(blocks.len(), 1);
         assert_eq!(records(&blocks)[0]["lsn"], second.0);
         assert!(records(&blocks)[0].get("data").is_none(), "bytes only when asked for");
     }
+
     let text = run(&["wal", "dump", dir]);
     assert!(text.err.contains("the log ends at"));
     assert!(text.ok().contains("segment_head"));
@@ -111,12 +120,15 @@ fn a_recycled_lsn_is_an_error_that_names_the_log_start() {
         let range = wal.append([1; 200_000]).unwrap();
         wal.wait_durable(range.end).blocking().unwrap();
     }
+
     let start = wal.recycle_below(wal.durable()).unwrap();
     wal.close().unwrap();
     assert!(start.0 >= 1 << 20);
+
     let dir = home.path().to_str().unwrap();
     let error = run(&["wal", "dump", dir, "--from", "4096"]).error(2);
     assert!(error.contains("recycled") && error.contains(&start.0.to_string()), "{error}");
+
     let first = run(&["wal", "dump", dir, "--json", "--limit", "1"]).json();
     assert_eq!(first[0]["lsn"], start.0, "without --from it begins where the log does");
 }
@@ -147,6 +159,7 @@ fn verify_detects_a_flipped_bit() {
     let text = run(&["wal", "verify", dir]);
     assert_eq!(text.code, Some(1));
     assert!(text.out.contains("NOT SOUND") && text.out.contains("0000000000000000.seg"));
+
     // The good blocks before it are printed, then the error follows.
     let dump = run(&["wal", "dump", dir, "--json"]);
     assert_eq!(dump.code, Some(1));
@@ -162,6 +175,7 @@ fn a_missing_log_is_an_error_with_advice() {
         let error = run(&["wal", verb, missing.to_str().unwrap()]).error(2);
         assert!(error.contains("none: cannot be read") && error.contains("check the path"));
     }
+
     let error = run(&["wal", "verify", dir]).error(2);
     assert!(error.contains("holds no log") && error.contains("give a data directory"), "{error}");
     let file = home.path().join("file");

@@ -20,6 +20,7 @@ fn log(dir: &Path) -> Vec<Lsn> {
         wal.wait_durable(range.end).blocking().unwrap();
         range.start
     };
+
     let starts = BODIES.iter().map(append).collect();
     wal.close().unwrap();
     starts
@@ -38,6 +39,7 @@ fn read_back(file: &Path) -> Vec<(String, Vec<Vec<u8>>)> {
             runs.last_mut().unwrap().1.push(body);
         }
     }
+
     runs
 }
 
@@ -80,9 +82,11 @@ fn salvage_overwrites_nothing_and_writes_outside_the_log() {
     let inside = home.path().join("wal/records");
     let error = run(&["wal", "salvage", dir, "--out", inside.to_str().unwrap()]).error(2);
     assert!(error.contains("nothing is written") && !inside.exists(), "{error}");
+
     let existing = tempfile::NamedTempFile::new().unwrap();
     run(&["wal", "salvage", dir, "--out", existing.path().to_str().unwrap()]).error(2);
     assert_eq!(existing.as_file().metadata().unwrap().len(), 0);
+
     let nowhere = tempfile::tempdir().unwrap();
     let error = run(&["wal", "salvage", nowhere.path().to_str().unwrap()]).error(2);
     assert!(error.contains("holds no log"), "{error}");

@@ -31,6 +31,7 @@ impl LoopbackNetwork {
         let count = u32::from(NETWORKS.end - NETWORKS.start);
         // Clusters that start together begin at different networks.
         let first = std::process::id() % count;
+
         let mut cause = std::io::Error::from(std::io::ErrorKind::AddrInUse);
         for attempt in 0..count {
             let offset = u8::try_from((first + attempt) % count).unwrap_or_default();
@@ -68,6 +69,7 @@ fn try_reserve(network: u8, hosts: u8, ports: &[u16]) -> std::io::Result<TcpList
             drop(UdpSocket::bind(socket_address)?);
         }
     }
+
     Ok(lock)
 }
 
@@ -79,10 +81,8 @@ mod tests {
 
     #[test]
     fn two_clusters_at_once_have_different_addresses() {
-        let (one, other) = (
-            LoopbackNetwork::reserve(2, &[PORT]).unwrap(),
-            LoopbackNetwork::reserve(2, &[PORT]).unwrap(),
-        );
+        let one = LoopbackNetwork::reserve(2, &[PORT]).unwrap();
+        let other = LoopbackNetwork::reserve(2, &[PORT]).unwrap();
         assert_ne!(one.address(0), other.address(0));
     }
 

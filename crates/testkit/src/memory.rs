@@ -29,11 +29,12 @@ impl MemorySampler {
         Self::with_interval(SAMPLE_INTERVAL)
     }
 
-    /// Like [`Self::start`]. A shorter interval catches shorter peaks, and disturbs a benchmark more.
+    /// Like [`Self::start`]. A shorter interval catches shorter peaks, but costs more.
     pub fn with_interval(interval: Duration) -> Self {
         let watched: Arc<Mutex<Peaks>> = Arc::default();
         let stop = Arc::new(AtomicBool::new(false));
-        let (sampled, stopping) = (Arc::clone(&watched), Arc::clone(&stop));
+        let sampled = Arc::clone(&watched);
+        let stopping = Arc::clone(&stop);
         let sample = move || {
             while !stopping.load(Ordering::Relaxed) {
                 for ((_, pid), peak) in sampled.lock().iter_mut() {

@@ -12,7 +12,7 @@ use crate::Error;
 /// enough for an overloaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The pause between two attempts of the demo and the benchmarks, which report how long they waited.
+/// The pause between two attempts of the demo and the benchmarks, which measure their waits.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const MIN_PAUSE: Duration = Duration::from_millis(1);

@@ -29,8 +29,10 @@ impl LogScenario {
         let disk = self.killed_duplicate(choice);
         let files = disk.files();
         let pick = |byte: u8| files[usize::from(byte) % files.len()];
-        let (file, other) = (pick(choice >> 2), pick(position));
+        let file = pick(choice >> 2);
+        let other = pick(position);
         let bytes = disk.file_bytes(file).unwrap_or_default();
+
         match choice % 4 {
             0 => disk.set_file(file, &bytes[..bytes.len() * usize::from(position) / 256]),
             1 => disk.remove_file(file),
@@ -40,7 +42,9 @@ impl LogScenario {
                 let pages = self.end_in(file).div_ceil(PAGE_BYTES).max(1);
                 let page =
                     |byte: u8| usize::try_from(u64::from(byte) % pages * PAGE_BYTES).unwrap();
-                let (from, to) = (page(position), page(position.rotate_left(4) ^ choice));
+                let from = page(position);
+                let to = page(position.rotate_left(4) ^ choice);
+
                 if let Some(page) = bytes.get(from..from + 4096)
                     && let Some(into) = mixed.get_mut(to..to + 4096)
                 {
@@ -49,6 +53,7 @@ impl LogScenario {
                 disk.set_file(file, &mixed);
             }
         }
+
         self.check_recovery(&disk);
     }
 
@@ -75,12 +80,15 @@ impl LogScenario {
     fn check_recovery(&self, disk: &SimDisk) {
         // A read-only verification must not panic.
         drop(verify(&mut disk.duplicate(1).reopen(), &VerifyOptions::default()));
-        let (before, used) = (disk.files(), disk.used_bytes());
+        let before = disk.files();
+        let used = disk.used_bytes();
+
         match recover(&mut disk.reopen(), &self.recovery_options()) {
             Ok(Some(found)) => {
                 let (read, end) =
                     retry_injected_faults(|| read_all(&mut disk.reopen(), found.start));
                 assert_eq!(end, found.end);
+
                 self.model.check(found.start, &read);
                 let again =
                     retry_injected_faults(|| recover(&mut disk.reopen(), &self.recovery_options()));

@@ -29,6 +29,7 @@ pub(crate) fn run(data: &[u8]) {
     for event in rest.as_chunks::<3>().0.iter().take(MAX_EVENTS) {
         apply_event(&mut scenario, *event);
     }
+
     // Every history ends with a close or a crash, followed by an opening.
     scenario.close(0);
     scenario.crash(Crash::Power, 0, 0);

@@ -69,6 +69,7 @@ impl Model {
             assert_eq!(known.at, read.at, "a record has another LSN");
             assert!(known.body == read.body, "a different record at {}", read.at.start);
         }
+
         if let Some(next) = self.known.get(before + read.len()) {
             assert_eq!(next.batch, next.at.start, "a batch is incomplete");
         }
@@ -88,7 +89,8 @@ impl Model {
 
 /// Returns all records from `start` on, and the end of the log.
 pub(super) fn read_all(disk: &mut dyn Disk, start: Lsn) -> Result<(Vec<Read>, Lsn), Error> {
-    let (mut read, mut at) = (Vec::new(), start);
+    let mut read = Vec::new();
+    let mut at = start;
     for block in blocks(disk, start)? {
         let block = block?;
         assert_eq!(block.lsn(), at);
@@ -103,6 +105,7 @@ pub(super) fn records(block: &Block, into: &mut Vec<Read>) {
     if block.kind() != Kind::Data {
         return;
     }
+
     for record in block.records().unwrap() {
         let record = record.unwrap();
         assert_ne!(record.flag, RecordFlag::Void);

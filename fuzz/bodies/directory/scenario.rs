@@ -73,6 +73,7 @@ impl LogScenario {
         let mut handle = disk.reopen();
         create(&mut handle, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT })
             .unwrap();
+
         let mut options = LogOptions::default();
         options.standalone = true;
         options.idle_micros = 3_000;
@@ -80,6 +81,7 @@ impl LogScenario {
         options.tail_bytes = u64::from(flags >> 4) << 14;
         options.target_block_bytes = 256 << (sizes % 10);
         options.max_write_bytes = 4096 << ((sizes >> 4) % 8);
+
         let control = (flags & 2 == 0).then(Control::default);
         let recovery = recover_options(control.as_ref());
         let recovered = recover(&mut handle, &recovery).unwrap().unwrap();
@@ -106,6 +108,7 @@ impl LogScenario {
     /// Opens the recovered log for appends.
     fn open(&mut self) {
         self.openings = self.openings.rotate_left(1);
+
         // A log with a control file continues only its latest epoch, even if a crash removed the
         // first block of that epoch.
         let is_latest = self.control.is_none() || self.log.epoch().number == self.epoch;
@@ -113,6 +116,7 @@ impl LogScenario {
             self.log.reopen(HERE).unwrap();
             return;
         }
+
         self.epoch += 1;
         let epoch = Epoch { number: self.epoch, nonce: u128::from(self.epoch) };
         if let Some(control) = &mut self.control {
@@ -127,11 +131,15 @@ impl LogScenario {
     pub(super) fn step(&mut self, micros: u64) {
         self.now = self.now.plus(micros);
         self.disk.advance(self.now);
-        let (mut done, mut sealed, mut out) = (Vec::new(), Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut sealed = Vec::new();
+        let mut out = Vec::new();
+
         self.handle.reap(None, &mut done);
         for (op, result) in done {
             assert!(self.log.complete(self.now, op, &result, &mut out));
         }
+
         self.log.poll(self.now, &mut sealed, &mut out);
         self.boundaries.extend(sealed.iter().map(|block| block.end()));
         for (op, io) in out {
@@ -189,9 +197,11 @@ impl LogScenario {
         if let Some(control) = &mut self.control {
             control.keep = control.keep.max(floor);
         }
+
         let mut out = Vec::new();
         self.floor = self.floor.max(self.log.recycle_below(floor, &mut out));
         assert!(self.floor <= self.log.durable());
+
         for (op, io) in out {
             self.handle.submit(op, io);
         }
@@ -203,6 +213,7 @@ impl LogScenario {
         if from < self.log.start() || from >= self.log.durable() {
             return;
         }
+
         let mut at = self.log.boundary_before(from).unwrap_or(self.log.start());
         assert!(at <= from && at >= self.log.start());
         let mut read = Vec::new();
@@ -222,6 +233,7 @@ impl LogScenario {
                     }
                 }
             }
+
             for block in &blocks {
                 if block.end() > self.log.durable() {
                     break 'reading;
@@ -232,6 +244,7 @@ impl LogScenario {
             }
             assert!(!blocks.is_empty(), "durable log returned no blocks");
         }
+
         read.retain(|record| record.start() >= from);
         self.model.check(from, &read);
     }
@@ -258,6 +271,7 @@ impl LogScenario {
         if interrupted > 0 {
             self.disk.crash_after(u64::from(interrupted));
         }
+
         let found = loop {
             self.handle = self.disk.reopen();
             match recover(&mut self.handle, &recovery) {
@@ -280,22 +294,27 @@ impl LogScenario {
         assert!(found.start <= self.floor, "the log was recycled beyond the requested LSN");
         let (read, end) = retry_injected_faults(|| read_all(&mut self.disk.reopen(), found.start));
         assert_eq!(end, found.end);
+
         self.model.reopened(found.start, self.acked, &read);
         let report =
             retry_injected_faults(|| verify(&mut self.disk.reopen(), &VerifyOptions::default()));
         assert!(report.is_sound() && report.tail.is_none(), "{report:?}");
+
         self.acked = found.end;
         self.boundaries.retain(|at| *at <= found.end);
         self.boundaries.insert(found.end);
         if let Some(control) = &mut self.control {
             control.truncate_at = None;
         }
+
         self.was_clean |= found.was_clean;
+
         // ORDER: the mark of a clean close must be removed before anything is written.
         if self.handle.blocking().remove_clean_mark().is_err() {
             self.crash(Crash::Kill, 0, 0);
             return;
         }
+
         self.log = Log::new(found, self.options.clone(), OpId(0));
         self.open();
     }
@@ -306,17 +325,23 @@ impl LogScenario {
             self.crash(Crash::Kill, interrupted, 0);
             return;
         }
-        (self.was_clean, self.had_disk_errors) = (false, false);
-        let (end, hash) = (self.log.end(), self.log.hash());
+
+        self.was_clean = false;
+        self.had_disk_errors = false;
+        let end = self.log.end();
+        let hash = self.log.hash();
         let mark = CleanMark { log: LOG, end, hash }.encode().to_vec();
+
         if interrupted > 0 {
             self.disk.crash_after(u64::from(interrupted % 8));
         }
+
         let closed =
             self.handle.blocking().replace(FileId::NEW_CLEAN_MARK, FileId::CleanMark, mark.into());
         self.end(if interrupted & 8 == 0 { Crash::Kill } else { Crash::Power }, interrupted);
         self.reopen(0);
         assert_eq!(self.acked, end, "everything was durable");
+
         let has_clean_mark = closed.is_ok() && !self.had_disk_errors;
         assert!(!has_clean_mark || self.was_clean, "a cleanly closed log needed recovery");
     }
@@ -326,13 +351,16 @@ impl LogScenario {
         if !self.settle() {
             return;
         }
+
         // Log that may be recycled is committed, even if a crash has restored its files.
         let lowest = self.log.commit().max(self.log.start().saturating_add(1)).max(self.floor);
         let candidates: Vec<Lsn> = self.boundaries.range(lowest..).copied().collect();
         let Some(to) = candidates.get(usize::from(which) * candidates.len() / 256).copied() else {
             return;
         };
+
         self.acked = to;
+
         // With a control file, the pending truncation is recorded there first, and the durable
         // marks are lowered to it.
         let mut recovery = recover_options(self.control.as_ref());
@@ -343,10 +371,12 @@ impl LogScenario {
             }
             recovery = recover_options(self.control.as_ref());
         }
+
         recovery.truncate_at = Some(to);
         if interrupted > 0 {
             self.disk.crash_after(u64::from(interrupted));
         }
+
         match recover(&mut self.handle, &recovery) {
             Ok(found) => {
                 let found = found.expect("the log exists");
@@ -360,6 +390,7 @@ impl LogScenario {
                     if interrupted & 1 == 0 { Crash::Kill } else { Crash::Power },
                     interrupted,
                 );
+
                 let remembered = self.control.is_some();
                 self.reopen(0);
                 assert!(!remembered || self.acked == to, "the pending truncation was not finished");
@@ -413,6 +444,7 @@ fn recover_options(control: Option<&Control>) -> RecoverOptions {
         ..RecoverOptions::default()
     };
     let Some(control) = control else { return known };
+
     RecoverOptions {
         evidence: control.evidence.clone(),
         retain_from: control.keep,

@@ -84,9 +84,11 @@ fn submitted_work_is_always_done() {
             lock.drive(|done| *done = submitted.load(Ordering::Relaxed), |()| {});
         };
         let other = {
-            let (lock, submitted) = (Arc::clone(&lock), Arc::clone(&submitted));
+            let lock = Arc::clone(&lock);
+            let submitted = Arc::clone(&submitted);
             thread::spawn(move || drive(&lock, &submitted))
         };
+
         drive(&lock, &submitted);
         other.join().unwrap();
         assert_eq!(lock.visit(|done| *done).0, 2);
@@ -104,8 +106,10 @@ fn one_appender_flushes_for_all_and_no_record_is_left() {
         pending: u64,
         caller_must_flush: bool,
     }
+
     let append = |end: &Mutex<End>, lock: &CombiningLock<u64>| {
         end.lock().pending += 1;
+
         // Other threads can run here.
         let is_due = std::mem::take(&mut end.lock().caller_must_flush);
         if is_due {
@@ -121,13 +125,16 @@ fn one_appender_flushes_for_all_and_no_record_is_left() {
             lock.drive(take, |()| {});
         }
     };
+
     model(move || {
         let end = Arc::new(Mutex::new(End { pending: 0, caller_must_flush: true }));
         let lock = Arc::new(CombiningLock::new(0));
         let other = {
-            let (lock, end) = (Arc::clone(&lock), Arc::clone(&end));
+            let lock = Arc::clone(&lock);
+            let end = Arc::clone(&end);
             thread::spawn(move || append(&end, &lock))
         };
+
         append(&end, &lock);
         other.join().unwrap();
         assert_eq!(lock.visit(|written| *written).0, 2);

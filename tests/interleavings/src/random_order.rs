@@ -20,6 +20,7 @@ fn all_waiting_threads_and_tasks_wake() {
             let threads: Vec<_> = (1..=8)
                 .map(|n| {
                     let mark = Arc::clone(&mark);
+
                     // Some waiters share a word, some share a page, and some share neither.
                     let lsn = Lsn(n * 3000 + (n % 3) * 32 * 4096);
                     thread::spawn(move || {
@@ -29,6 +30,7 @@ fn all_waiting_threads_and_tasks_wake() {
                     })
                 })
                 .collect();
+
             for page in 1..=80 {
                 mark.advance(Lsn(page * 4096));
             }
@@ -42,10 +44,12 @@ fn all_waiting_threads_and_tasks_wake() {
 fn submitted_work_is_always_done_with_many_threads() {
     check_random(
         || {
-            let (submitted, lock) = (Arc::new(AtomicU64::new(0)), Arc::new(CombiningLock::new(0)));
+            let submitted = Arc::new(AtomicU64::new(0));
+            let lock = Arc::new(CombiningLock::new(0));
             let threads: Vec<_> = (0..6)
                 .map(|_| {
-                    let (submitted, lock) = (Arc::clone(&submitted), Arc::clone(&lock));
+                    let submitted = Arc::clone(&submitted);
+                    let lock = Arc::clone(&lock);
                     thread::spawn(move || {
                         submitted.fetch_add(1, Ordering::Relaxed);
                         lock.drive(|done| *done = submitted.load(Ordering::Relaxed), |()| {});

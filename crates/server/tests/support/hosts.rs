@@ -50,6 +50,7 @@ impl Hosts {
             rows: BTreeMap::new(),
             replacements: Vec::new(),
         };
+
         for host in 1..=15 {
             let etc = hosts.path(&format!("data/sdw{host}/etc"));
             std::fs::create_dir_all(&etc).unwrap();
@@ -59,6 +60,7 @@ impl Hosts {
             );
             std::fs::write(etc.join("agent.toml"), hosts.localize(&text)).unwrap();
         }
+
         hosts.write_cluster_file("cluster.toml", listed, keys);
         hosts
     }
@@ -86,10 +88,12 @@ impl Hosts {
     pub(crate) fn renumber(&mut self, hosts: u8, keys: &str) -> LoopbackNetwork {
         let new = LoopbackNetwork::reserve(hosts, &PORTS).expect("free addresses");
         for host in 0..hosts {
-            let (from, to) = (self.network.address(host), new.address(host));
+            let from = self.network.address(host);
+            let to = new.address(host);
             self.shell(&format!("sed -i s/{from}:/{to}:/ data/sdw{}/etc/agent.toml", host + 1))
                 .ok();
         }
+
         let old = std::mem::replace(&mut self.network, new);
         self.write_cluster_file("cluster.toml", hosts, keys);
         old
@@ -352,6 +356,7 @@ impl Drop for Hosts {
             eprintln!("{}", self.ask("catalog gp_configuration_history").out);
             eprintln!("{}", self.shell("tail -n 12 data/*/agent/instances/*.log").out);
         }
+
         let left: Vec<_> = self.agents.keys().flat_map(|host| self.pids(*host)).collect();
         self.agents.clear();
         if !std::thread::panicking() {

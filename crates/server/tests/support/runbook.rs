@@ -67,6 +67,7 @@ fn commands(text: &str) -> Vec<Command> {
             found.push(Command { line: line.trim().to_owned(), exit: exit.unwrap_or(0), host });
         }
     }
+
     found
 }
 
@@ -88,10 +89,12 @@ impl Situation {
         let Command { line, exit, host } = command
             .unwrap_or_else(|| panic!("{}: no command is left for {expected:?}", self.title));
         assert!(line.contains(expected), "{}: {line:?} comes next, not {expected:?}", self.title);
+
         if line.starts_with("outrigger agent ") {
             cluster.start_agent(host);
             return String::new();
         }
+
         let mut result = cluster.shell(&line);
         // On a busy machine the verdict may be that a heartbeat or an upload is late.
         if line.starts_with("outrigger state") && (exit, result.code) == (0, Some(1)) {
@@ -100,6 +103,7 @@ impl Situation {
                 result.code == Some(0)
             });
         }
+
         assert_eq!(result.code, Some(exit), "{}: {line}: {}{}", self.title, result.out, result.err);
         format!("{}{}", result.out, result.err)
     }

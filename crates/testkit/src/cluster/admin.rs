@@ -55,7 +55,8 @@ impl Cluster {
     /// Returns the state that the coordinator with the newest epoch reports, because one that was
     /// deposed may not know it yet.
     pub async fn state(&self) -> Result<ClusterState, Error> {
-        let (mut states, mut failure) = (Vec::new(), "no coordinator is serving".into());
+        let mut states = Vec::new();
+        let mut failure = "no coordinator is serving".into();
         for address in self.coordinators.chunks(1) {
             match self.ask_at(address, &Request::State).await {
                 Ok(Answer::State(state)) => states.push(state),
@@ -100,6 +101,7 @@ impl Cluster {
                 // The request is refused until the failure is detected, so only the state counts.
                 drop(self.ask(&request).await);
             }
+
             ensure(missing.is_empty(), &format!("not in sync: {}", missing.join("; ")))?;
             Ok(state)
         })
@@ -109,7 +111,8 @@ impl Cluster {
     /// Returns every instance to its preferred role, and recovers those that fall out of sync
     /// meanwhile. On a busy machine a switchover may be abandoned, so it is requested again.
     pub async fn rebalance(&self, limit: Duration) -> Result<(), Error> {
-        let (mut due, mut refusal) = (Instant::now(), None);
+        let mut due = Instant::now();
+        let mut refusal = None;
         retry(limit, async || {
             let switched = switched_shards(&self.recover(limit).await?);
             if !switched.is_empty() && Instant::now() >= due {
@@ -144,6 +147,7 @@ impl Cluster {
                 ask_agent(&agent, &request, REQUEST_TIMEOUT).await?;
             }
         }
+
         Ok(())
     }
 
@@ -162,6 +166,7 @@ impl Cluster {
             })
             .await?;
         }
+
         self.ask(&Request::Submit(Task::Stop)).await?;
         let is_stopped = |placed: &PlacedInstance| self.instance_processes(placed.dbid).is_empty();
         let are_stopped = || self.layout.instances.iter().all(is_stopped);
@@ -192,6 +197,7 @@ impl Cluster {
                 Some(last) => [last, &[0][..]].concat().into(),
                 None => Bytes::new(),
             };
+
             match client.read(&kv::Request::Scan { from, limit: SCAN_ROWS, buckets: None }).await? {
                 kv::Answer::Rows(page) if page.is_empty() => return Ok(rows),
                 kv::Answer::Rows(page) => rows.extend(page),
@@ -207,6 +213,7 @@ impl Cluster {
                 connect(&self.rpc, self.addresses(placed), placed.shard, REQUEST_TIMEOUT).await?;
             call(&connection, &kv::Request::Status { shard: None }).await
         };
+
         match tokio::time::timeout(REQUEST_TIMEOUT, exchange).await?? {
             kv::Answer::Status(status) => Ok(status),
             _ => Err(format!("dbid {} did not send its status", placed.dbid).into()),
@@ -228,6 +235,7 @@ pub(crate) async fn connect(
         instance: InstanceId::default(),
         role: outrigger_net::message::Role::Client,
     };
+
     // A replica serves only clients that name it, and the first handshake tells its name.
     let found = RpcConnection::connect(&target, rpc.tls()).await?;
     let target = RpcTarget { cluster: found.cluster(), instance: found.instance(), ..target };
@@ -272,12 +280,14 @@ fn unready(state: &ClusterState) -> Vec<String> {
             unready.push(format!("shard {}: {}", shard.shard, shard.note));
         }
     }
+
     // A process that is starting, or was never reported, is not ready for the next step.
     for instance in state.instances.iter().filter(|instance| instance.row.shard != CATALOG) {
         if !matches!(instance.process, Some(ProcessState::Running { .. })) {
             unready.push(format!("dbid {}: {:?}", instance.dbid, instance.process));
         }
     }
+
     if state.shards.is_empty() || !state.run_state.is_running() {
         unready.push("the cluster is not running".to_owned());
     }

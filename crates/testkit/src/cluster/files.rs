@@ -33,10 +33,12 @@ pub fn write_cluster_file(
         dir.join("{host}/mirrors"),
         dir.join("h1/coordinator"),
     );
+
     if let Some(host) = standby {
         let data_dir = dir.join(host).join("standby");
         text.push_str(&format!("standby = {{ host = {host:?}, data_dir = {data_dir:?} }}\n"));
     }
+
     for (index, addresses) in hosts.iter().enumerate() {
         let name = host_name(index);
         let agent: Vec<_> =

@@ -112,12 +112,14 @@ impl Load {
         let (keep_alive, dropped) = oneshot::channel();
         let thread = std::thread::Builder::new().name("writers".to_owned());
         let thread = thread.spawn(move || drop(runtime.block_on(dropped)))?;
+
         let tally = Tally {
             began: Instant::now(),
             acks: Mutex::default(),
             failures: Mutex::default(),
             is_stopped: AtomicBool::new(false),
         };
+
         Ok(Self {
             tally: Arc::new(tally),
             request_timeout,
@@ -135,7 +137,8 @@ impl Load {
         shard: ShardId,
         value_bytes: usize,
     ) -> impl Iterator<Item = Row> + Send + use<> {
-        let (buckets, writer) = (cluster.buckets.clone(), self.writers.len());
+        let buckets = cluster.buckets.clone();
+        let writer = self.writers.len();
         let keys = (0_u64..).map(move |number| Bytes::from(format!("w{writer}-{number}")));
         keys.filter(move |key| buckets.shard_of(key) == shard).map(move |key| {
             let hash = xxh3_64(&key);
@@ -164,7 +167,9 @@ impl Load {
 
     /// Starts a writer, and returns its number.
     pub fn add(&mut self, cluster: &Cluster, writer: Writer) -> Result<usize, Error> {
-        let (number, tally, limit) = (self.writers.len(), self.tally.clone(), self.request_timeout);
+        let number = self.writers.len();
+        let tally = self.tally.clone();
+        let limit = self.request_timeout;
         let _within = self.runtime.enter();
         let shard = writer.shard;
         let task = match writer.path {
@@ -248,6 +253,7 @@ impl Tally {
                     sleep(POLL_INTERVAL).await;
                 }
             }
+
             if !writer.pause.is_zero() {
                 sleep(writer.pause).await;
             }
@@ -264,7 +270,8 @@ impl Tally {
         limit: Duration,
     ) {
         let Ok(client) = outrigger_node::data_dir::random() else { return };
-        let (mut connection, mut sequence) = (None, 0);
+        let mut connection = None;
+        let mut sequence = 0;
         while let Some(rows) = self.next_batch(&mut writer) {
             sleep(writer.pause).await;
             let Some(open) = &connection else {
@@ -272,6 +279,7 @@ impl Tally {
                     admin::connect(&rpc, addresses.clone(), writer.shard, limit).await.ok();
                 continue;
             };
+
             sequence += 1;
             let request = Request::Write { client, sequence, map_version: 0, changes: puts(&rows) };
             let started_at = self.began.elapsed();

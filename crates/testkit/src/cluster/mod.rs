@@ -123,6 +123,7 @@ impl Cluster {
             let addresses = (0..spec.hosts).map(|host| vec![network.address(host)]).collect();
             (addresses, Some(network))
         };
+
         let ClusterSpec { segments_per_host, keys, .. } = &spec;
         let keys = format!("name = \"local\"\nsegments_per_host = {segments_per_host}\n{keys}");
         let file = write_cluster_file(&spec.dir, &hosts, Some("h2"), &keys)?;
@@ -151,6 +152,7 @@ impl Cluster {
             succeed(command).await?;
             self.use_certificate()?;
         }
+
         self.start_agents()?;
         let mut command = self.command(verb);
         command.arg(self.file()).arg("-a");
@@ -172,9 +174,11 @@ impl Cluster {
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.spec.program);
         command.args(arguments).env("OUTRIGGER_COORDINATOR", self.coordinators.join(","));
+
         // The contexts of the user are neither used nor changed.
         command.env_remove("OUTRIGGER_CLUSTER");
         command.env("XDG_CONFIG_HOME", self.spec.dir.join("contexts"));
+
         match self.certificate() {
             Some(dir) => command.env("OUTRIGGER_TLS", dir),
             None => command.env_remove("OUTRIGGER_TLS"),
@@ -231,6 +235,7 @@ impl Cluster {
             if self.agents.contains_key(&index) {
                 continue;
             }
+
             let dir = self.host_dir(index);
             let tls = self.spec.tls.as_ref().map(|tls| tls.join(format!("host-{}", host.name)));
             let file = write_agent_file(&dir, &host.addresses, tls.as_deref())?;
@@ -242,6 +247,7 @@ impl Cluster {
             let start = if self.guard.is_some() { Process::start_untied } else { Process::start };
             self.agents.insert(index, start(command, &dir.join("agent.log"))?);
         }
+
         Ok(())
     }
 
@@ -297,6 +303,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.agents.clear();
+
         // The caller may remove the directory next, so nothing may write to it any more.
         let began = Instant::now();
         for host in 0..self.layout.hosts.len() {

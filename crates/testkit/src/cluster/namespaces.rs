@@ -51,6 +51,7 @@ impl Namespaces {
         for network in 0..self.networks {
             script.push_str(&format!("ip link del or{run_id}b{network};"));
         }
+
         // No run has more hosts, and those that do not exist are ignored.
         for host in 0..8 {
             script.push_str(&format!("ip netns del or{run_id}h{host};"));
@@ -60,23 +61,27 @@ impl Namespaces {
 
     /// Creates the networks for this many hosts, and returns the addresses of each host.
     pub(crate) fn create(self, hosts: u8) -> Result<Vec<Vec<String>>, Error> {
-        let (run_id, hosts) = (run_id(), 0..usize::from(hosts));
+        let run_id = run_id();
+        let hosts = 0..usize::from(hosts);
         let mut script = String::from("set -e\n");
         for network in 0..self.networks {
-            let (bridge, prefix) = (format!("or{run_id}b{network}"), prefix(network));
+            let bridge = format!("or{run_id}b{network}");
+            let prefix = prefix(network);
             script.push_str(&format!(
                 "ip link add {bridge} type bridge
                  ip addr add {prefix}254/24 dev {bridge}
                  ip link set {bridge} up\n"
             ));
         }
+
         for host in hosts.clone() {
             let namespace = format!("or{run_id}h{host}");
             script
                 .push_str(&format!("ip netns add {namespace}\nip -n {namespace} link set lo up\n"));
+
             for network in 0..self.networks {
-                let (outer, address) =
-                    (format!("o{run_id}n{network}h{host}"), address(network, host));
+                let outer = format!("o{run_id}n{network}h{host}");
+                let address = address(network, host);
                 script.push_str(&format!(
                     "ip link add {outer} type veth peer name e{network} netns {namespace}
                      ip link set {outer} master or{run_id}b{network}
@@ -86,11 +91,13 @@ impl Namespaces {
                 ));
             }
         }
+
         script.push_str(&format!("nft add table bridge or{run_id}\n"));
         for hook in HOOKS {
             let chain = format!("{{ type filter hook {hook} priority 0; }}");
             script.push_str(&format!("nft add chain bridge or{run_id} {hook} '{chain}'\n"));
         }
+
         run_shell(&script)?;
         let addresses_of =
             |host| (0..self.networks).map(|network| address(network, host)).collect();
@@ -149,7 +156,8 @@ impl Namespaces {
 
     /// Takes the links of one network down on every host, which the kernels notice, or up again.
     pub fn set_links_up(self, network: u8, is_up: bool) -> Result<(), Error> {
-        let (run_id, to) = (run_id(), if is_up { "up" } else { "down" });
+        let run_id = run_id();
+        let to = if is_up { "up" } else { "down" };
         run_shell(&format!(
             "for link in /sys/class/net/o{run_id}n{network}h*; do
                ip link set \"${{link##*/}}\" {to} || exit 1

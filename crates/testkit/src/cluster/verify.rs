@@ -75,6 +75,7 @@ pub async fn verify(cluster: &Cluster, acks: Vec<Ack>) -> Result<Verification, E
     let served = cluster.scan().await?.into_iter();
     let served: Values = served.map(|(key, value)| (key, Some(crc32fast::hash(&value)))).collect();
     cluster.shut_down(STOP_TIMEOUT).await?;
+
     let mut verification = Verification { logs_identical: true, ..Verification::default() };
     for placed in cluster.layout.instances.iter().filter(|placed| placed.shard != CATALOG) {
         verification.logs += 1;
@@ -83,11 +84,13 @@ pub async fn verify(cluster: &Cluster, acks: Vec<Ack>) -> Result<Verification, E
             Err(error) => verification.report(error.to_string()),
         }
     }
+
     let shards = cluster.shards().into_iter().chain([CATALOG]);
     let data_dirs = |shard| -> Vec<PathBuf> {
         cluster.replicas(shard).map(|placed| PathBuf::from(&placed.location.data_dir)).collect()
     };
     let shards: Vec<_> = shards.map(|shard| (shard, data_dirs(shard))).collect();
+
     // The files are read on another thread, so that the caller can still react to Ctrl-C.
     let checking = tokio::task::spawn_blocking(move || {
         for (shard, dirs) in shards {
@@ -111,7 +114,8 @@ impl Verification {
     /// logs of its replicas were compared from before the range up to its end.
     pub fn compared_bytes(&self, shard: ShardId, range: Range<u64>) -> Option<u64> {
         let blocks = self.common_blocks.get(&shard)?;
-        let (first, last) = (blocks.keys().next()?, blocks.values().next_back()?);
+        let first = blocks.keys().next()?;
+        let last = blocks.values().next_back()?;
         if range.start <= *first || last.end < range.end {
             return None;
         }
@@ -129,6 +133,7 @@ impl Verification {
     /// Takes the acknowledgements of one shard, in the order of their arrival.
     fn check_epochs(&mut self, acks: &[&Ack]) {
         self.acked += acks.len();
+
         // For each acknowledgement, the newest epoch among it and all earlier ones.
         let mut newest_so_far = Vec::<u64>::new();
         let mut primary_by_epoch = BTreeMap::new();
@@ -137,17 +142,20 @@ impl Verification {
             let before = acks.partition_point(|other| other.acked_at < ack.started_at);
             let newest = before.checked_sub(1).and_then(|index| newest_so_far.get(index));
             let mut is_late = newest.is_some_and(|newest| *newest > epoch);
+
             if let WritePath::Replica(dbid) = ack.path {
                 self.acked_by_replicas += 1;
                 let primary = *primary_by_epoch.entry(epoch).or_insert(dbid);
                 is_late |= primary != dbid;
             }
+
             if is_late && epoch > 0 {
                 self.out_of_turn += 1;
                 self.report(format!("acknowledged by an outdated primary: {ack:?}"));
             }
             newest_so_far.push(newest_so_far.last().map_or(epoch, |last| epoch.max(*last)));
         }
+
         self.epochs += acks.iter().map(|ack| ack.position.epoch).collect::<BTreeSet<_>>().len();
     }
 
@@ -158,7 +166,9 @@ impl Verification {
         acks: &[&Ack],
         served: &Values,
     ) -> Result<(), Error> {
-        let (mut lost, mut stores, mut common) = (BTreeSet::new(), BTreeSet::new(), None);
+        let mut lost = BTreeSet::new();
+        let mut stores = BTreeSet::new();
+        let mut common = None;
         for dir in dirs {
             let log = Log::read(dir, shard).map_err(|cause| error_at(dir, cause))?;
             if shard != CATALOG {
@@ -166,6 +176,7 @@ impl Verification {
                 lost.extend(missing.map_err(|cause| error_at(dir, cause))?);
                 stores.insert(store_digest(dir)?);
             }
+
             common = Some(match common {
                 Some(common) => self.intersect(shard, common, &log.blocks),
                 None => log.blocks,
@@ -191,7 +202,8 @@ impl Verification {
     /// Returns the blocks of one log in the range that another one has too, and checks that the two
     /// agree there.
     fn intersect(&mut self, shard: ShardId, mut blocks: Blocks, other: &Blocks) -> Blocks {
-        let (first, last) = (other.keys().next(), other.keys().next_back());
+        let first = other.keys().next();
+        let last = other.keys().next_back();
         blocks.retain(|lsn, _| first <= Some(lsn) && Some(lsn) <= last);
         if let Some((lsn, _)) = blocks.iter().find(|(lsn, block)| other.get(lsn) != Some(block)) {
             self.logs_identical = false;
@@ -218,15 +230,18 @@ impl Log {
         if let Err(outrigger_wal::Error::Recycled { start, .. }) = blocks(&mut disk, Lsn::ZERO) {
             log.start = start.0;
         }
+
         for block in blocks(&mut disk, Lsn(log.start))? {
             let block = block?;
-            let (stored_bytes, hash) = (block.stored().len() as u64, xxh3_128(block.stored()));
+            let stored_bytes = block.stored().len() as u64;
+            let hash = xxh3_128(block.stored());
             log.blocks
                 .insert(block.lsn().0, BlockDigest { end: block.end().0, stored_bytes, hash });
             if shard != CATALOG {
                 log.add_rows(&block)?;
             }
         }
+
         Ok(log)
     }
 
@@ -236,10 +251,12 @@ impl Log {
             if record.flag == RecordFlag::Void {
                 continue;
             }
+
             // The keys are copied, because a slice would keep its whole block in memory.
             match Write::decode(&record.body)?.op {
                 Op::Put { key, value } => {
-                    let (key, crc32) = (Bytes::copy_from_slice(&key), crc32fast::hash(&value));
+                    let key = Bytes::copy_from_slice(&key);
+                    let crc32 = crc32fast::hash(&value);
                     self.latest.insert(key.clone(), Some(crc32));
                     self.rows.insert(record.lsn.0, (key, crc32));
                 }
@@ -249,6 +266,7 @@ impl Log {
                 _ => {}
             }
         }
+
         Ok(())
     }
 
@@ -264,6 +282,7 @@ impl Log {
         for (index, Ack { key, value_crc32, position, .. }) in acks.iter().enumerate() {
             let must_be_logged = position.epoch > 0 && position.lsn >= self.start;
             let is_logged = self.rows.get(&position.lsn) == Some(&(key.clone(), *value_crc32));
+
             // A later write to the key may have been committed without being acknowledged.
             let expected = self.latest.get(key).copied().unwrap_or(Some(*value_crc32));
             let place = if must_be_logged && !is_logged {
@@ -275,9 +294,12 @@ impl Log {
             } else {
                 continue;
             };
-            let (dir, lsn) = (dir.display(), Lsn(position.lsn));
+
+            let dir = dir.display();
+            let lsn = Lsn(position.lsn);
             missing.push((index, format!("{dir}: {place} lacks {key:?}, acknowledged at {lsn}")));
         }
+
         Ok(missing)
     }
 }
@@ -288,7 +310,10 @@ pub fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
     let failed = |cause| error_at(&dir, cause);
     let store = LsmStore::open(&dir, LsmOptions::default()).map_err(failed)?;
     let rows = store.snapshot(&kv::row_range()).map_err(failed)?;
-    let (lsn, mut count, mut hash) = (rows.at(), 0, Xxh3::new());
+    let lsn = rows.at();
+    let mut count = 0;
+    let mut hash = Xxh3::new();
+
     for pair in rows {
         let (key, value) = pair.map_err(failed)?;
         count += 1;
@@ -328,11 +353,14 @@ mod tests {
 
     #[test]
     fn an_old_epoch_that_acknowledges_after_a_newer_one_is_found() {
-        let (old, newer) = (WritePath::Replica(Dbid(1)), || ack(WritePath::Routed, 2, 20, 30));
+        let old = WritePath::Replica(Dbid(1));
+        let newer = || ack(WritePath::Routed, 2, 20, 30);
+
         // The row was sent before the newer epoch acknowledged anything, so it may also have been
         // decided before.
         assert_eq!(out_of_turn(newer(), ack(old, 1, 10, 50)), 0);
         assert_eq!(out_of_turn(newer(), ack(old, 1, 31, 50)), 1);
+
         // Settled so late that its epoch is no longer known, which proves nothing.
         assert_eq!(out_of_turn(newer(), ack(old, 0, 31, 50)), 0);
     }
@@ -365,6 +393,7 @@ mod tests {
         };
         let mut log = Log::default();
         assert!(place(&log).contains("its log lacks"));
+
         log.rows.insert(0, ("a".into(), 0));
         assert!(place(&log).contains("its store lacks"));
     }
