@@ -3,12 +3,10 @@
 
 use outrigger_testkit::{AGENT_PORT, LoopbackNetwork, PORTS, eventually, write_cluster_file};
 
+use crate::support::hosts::TOLERANT;
 use crate::support::{BINARY, agent, run};
 
 const HOSTS: u8 = 3;
-/// The test counts failed replicas, so a busy machine must cause no failover.
-const KEYS: &str = "name = 'test'\nsegments_per_host = 1\nsegment_bytes = 1048576\n\
-                    fts_probe_timeout = '10s'";
 
 /// Returns whether this many instances are shown as down.
 fn are_down(count: u8, coordinators: &str) -> bool {
@@ -35,7 +33,8 @@ fn the_cluster_works_with_one_of_two_networks() {
     let mut agents: Vec<_> = (0..HOSTS).map(|host| start_agent(host, second)).collect();
     let hosts: Vec<_> =
         (0..HOSTS).map(|host| vec![first.address(host), second.address(host)]).collect();
-    let file = write_cluster_file(home.path(), &hosts, Some("h2"), KEYS).unwrap();
+    let keys = format!("name = 'test'\nsegments_per_host = 1\nsegment_bytes = 1048576\n{TOLERANT}");
+    let file = write_cluster_file(home.path(), &hosts, Some("h2"), &keys).unwrap();
     let file = file.to_str().unwrap();
     eventually("the cluster is created", || run(&["init", file, "-a"]));
 

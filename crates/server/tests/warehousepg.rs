@@ -5,11 +5,11 @@
 
 use outrigger_testkit::{eventually, is_alive};
 
-use crate::support::hosts::{Hosts, MIRROR, PRIMARY, STANDBY};
+use crate::support::hosts::{Hosts, MIRROR, PRIMARY, STANDBY, TOLERANT};
 
 /// Starts a cluster with rows, in which a busy machine causes no failover.
 fn start_cluster(hosts: u8, keys: &str) -> Hosts {
-    Hosts::cluster(hosts, hosts, &format!("fts_probe_timeout = '10s'\n{keys}"))
+    Hosts::cluster(hosts, hosts, &format!("{TOLERANT}\n{keys}"))
 }
 
 #[test]

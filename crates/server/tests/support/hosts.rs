@@ -18,6 +18,12 @@ use super::{BINARY, agent};
 /// Settings under which a busy machine causes no failover.
 pub(crate) const PATIENT: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"";
 
+/// Settings under which not even a stalled disk causes a failover. The default run uses them,
+/// because it has to pass beside a build.
+pub(crate) const TOLERANT: &str = "fts_probe_timeout = '10s'\nfirst_heartbeat = '10s'\n\
+                                   disk_probe_timeout = '30s'\nstuck_after = '30s'\n\
+                                   serve_within = '30s'\nrecovery_stall = '30s'";
+
 /// The key of a cluster file that puts a standby on the second host.
 pub(crate) const STANDBY: &str = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
 
