@@ -263,9 +263,7 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     assert!(state["archive"].is_null(), "{state}");
 
     // The standby and the voters belong to the new cluster, too.
-    cluster.kill_host(1);
-    cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
-    cluster.wait_for_state("-e", "Roles Switched");
+    cluster.fail_over_to_standby();
     cluster.assert_all_rows();
     old_addresses.assert_untouched();
     assert_eq!(cluster.shell(list).ok(), archive);

@@ -56,8 +56,7 @@ fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vo
     cluster.wait_in_sync();
 
     // This needs the new standby, the new vote and a new mirror.
-    cluster.kill_host(1);
-    cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
+    cluster.fail_over_to_standby();
     cluster.write(20);
     cluster.assert_all_rows();
 }

@@ -317,9 +317,7 @@ fn a_lost_or_corrupt_standby_is_replaced() {
     }
 
     // The last standby is as good as any.
-    cluster.kill_host(1);
-    cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
-    cluster.wait_for_state("-e", "Roles Switched");
+    cluster.fail_over_to_standby();
     cluster.write(20);
     cluster.assert_all_rows();
 }
@@ -382,9 +380,7 @@ fn all_addresses_can_change() {
     cluster.write(20);
 
     // The standby and the voters have moved, too.
-    cluster.kill_host(1);
-    cluster.ask("activate-standby --standby sdw2:7000 -a").ok();
-    cluster.wait_for_state("-e", "Roles Switched");
+    cluster.fail_over_to_standby();
     cluster.write(20);
     cluster.assert_all_rows();
 }

@@ -248,6 +248,18 @@ impl Hosts {
         });
     }
 
+    /// Kills the coordinator's host, activates the standby, and waits until that has replaced the
+    /// lost primary.
+    ///
+    /// The standby has never heard of that primary, and would give it the whole probe timeout to
+    /// start. This shortens the timeout for the rest of the test, so it suits only a last stage.
+    pub(crate) fn fail_over_to_standby(&mut self) {
+        self.kill_host(1);
+        self.ask("activate-standby --standby sdw2:7000 -a").ok();
+        self.ask("config --set fts_probe_timeout=2s").ok();
+        self.wait_for_state("-e", "Roles Switched");
+    }
+
     /// Returns the process of a running instance.
     pub(crate) fn pid(&self, dbid: u16) -> Pid {
         self.find_pid(dbid).expect("the instance is running")
