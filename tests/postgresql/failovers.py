@@ -192,6 +192,25 @@ def an_observer_neither_delays_nor_releases_a_commit():
     assert "remove it from synchronous_standby_names" in group.ask("observe", 1)
 
 
+def no_function_of_an_ordinary_role_is_called():
+    group, a, b = protected(size=1)
+    # These match the arguments better than PostgreSQL's own, so they win wherever they are visible.
+    planted = "language plpgsql as $$ begin raise 'planted code runs'; end $$"
+    a.sql(f"""create role app; grant create on schema public to app; set role app;
+        create function format(text, text, text) returns text {planted};
+        create function unnest(text[]) returns setof text {planted};
+        alter role app set work_mem = '8MB'""")
+    b.follow(a).replays(a.position())
+    b.sql("alter system set recovery_min_apply_delay = 1")
+    b.follow()
+    writers = Writers(a).commit().stop()
+
+    group.state()
+    group.take_over(b)
+    assert_complete(b, writers)
+    assert "planted code runs" not in a.log() + b.log()
+
+
 def the_demo_loses_rows_only_without_the_group():
     lines = subprocess.check_output(["outrigger-pg", "demo"], text=True).splitlines()
     without, with_group = [int(line.split()[1]) for line in lines if "=>" in line]

@@ -36,6 +36,7 @@ cases! { "failovers.py":
     one_node_and_the_standby_together_have_every_commit
     a_primary_that_does_not_wait_fails_state_and_take_over
     an_observer_neither_delays_nor_releases_a_commit
+    no_function_of_an_ordinary_role_is_called
     the_demo_loses_rows_only_without_the_group
 }
 

@@ -64,7 +64,7 @@ impl Trial {
         }
         say("  a client inserts rows into a primary, and a standby follows it");
         let mut rows = 0;
-        while primary.query(&format!("insert into t values ({rows})")).await.is_ok() {
+        while primary.query(&format!("insert into public.t values ({rows})")).await.is_ok() {
             rows += 1;
             if rows == ROWS_PER_STEP {
                 standby.configure(&["reset primary_conninfo".into()]).await?;
@@ -83,8 +83,9 @@ impl Trial {
             say("  `outrigger-pg take-over` lets the standby replay what the other two have");
         }
         standby.query("select pg_promote()").await?;
-        standby.query(&format!("insert into t values ({rows})")).await?;
-        let kept = standby.value(&format!("select count(*) from t where n < {rows}")).await?;
+        standby.query(&format!("insert into public.t values ({rows})")).await?;
+        let kept =
+            standby.value(&format!("select count(*) from public.t where n < {rows}")).await?;
         let lost = rows - kept.parse::<u32>()?;
         say("  the standby is promoted, and commits go on");
         say(format!("  => {lost} of {rows} acknowledged rows are lost"));

@@ -17,6 +17,10 @@ use super::wire::{Message, SqlError, Wire, code};
 pub(crate) const SSL_REQUEST: u32 = 80_877_103;
 /// A connection that was given up must not keep one of the server's few walsenders.
 const SESSION_LIMITS: &str = "-c tcp_keepalives_idle=10 -c lock_timeout=5s";
+/// Our queries run as a superuser or a replication role, so they must never resolve a name to a
+/// function or operator that an ordinary role has created (CVE-2018-1058). As a parameter of the
+/// startup message, this overrides `options` and the settings of the role and the database.
+const SEARCH_PATH: &str = "pg_catalog";
 const AUTHENTICATED: u32 = 0;
 const CLEARTEXT: u32 = 3;
 const SASL: u32 = 10;
@@ -60,9 +64,16 @@ impl Client {
                 ("true", "replication", name)
             }
         };
-        let keys = ["user", "database", "replication", "application_name", "options"];
-        let parameters = keys.into_iter().zip([to.user(), database, replication, name, &options]);
-        frontend::startup_message(parameters.filter(|it| !it.1.is_empty()), &mut wire.output)?;
+        let parameters = [
+            ("user", to.user()),
+            ("database", database),
+            ("replication", replication),
+            ("application_name", name),
+            ("options", &options),
+            ("search_path", SEARCH_PATH),
+        ];
+        let parameters = parameters.into_iter().filter(|(_, value)| !value.is_empty());
+        frontend::startup_message(parameters, &mut wire.output)?;
         let (method, _) = authentication(&mut wire).await?;
         let can_bind = method == SASL && wire.channel_binding.is_some();
         ensure!(can_bind || !to.requires_channel_binding(), "it does not offer channel binding");

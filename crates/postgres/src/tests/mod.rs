@@ -2,6 +2,7 @@
 
 #[path = "../../../../fuzz/inputs.rs"]
 mod inputs;
+mod login;
 mod parsing;
 mod rules;
 mod store;
