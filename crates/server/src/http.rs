@@ -4,19 +4,25 @@
 //! Off loopback it serves only with TLS, or if an administrator has allowed plaintext.
 
 use std::collections::VecDeque;
+use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, StatusCode, header};
+use hyper_util::rt::TokioIo;
 use outrigger_wal::disk::private;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::ParsedCertificate;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -52,18 +58,29 @@ pub(crate) enum Transport {
 }
 
 pub(crate) struct Response {
-    pub(crate) status: &'static str,
+    pub(crate) status: StatusCode,
     pub(crate) content_type: &'static str,
     pub(crate) body: String,
 }
 
 impl Response {
     pub(crate) fn ok(content_type: &'static str, body: impl Into<String>) -> Self {
-        Self { status: "200 OK", content_type, body: body.into() }
+        Self { status: StatusCode::OK, content_type, body: body.into() }
     }
 
-    pub(crate) fn error(status: &'static str, line: impl std::fmt::Display) -> Self {
+    pub(crate) fn error(status: StatusCode, line: impl std::fmt::Display) -> Self {
         Self { status, content_type: "text/plain", body: format!("{line}\n") }
+    }
+
+    fn with_headers(self) -> hyper::http::Result<hyper::Response<String>> {
+        hyper::Response::builder()
+            .status(self.status)
+            .header(header::CONTENT_TYPE, format!("{}; charset=utf-8", self.content_type))
+            .header(header::ALLOW, "GET, HEAD")
+            .header(header::CACHE_CONTROL, "no-store")
+            .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+            .header(header::CONTENT_SECURITY_POLICY, "default-src 'self'; img-src data:")
+            .body(self.body)
     }
 }
 
@@ -144,59 +161,69 @@ impl Certificate {
     }
 }
 
+/// Answers one request, and closes the connection.
 async fn answer(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     pages: &Pages,
     certificate: Option<&Certificate>,
 ) -> io::Result<()> {
-    let mut request = Vec::with_capacity(MAX_REQUEST_BYTES);
-    while stream.read_buf(&mut request).await? > 0 {
-        if let Some(response) = respond(&request, pages, certificate) {
-            stream.write_all(response.as_bytes()).await?;
-            break;
-        }
-    }
-    stream.shutdown().await
+    let service = service_fn(|request| ready(respond(&request, pages, certificate).with_headers()));
+
+    http1::Builder::new()
+        .keep_alive(false)
+        .half_close(true)
+        .max_buf_size(MAX_REQUEST_BYTES)
+        .serve_connection(TokioIo::new(stream), service)
+        .await
+        .map_err(io::Error::other)
 }
 
-/// Returns the response to a request; `None` if the request is incomplete.
-fn respond(bytes: &[u8], pages: &Pages, certificate: Option<&Certificate>) -> Option<String> {
-    let mut headers = [httparse::EMPTY_HEADER; 100];
-    let mut request = httparse::Request::new(&mut headers);
-    let is_complete = request.parse(bytes).map(|status| status.is_complete());
-    let Response { status, content_type, body } = match (is_complete, request.method) {
-        (Ok(false), _) if bytes.len() < MAX_REQUEST_BYTES => return None,
-        (Ok(true), Some("GET" | "HEAD")) => {
-            let path = request.path.and_then(|path| path.split('?').next()).unwrap_or_default();
-            // Only a browser can be misled, and it always sends the header.
-            let hosts = request.headers.iter().filter(|it| it.name.eq_ignore_ascii_case("host"));
-            let is_ours = hosts.map(|it| name_of(&String::from_utf8_lossy(it.value))).all(|name| {
-                pages.names.contains(&name) || certificate.is_some_and(|it| it.is_valid_for(&name))
-            });
-            match (is_ours, path) {
-                (true, _) => (pages.page)(path),
-                (false, HEALTH_PATH) => Response { body: String::new(), ..(pages.page)(path) },
-                (false, _) => Response::error(
-                    "421 Misdirected Request",
-                    "this host does not know itself by that name; add it to `metrics_hosts`",
-                ),
-            }
-        }
-        (Ok(true), _) => Response::error("405 Method Not Allowed", "the pages are read-only"),
-        _ => Response::error("400 Bad Request", "the request is malformed or too long"),
-    };
-    Some(format!(
-        "HTTP/1.1 {status}\r\nContent-Type: {content_type}; charset=utf-8\r\nContent-Length: {}\r\n\
-         Allow: GET, HEAD\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n\
-         Content-Security-Policy: default-src 'self'; img-src data:\r\nConnection: close\r\n\r\n{}",
-        body.len(),
-        if request.method == Some("HEAD") { "" } else { &body }
-    ))
+fn respond(
+    request: &Request<Incoming>,
+    pages: &Pages,
+    certificate: Option<&Certificate>,
+) -> Response {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        return Response::error(StatusCode::METHOD_NOT_ALLOWED, "the pages are read-only");
+    }
+
+    // A request without `Host` passes, because only a browser can be misled, and it sends one.
+    let is_own_name = request.headers().get_all(header::HOST).iter().all(|host| {
+        let name = name_of(&String::from_utf8_lossy(host.as_bytes()));
+        pages.names.contains(&name)
+            || certificate.is_some_and(|certificate| certificate.is_valid_for(&name))
+    });
+
+    let path = request.uri().path();
+    if is_own_name {
+        (pages.page)(path)
+    } else if path == HEALTH_PATH {
+        Response { body: String::new(), ..(pages.page)(path) }
+    } else {
+        Response::error(
+            StatusCode::MISDIRECTED_REQUEST,
+            "this host does not know itself by that name; add it to `metrics_hosts`",
+        )
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
     use super::*;
+
+    /// Sends the request, closes the sending half as `nc` does, and returns the response.
+    async fn exchange(request: &str, certificate: Option<&Certificate>) -> String {
+        let (mut client, server) = duplex(2 * MAX_REQUEST_BYTES);
+        client.write_all(request.as_bytes()).await.unwrap();
+        client.shutdown().await.unwrap();
+        answer(server, &echo(), certificate).await.ok();
+
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        response
+    }
 
     fn echo() -> Arc<Pages> {
         let page = Box::new(|path: &str| Response::ok("text/plain", path));
@@ -228,30 +255,33 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_foreign_name_gets_no_page_and_only_the_status_of_the_health() {
+    #[tokio::test]
+    async fn a_foreign_name_gets_no_page_and_only_the_status_of_the_health() {
         let made = rcgen::generate_simple_self_signed(["pages.example".to_owned()]).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
         let certificate = Certificate::read(file.path()).unwrap();
-        let ask = |path: &str, host: &str| {
+        let ask = async |path: &str, host: &str| {
             let request = format!("GET {path} HTTP/1.1\r\nhOsT: {host}\r\n\r\n");
-            respond(request.as_bytes(), &echo(), Some(&certificate)).unwrap()
+            exchange(&request, Some(&certificate)).await
         };
-        assert!(ask("/a", "pages.example:443").ends_with("/a"));
-        assert!(ask("/a", "rebound.example").starts_with("HTTP/1.1 421"));
-        let health = ask(HEALTH_PATH, "rebound.example");
+
+        assert!(ask("/a", "pages.example:443").await.ends_with("/a"));
+        assert!(ask("/a", "rebound.example").await.starts_with("HTTP/1.1 421"));
+        let health = ask(HEALTH_PATH, "rebound.example").await;
         assert!(health.starts_with("HTTP/1.1 200") && health.ends_with("\r\n\r\n"));
     }
 
-    #[test]
-    fn only_reads_of_a_bounded_size_are_answered() {
-        let ask = |request: &str| respond(request.as_bytes(), &echo(), None);
-        assert_eq!(ask("GET /a HTTP/1.1\r\n"), None);
-        assert!(ask("GET /a?b HTTP/1.1\r\n\r\n").unwrap().ends_with("\r\n\r\n/a"));
-        assert!(ask("HEAD /a HTTP/1.1\r\n\r\n").unwrap().ends_with("\r\n\r\n"));
-        assert!(ask("POST /a HTTP/1.1\r\n\r\n").unwrap().starts_with("HTTP/1.1 405"));
+    #[tokio::test]
+    async fn only_reads_of_a_bounded_size_are_answered() {
+        let ask = async |request: &str| exchange(request, None).await;
+        assert_eq!(ask("GET /a HTTP/1.1\r\n").await, "");
+        assert!(ask("GET /a?b HTTP/1.1\r\n\r\n").await.ends_with("\r\n\r\n/a"));
+        assert!(ask("HEAD /a HTTP/1.1\r\n\r\n").await.ends_with("\r\n\r\n"));
+        assert!(ask("POST /a HTTP/1.1\r\n\r\n").await.starts_with("HTTP/1.1 405"));
+        assert!(ask("\0\r\n\r\n").await.starts_with("HTTP/1.1 400"));
+
         let endless = format!("GET /{}", "a".repeat(MAX_REQUEST_BYTES));
-        assert!(ask(&endless).unwrap().starts_with("HTTP/1.1 400"));
+        assert!(ask(&endless).await.starts_with("HTTP/1.1 431"));
     }
 }

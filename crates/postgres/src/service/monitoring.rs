@@ -1,18 +1,23 @@
 //! `/metrics` for Prometheus and `/health`, over plain HTTP. They show no data and change nothing.
 
+use std::future::ready;
 use std::time::Duration;
 
 use anyhow::Result;
+use hyper::header::{ALLOW, CONTENT_TYPE};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 
 use super::{Kind, Report, Service, accept, listen};
+use crate::protocol::Socket;
 
 /// A check logs in to every server, so it follows this clock and not the requests of strangers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_REQUEST_BYTES: u64 = 16 << 10;
+const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 pub(super) async fn serve(service: &Service, recorder: Option<PrometheusHandle>) -> Result<()> {
     let Some((address, recorder)) = service.config.metrics.as_ref().zip(recorder) else {
@@ -38,16 +43,65 @@ pub(super) async fn serve(service: &Service, recorder: Option<PrometheusHandle>)
     }
 }
 
-async fn respond(mut socket: TcpStream, metrics: PrometheusHandle, is_healthy: bool) -> Result<()> {
-    let mut lines = BufReader::new((&mut socket).take(MAX_REQUEST_BYTES)).lines();
-    let request = lines.next_line().await?.unwrap_or_default();
-    while lines.next_line().await?.is_some_and(|header| !header.is_empty()) {}
-    let (status, body) = match request.split([' ', '?']).nth(1) {
-        Some("/metrics") => ("200 OK", metrics.render()),
-        Some("/health") if is_healthy => ("200 OK", "ok\n".into()),
-        Some("/health") => ("503 Service Unavailable", "see `outrigger-pg state`\n".into()),
-        _ => ("404 Not Found", "there are /health and /metrics\n".into()),
-    };
-    let page = format!("HTTP/1.0 {status}\r\nContent-Type: text/plain\r\n\r\n{body}");
-    Ok(socket.write_all(page.as_bytes()).await?)
+/// Answers one request, and closes the connection. [`accept`] limits how long that may take.
+async fn respond(socket: impl Socket, metrics: PrometheusHandle, is_healthy: bool) -> Result<()> {
+    let service = service_fn(|request: Request<_>| {
+        let (status, body) = match (request.method(), request.uri().path()) {
+            (&Method::GET | &Method::HEAD, path) => page(path, &metrics, is_healthy),
+            _ => (StatusCode::METHOD_NOT_ALLOWED, "the pages are read-only\n".into()),
+        };
+        let response = Response::builder()
+            .status(status)
+            .header(CONTENT_TYPE, "text/plain")
+            .header(ALLOW, "GET, HEAD");
+        ready(response.body(body))
+    });
+
+    http1::Builder::new()
+        .keep_alive(false)
+        .half_close(true)
+        .max_buf_size(MAX_REQUEST_BYTES)
+        .serve_connection(TokioIo::new(socket), service)
+        .await?;
+    Ok(())
+}
+
+fn page(path: &str, metrics: &PrometheusHandle, is_healthy: bool) -> (StatusCode, String) {
+    match path {
+        "/metrics" => (StatusCode::OK, metrics.render()),
+        "/health" if is_healthy => (StatusCode::OK, "ok\n".into()),
+        "/health" => (StatusCode::SERVICE_UNAVAILABLE, "see `outrigger-pg state`\n".into()),
+        _ => (StatusCode::NOT_FOUND, "there are /health and /metrics\n".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metrics_exporter_prometheus::PrometheusBuilder;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_reads_of_a_bounded_size_are_answered_and_health_is_a_status_code() {
+        let metrics = PrometheusBuilder::new().build_recorder().handle();
+        let endless = format!("GET /{}", "a".repeat(MAX_REQUEST_BYTES));
+
+        for (request, is_healthy, status) in [
+            ("GET /health?a HTTP/1.0\r\n\r\n", true, "200"),
+            ("HEAD /health HTTP/1.1\r\n\r\n", false, "503"),
+            ("GET /metrics HTTP/1.1\r\n\r\n", false, "200"),
+            ("GET / HTTP/1.1\r\n\r\n", true, "404"),
+            ("POST /health HTTP/1.1\r\n\r\n", true, "405"),
+            (&endless, true, "431"),
+        ] {
+            let (mut client, server) = duplex(2 * MAX_REQUEST_BYTES);
+            tokio::spawn(respond(server, metrics.clone(), is_healthy));
+            client.write_all(request.as_bytes()).await.unwrap();
+
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert_eq!(response.split(' ').nth(1), Some(status), "{response}");
+        }
+    }
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use hyper::StatusCode;
 use metrics_exporter_prometheus::PrometheusHandle;
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::daemon::monitoring::{self, ClusterReport};
@@ -22,7 +23,6 @@ use crate::host_names::HostNames;
 use crate::http::{self, Pages, Response, Transport};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-const UNAVAILABLE: &str = "503 Service Unavailable";
 
 /// Where a process serves its pages.
 pub(in crate::cli) struct PageOptions<'a> {
@@ -121,11 +121,12 @@ impl Site {
 
     fn page(&self, path: &str) -> Response {
         let json = |value: Value| Response::ok("application/json", value.to_string());
-        let missing = Response::error("404 Not Found", "this process serves /metrics and /health");
+        let missing =
+            Response::error(StatusCode::NOT_FOUND, "this process serves /metrics and /health");
         match (path, monitoring::cluster().as_deref()) {
             (http::HEALTH_PATH, _) => match monitoring::health() {
                 Ok(()) => Response::ok("text/plain", "ok\n"),
-                Err(reason) => Response::error(UNAVAILABLE, reason),
+                Err(reason) => Response::error(StatusCode::SERVICE_UNAVAILABLE, reason),
             },
             ("/metrics", report) => {
                 let mut text = process_metrics::render(&self.metrics);
@@ -142,9 +143,10 @@ impl Site {
             ("/targets", Some(ClusterReport::Active { state, .. })) => json(self.targets(state)),
             ("/targets", Some(ClusterReport::Standby { .. })) => json(json!([])),
             // After an error, Prometheus keeps the targets that it knows.
-            ("/status.json" | "/targets", None) => {
-                Response::error(UNAVAILABLE, "this process is not the coordinator now")
-            }
+            ("/status.json" | "/targets", None) => Response::error(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this process is not the coordinator now",
+            ),
             _ => missing,
         }
     }
