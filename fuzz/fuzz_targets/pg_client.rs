@@ -1,4 +1,4 @@
 //! Takes arbitrary bytes as what a server sends to `outrigger-pg`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| outrigger_postgres::testing::fuzz_client(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| outrigger_postgres::fuzz_client(input));

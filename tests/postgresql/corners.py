@@ -80,7 +80,7 @@ def another_database_is_refused_until_a_reset_that_keeps_the_files():
     a.stop()
     files = run(f"md5sum {group.primary().name}/store/wal-0/*")
     a.create().configure(synchronous_standby_names="outrigger")
-    waiting = assert_refused(group, a, "it is another database")
+    waiting = assert_refused(group, a, "the server is another database")
     assert "--accept-data-loss" in group.ask("reset", 2)
     group.ask("reset --accept-data-loss")
     waiting.commit()
@@ -117,7 +117,7 @@ def a_lost_slot_is_replaced_and_missing_log_is_named():
     a.configure(wal_keep_size="0", max_slot_wal_keep_size="1MB").sql("checkpoint")
     assert a.sql("select wal_status from pg_replication_slots") == "lost"
     group.restart()
-    waiting = assert_refused(group, a, "it has removed its log")
+    waiting = assert_refused(group, a, "the server has removed its log")
     a.kill()
     assert not waiting.rows
     a.configure(wal_keep_size="1GB")
@@ -392,7 +392,7 @@ def a_failover_can_be_given_up_after_the_fence():
     assert "do not promote" in group.take_over(b, "--promote --timeout 3", 1)
     until(lambda: b.sql("show primary_conninfo") == "host='/no where'")
     assert b.sql("select pg_is_in_recovery()")
-    assert_refused(group, a, "it is fenced")
+    assert_refused(group, a, "the server is fenced")
     pages = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for node in group.nodes:
         for line in [b"outrigger_pg_fenced 1", b"outrigger_pg_healthy 0"]:

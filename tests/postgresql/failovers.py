@@ -49,7 +49,7 @@ def a_standby_that_was_promoted_too_early_is_refused():
     writers = Writers(a).commit()
     a.kill()
     assert writers.lost(b.follow().promote())
-    waiting = assert_refused(group, b, "it was promoted without all acknowledged commits")
+    waiting = assert_refused(group, b, "the server was promoted without all acknowledged commits")
     group.take_over(c.follow())
     assert_complete(c, writers)
     assert not waiting.rows

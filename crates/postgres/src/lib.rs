@@ -13,8 +13,10 @@ mod rules;
 mod service;
 mod store;
 #[cfg(any(test, feature = "testing"))]
-pub mod testing;
+mod testing;
 #[cfg(test)]
 mod tests;
 
 pub use cli::main;
+#[cfg(any(test, feature = "testing"))]
+pub use testing::{fuzz_client, fuzz_records, fuzz_server};

@@ -3,14 +3,23 @@
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rule {
+    /// Acknowledge only up to the end of the last whole record.
     AcknowledgeWholeRecords,
+    /// Commit on two nodes, even if the third is a witness.
     TwoCopies,
+    /// Accept one system id, and no server that is in recovery.
     OnePrimaryOfOneSystem,
+    /// Accept only a server whose timelines equal ours up to the end of our log.
     TimelineExtendsOurs,
+    /// Accept only a server that reaches the end of our log, and has the same bytes before it.
     SameTail,
+    /// Let only the latest connection append, and keep a fenced server out.
     OneSession,
+    /// Check each page header, and each record's checksum and link.
     CheckRecords,
+    /// Append only at the next position, and trim only what is archived.
     KeepAcknowledged,
+    /// Send a standby no part of an unfinished record.
     ServeWholeRecords,
 }
 
@@ -20,6 +29,7 @@ impl Rule {
         true
     }
 
+    /// Fails with `refusal` unless `condition` is true or a test has switched this rule off.
     pub(crate) fn require<E>(self, condition: bool, refusal: E) -> Result<(), E> {
         if condition || !self.holds() { Ok(()) } else { Err(refusal) }
     }

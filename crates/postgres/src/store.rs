@@ -19,7 +19,7 @@ use outrigger::store::{KeyRange, Pairs, StoreError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::log::{Command, Log, Receipt, Refusal, Scanner, State, take};
+use crate::log::{Command, Log, Receipt, Refusal, Scanner, Server, State, take};
 
 type Result<T, E = StoreError> = std::result::Result<T, E>;
 
@@ -29,9 +29,11 @@ const READ_BYTES: u64 = 256 << 10;
 /// long, so older segments are checked only on their way to the archive.
 const CHECKED_BYTES: u64 = 1 << 30;
 
+/// The content of the state file.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Committed {
     state: State,
+    /// What the library keeps in the store for itself.
     node_pairs: BTreeMap<Bytes, Bytes>,
 }
 
@@ -39,10 +41,23 @@ pub(crate) struct Committed {
 pub(crate) struct Store {
     dir: PathBuf,
     committed: Arc<Mutex<Committed>>,
-    open_segment: Mutex<Option<(PathBuf, File)>>,
+    /// The segment that was written last, which the next command most likely continues.
+    open_segment: Mutex<Option<OpenSegment>>,
+    /// The files that were written since the last sync.
     unsynced: Mutex<BTreeSet<PathBuf>>,
     /// Held by a sync, which removes trimmed files, and by a snapshot, which needs them.
     removing: Mutex<()>,
+}
+
+struct OpenSegment {
+    path: PathBuf,
+    file: File,
+}
+
+pub(crate) struct Transaction<'a> {
+    store: &'a Store,
+    /// What the store will hold after the commit.
+    next: Committed,
 }
 
 impl Store {
@@ -60,72 +75,157 @@ impl Store {
     fn write(&self, state: &State, command: &Command, earlier_timeline: u32) -> io::Result<()> {
         let Some(log) = &state.log else { return Ok(()) };
         let dir = log_dir(&self.dir, state.generation);
-        let (system, history) = (log.source.system, &log.source.history);
-        for (name, text) in history.files(earlier_timeline, log.timeline()) {
-            write_file(&dir.join(&name), text.as_bytes())?;
-            self.unsynced.lock().insert(dir.join(name));
+
+        for (name, text) in log.source.history.files(earlier_timeline, log.timeline()) {
+            let path = dir.join(name);
+            write_file(&path, text.as_bytes())?;
+            self.unsynced.lock().insert(path);
         }
-        let &Command::Append { mut position, ref bytes, .. } = command else { return Ok(()) };
-        let (mut bytes, mut open) = (&**bytes, self.open_segment.lock());
-        while !bytes.is_empty() {
-            let file_before = |it| system.file_name(history.timeline_before(it), position);
-            let (path, segment) = (dir.join(file_before(position + 1)), system.segment(position));
-            let file = match open.take() {
-                Some((open_path, file)) if open_path == path => file,
-                _ => open_sized(&path, system.segment_bytes)?,
-            };
-            let (branches, offset) = (history.before(position + 1), position - segment.start);
-            if offset > 0 && branches.last().is_some_and(|it| it.begin == position) {
-                // As in PostgreSQL, the first segment of a timeline begins with its parent's log.
-                let mut prefix = File::open(dir.join(file_before(position)))?.take(offset);
-                io::copy(&mut prefix, &mut open_sized(&path, system.segment_bytes)?)?;
-            }
-            let child = history.branches.get(branches.len()).map_or(u64::MAX, |it| it.begin);
-            let part = take(&mut bytes, child.min(segment.end) - position);
-            file.write_all_at(part, offset)?;
-            position += part.len() as u64;
-            self.unsynced.lock().insert(path.clone());
-            *open = Some((path, file));
+
+        if let Command::Append { position, bytes, .. } = command {
+            self.write_segments(&dir, &log.source, *position, bytes)?;
         }
         Ok(())
     }
 
-    fn save(&self) -> io::Result<()> {
-        let _removing = self.removing.lock();
-        // ORDER: the state is read first, so the list has every file that it relies on.
-        let committed = self.committed.lock().clone();
-        let files = std::mem::take(&mut *self.unsynced.lock());
-        for path in BTreeSet::from_iter(files.iter().flat_map(|file| file.ancestors().take(3))) {
-            // The kernel drops what it could not write, so not even a full disk is tried again.
-            File::open(path).and_then(|file| file.sync_all()).map_err(io::Error::other)?;
+    /// Writes bytes of the log, with a new file for each segment and each timeline.
+    fn write_segments(
+        &self,
+        dir: &Path,
+        source: &Server,
+        mut position: u64,
+        mut bytes: &[u8],
+    ) -> io::Result<()> {
+        let Server { system, history, .. } = source;
+        let mut open_segment = self.open_segment.lock();
+
+        while !bytes.is_empty() {
+            let timeline = history.timeline_before(position + 1);
+            let path = dir.join(system.file_name(timeline, position));
+            let file = match open_segment.take() {
+                Some(open) if open.path == path => open.file,
+                _ => open_sized(&path, system.segment_bytes)?,
+            };
+
+            // As in PostgreSQL, the first segment of a timeline begins with its parent's log.
+            let segment = system.segment(position);
+            let offset = position - segment.start;
+            let previous_timeline = history.timeline_before(position);
+            if offset > 0 && previous_timeline != timeline {
+                let parent = File::open(dir.join(system.file_name(previous_timeline, position)))?;
+                io::copy(&mut parent.take(offset), &mut open_sized(&path, system.segment_bytes)?)?;
+            }
+
+            let file_end = match history.branches.iter().find(|branch| branch.begin > position) {
+                Some(child) => child.begin.min(segment.end),
+                None => segment.end,
+            };
+            let part = take(&mut bytes, file_end - position);
+            file.write_all_at(part, offset)?;
+            position += part.len() as u64;
+
+            self.unsynced.lock().insert(path.clone());
+            *open_segment = Some(OpenSegment { path, file });
         }
-        let next = self.dir.join(STATE_FILE).with_extension("new");
-        write_state(&next, &committed)?.sync_all()?;
-        fs::rename(next, self.dir.join(STATE_FILE))?;
-        // ORDER: no file is removed while a restart could find a state that needs it.
-        File::open(&self.dir)?.sync_all()?;
-        let State { log: Some(log), generation, .. } = committed.state else { return Ok(()) };
-        let dir = log_dir(&self.dir, generation);
-        let mut trimmed = list(&dir)?.into_iter().filter(|it| ends_by(it, &log, log.start));
-        trimmed.try_for_each(|entry| fs::remove_file(entry.path()))
+        Ok(())
     }
 
-    /// Files that no longer change are linked, so a snapshot takes little time and space.
+    /// Makes the committed state durable, and then removes the segments that it has trimmed.
+    fn save(&self) -> io::Result<()> {
+        let _removing = self.removing.lock();
+
+        // ORDER: the state is read first, so the sync covers every file that it relies on.
+        let committed = self.committed.lock().clone();
+        self.sync_written_files()?;
+
+        let path = self.dir.join(STATE_FILE);
+        let temporary = path.with_extension("new");
+        write_state(&temporary, &committed)?.sync_all()?;
+        fs::rename(temporary, path)?;
+
+        // ORDER: no file is removed while a restart could find a state that needs it.
+        File::open(&self.dir)?.sync_all()?;
+        self.remove_trimmed(&committed.state)
+    }
+
+    fn sync_written_files(&self) -> io::Result<()> {
+        let files = std::mem::take(&mut *self.unsynced.lock());
+
+        // A file and the directory of its log may be new, so both directories above it count too.
+        let paths: BTreeSet<&Path> =
+            files.iter().flat_map(|file| file.ancestors().take(3)).collect();
+        for path in paths {
+            // The kernel drops what it could not write. Hiding the kind of the error keeps the node
+            // from trying again, as it otherwise would on a full disk.
+            File::open(path).and_then(|file| file.sync_all()).map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
+    fn remove_trimmed(&self, state: &State) -> io::Result<()> {
+        let Some(log) = &state.log else { return Ok(()) };
+
+        for file in list(&log_dir(&self.dir, state.generation))? {
+            if ends_by(&file, log, log.start) {
+                fs::remove_file(file.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a snapshot. Files that no longer change are linked, which takes little time or space.
     fn copy_to(&self, target: &Path) -> io::Result<()> {
         let _removing = self.removing.lock();
         let committed = self.committed.lock().clone();
-        let State { generation: latest, ref log, .. } = committed.state;
-        for generation in 0..=latest {
-            let to = log_dir(target, generation);
-            make_dir(&to)?;
+        let state = &committed.state;
+
+        for generation in 0..=state.generation {
+            let is_set_aside = generation < state.generation;
+            let target_dir = log_dir(target, generation);
+            make_dir(&target_dir)?;
+
             for file in list(&log_dir(&self.dir, generation))? {
-                let is_finished = log.iter().any(|log| ends_by(&file, log, log.end()));
-                let (is_linked, from) = (generation < latest || is_finished, file.path());
-                let to = to.join(file.file_name());
-                if is_linked { fs::hard_link(from, to) } else { fs::copy(from, to).map(drop) }?;
+                let is_finished = state.log().is_ok_and(|log| ends_by(&file, log, log.end()));
+                let copy = target_dir.join(file.file_name());
+                if is_set_aside || is_finished {
+                    fs::hard_link(file.path(), copy)?;
+                } else {
+                    fs::copy(file.path(), copy)?;
+                }
             }
         }
-        write_state(&target.join(STATE_FILE), &committed).map(drop)
+
+        write_state(&target.join(STATE_FILE), &committed)?;
+        Ok(())
+    }
+
+    /// Returns an empty pair for each recent segment, which is checked when its pair is read. That
+    /// is how the node finds bit rot, and rebuilds a mirror that has it.
+    fn segment_pairs(&self, segments: Segments, range: KeyRange) -> Pairs {
+        let log = &segments.log;
+        let segment_bytes = log.source.system.segment_bytes;
+        let checked_from = log.start.max(log.end().saturating_sub(CHECKED_BYTES));
+        let numbers = checked_from / segment_bytes..log.end().div_ceil(segment_bytes);
+
+        // A segment may be trimmed and removed while the pairs are read, which is no corruption.
+        let latest = Arc::clone(&self.committed);
+        let is_kept =
+            move |start: u64| latest.lock().state.log().is_ok_and(|log| start >= log.start);
+
+        Box::new(numbers.filter_map(move |number| {
+            let key = Bytes::from(format!("wal {number:016X}"));
+            if !range.contains(&key) {
+                return None;
+            }
+
+            let start = number * segment_bytes;
+            match segments.check(start) {
+                Err(error) if is_kept(start) => {
+                    Some(Err(StoreError::io(&segments.path(start), "check", &error)))
+                }
+                _ => Some(Ok((key, Bytes::new()))),
+            }
+        }))
     }
 }
 
@@ -133,8 +233,7 @@ impl OnDiskStateMachine for Store {
     type Command = Command;
     type Reply = Result<Receipt, Refusal>;
     type Options = ();
-    /// The store, and what it will hold after the commit.
-    type Transaction<'a> = (&'a Self, Committed);
+    type Transaction<'a> = Transaction<'a>;
 
     fn open(dir: &Path, (): &()) -> Result<Self> {
         let path = dir.join(STATE_FILE);
@@ -143,24 +242,37 @@ impl OnDiskStateMachine for Store {
     }
 
     fn begin(&self) -> Result<Self::Transaction<'_>> {
-        Ok((self, self.committed.lock().clone()))
+        Ok(Transaction { store: self, next: self.committed.lock().clone() })
     }
 
-    fn apply((store, next): &mut Self::Transaction<'_>, command: Command) -> Result<Self::Reply> {
-        let (timeline, state) = (next.state.log().map_or(0, Log::timeline), &mut next.state);
-        let reply = state.apply(&command);
-        let written = if reply.is_ok() { store.write(state, &command, timeline) } else { Ok(()) };
-        written.map(|()| reply).map_err(|error| StoreError::io(&store.dir, "write", &error))
+    fn apply(transaction: &mut Self::Transaction<'_>, command: Command) -> Result<Self::Reply> {
+        let Transaction { store, next } = transaction;
+        let earlier_timeline = next.state.log().map_or(0, Log::timeline);
+
+        let reply = next.state.apply(&command);
+        if reply.is_ok() {
+            store
+                .write(&next.state, &command, earlier_timeline)
+                .map_err(|error| StoreError::io(&store.dir, "write", &error))?;
+        }
+        Ok(reply)
     }
 
-    fn put((_, next): &mut Self::Transaction<'_>, key: &[u8], value: Option<&[u8]>) -> Result<()> {
-        next.node_pairs.remove(key);
-        next.node_pairs.extend(value.map(|value| (key.to_vec().into(), value.to_vec().into())));
+    fn put(
+        transaction: &mut Self::Transaction<'_>,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<()> {
+        let pairs = &mut transaction.next.node_pairs;
+        match value {
+            Some(value) => pairs.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
+            None => pairs.remove(key),
+        };
         Ok(())
     }
 
-    fn commit(&self, (_, next): Self::Transaction<'_>) -> Result<()> {
-        *self.committed.lock() = next;
+    fn commit(&self, transaction: Self::Transaction<'_>) -> Result<()> {
+        *self.committed.lock() = transaction.next;
         Ok(())
     }
 
@@ -168,25 +280,15 @@ impl OnDiskStateMachine for Store {
         self.save().map_err(|error| StoreError::io(&self.dir, "sync", &error))
     }
 
-    /// Each recent segment has an empty pair that is checked when it is read. That is how the node
-    /// finds bit rot, and rebuilds a mirror that has it.
     fn pairs(&self, range: &KeyRange) -> Result<Pairs> {
         let Committed { state, node_pairs: mut pairs } = self.committed.lock().clone();
         let encoded = postcard::to_stdvec(&state).map_err(StoreError::other)?;
         pairs.insert("state".into(), encoded.into());
         pairs.retain(|key, _| range.contains(key));
-        let (pairs, range) = (pairs.into_iter().map(Ok), range.clone());
+        let pairs = pairs.into_iter().map(Ok);
+
         let Ok(segments) = self.segments() else { return Ok(Box::new(pairs)) };
-        let (log, latest) = (&segments.log, Arc::clone(&self.committed));
-        let (size, end) = (log.source.system.segment_bytes, log.end());
-        let numbers = log.start.max(end.saturating_sub(CHECKED_BYTES)) / size..end.div_ceil(size);
-        Ok(Box::new(pairs.chain(numbers.filter_map(move |number| {
-            let (key, start) = (Bytes::from(format!("wal {number:016X}")), number * size);
-            let is_kept = |_: &_| latest.lock().state.log().is_ok_and(|log| start >= log.start);
-            let error = range.contains(&key).then(|| segments.check(start))?.err().filter(is_kept);
-            let error = error.map(|error| StoreError::io(&segments.path(start), "check", &error));
-            Some(error.map_or(Ok((key, Bytes::new())), Err))
-        }))))
+        Ok(Box::new(pairs.chain(self.segment_pairs(segments, range.clone()))))
     }
 
     fn file_snapshot(&self) -> Option<impl FnOnce(&Path) -> Result<()>> {
@@ -209,22 +311,43 @@ impl Segments {
 
     /// Reads the first part of a range. It ends with a page or with the range, as standbys expect.
     pub(crate) fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
-        let length = range.end.min((range.start + 1).next_multiple_of(READ_BYTES)) - range.start;
-        let mut bytes = vec![0; length.try_into().map_err(io::Error::other)?];
+        let file = match File::open(self.path(range.start)) {
+            // The state says that this segment exists. Reporting its absence as corruption makes
+            // the node rebuild this replica.
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Err(io::Error::new(ErrorKind::InvalidData, "a segment is missing"));
+            }
+            opened => opened?,
+        };
+
+        let end = range.end.min((range.start + 1).next_multiple_of(READ_BYTES));
+        let length = usize::try_from(end - range.start).map_err(io::Error::other)?;
         let offset = range.start % self.log.source.system.segment_bytes;
-        let (path, gap) = (self.path(range.start), "a segment is missing");
-        path.try_exists()?.then_some(()).ok_or(io::Error::new(ErrorKind::InvalidData, gap))?;
-        File::open(path)?.read_exact_at(&mut bytes, offset).map(|()| bytes)
+
+        let mut bytes = vec![0; length];
+        file.read_exact_at(&mut bytes, offset)?;
+        Ok(bytes)
     }
 
     /// Checks the pages of the segment at `start`, and the records that begin in it.
     pub(crate) fn check(&self, start: u64) -> io::Result<()> {
-        let (system, log_end) = (self.log.source.system, self.log.end());
-        let (mut scan, end) = (Scanner::new(system, start), system.segment(start).end.min(log_end));
-        while scan.whole() < end && !(scan.is_in_remainder() && scan.received() >= end) {
-            let bytes = Some(self.read(scan.received()..log_end)?).filter(|it| !it.is_empty());
-            let fed = scan.feed(&bytes.ok_or(ErrorKind::UnexpectedEof)?, self.log.timeline());
-            fed.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+        let system = self.log.source.system;
+        let end = system.segment(start).end.min(self.log.end());
+        let mut scanner = Scanner::new(system, start);
+
+        while scanner.whole() < end {
+            // A record that spans this whole segment is checked with the one in which it begins.
+            if scanner.is_in_remainder() && scanner.received() >= end {
+                break;
+            }
+
+            let bytes = self.read(scanner.received()..self.log.end())?;
+            if bytes.is_empty() {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+            scanner
+                .feed(&bytes, self.log.timeline())
+                .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         }
         Ok(())
     }
@@ -238,6 +361,7 @@ fn list(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
     if dir.try_exists()? { fs::read_dir(dir)?.collect() } else { Ok(Vec::new()) }
 }
 
+/// Returns whether the file is a segment that ends at or before `position`.
 fn ends_by(file: &fs::DirEntry, log: &Log, position: u64) -> bool {
     let segment = log.source.system.segment_of_file(&file.file_name().to_string_lossy());
     segment.is_some_and(|segment| segment.end <= position)
@@ -249,14 +373,19 @@ fn make_dir(path: &Path) -> io::Result<()> {
 
 /// Opens or creates a file, and keeps what it has within `length`.
 fn open_sized(path: &Path, length: u64) -> io::Result<File> {
-    path.parent().map_or(Ok(()), make_dir)?;
+    if let Some(dir) = path.parent() {
+        make_dir(dir)?;
+    }
+
     let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    file.set_len(length).map(|()| file)
+    file.set_len(length)?;
+    Ok(file)
 }
 
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let file = open_sized(path, bytes.len() as u64)?;
-    file.write_all_at(bytes, 0).map(|()| file)
+    file.write_all_at(bytes, 0)?;
+    Ok(file)
 }
 
 fn write_state(path: &Path, committed: &Committed) -> io::Result<File> {
@@ -269,7 +398,11 @@ fn read_state(path: &Path) -> io::Result<Committed> {
     if !path.try_exists()? {
         return Ok(Committed::default());
     }
+
     let bytes = fs::read(path)?;
-    let checked = bytes.split_last_chunk().filter(|(it, sum)| crc32c(it).to_le_bytes() == **sum);
-    postcard::from_bytes(checked.ok_or(ErrorKind::InvalidData)?.0).map_err(io::Error::other)
+    let (encoded, checksum) = bytes.split_last_chunk().ok_or(ErrorKind::InvalidData)?;
+    if crc32c(encoded) != u32::from_le_bytes(*checksum) {
+        return Err(ErrorKind::InvalidData.into());
+    }
+    postcard::from_bytes(encoded).map_err(io::Error::other)
 }

@@ -12,9 +12,7 @@ use outrigger::wal::Lsn;
 
 use crate::log::{Command, Digest, History, Log, Promise, Scanner, Server, State, System};
 use crate::protocol::{Client, Endpoint, LogStream, Purpose, Socket, Wire, identify};
-use crate::service::Request;
-use crate::service::requests::{Answer, Next, answer};
-use crate::service::sender::negotiate;
+use crate::service::{Answer, Next, Request, answer, negotiate};
 
 pub(crate) const SEGMENT: u64 = 1 << 20;
 pub(crate) const SYSTEM: System = System { id: 7, segment_bytes: SEGMENT };
@@ -38,15 +36,17 @@ impl Postgres {
     }
 
     pub(crate) fn range(&self, start: u64, end: u64) -> &[u8] {
-        let [start, end] = [start, end].map(|it| (it.min(self.end()) - SEGMENT) as usize);
-        &self.bytes[start..end]
+        let offset = |position: u64| (position.min(self.end()) - SEGMENT) as usize;
+        &self.bytes[offset(start)..offset(end)]
     }
 
+    /// Writes a record whose body is `length` times the byte `fill`.
     pub(crate) fn commit(mut self, fill: u8, length: usize) -> Self {
         self.write_record(1, &vec![fill; length], 8);
         self
     }
 
+    /// Writes a switch record, which leaves the rest of its segment unused.
     pub(crate) fn switch(mut self) -> Self {
         self.write_record(0, &[], SEGMENT);
         self
@@ -59,9 +59,12 @@ impl Postgres {
         Self { bytes, has_crashed: true, ..self }
     }
 
+    /// Begins a new timeline after the last whole record.
     pub(crate) fn promote(mut self) -> Self {
         self.bytes.truncate(self.ends.last().map_or(0, |end| end - SEGMENT) as usize);
-        (self.promotions, self.has_crashed) = (self.promotions + 1, false);
+        self.promotions += 1;
+        self.has_crashed = false;
+
         let gap = if self.history.is_empty() { "" } else { "\n" };
         self.history += &format!("{gap}{}\t{}\tno target\n", self.promotions, Lsn(self.end()));
         self
@@ -101,6 +104,7 @@ impl Postgres {
         record.put_slice(&[0x40, resource, 0, 0]);
         record.put_u32_le(crc32c_append(crc32c(body), &record));
         record.put_slice(body);
+
         self.begin_page(0);
         self.last_record = self.end();
         let mut rest = &*record;
@@ -109,23 +113,41 @@ impl Postgres {
             let part = crate::log::take(&mut rest, PAGE - self.end() % PAGE);
             self.bytes.extend(part);
         }
-        self.bytes.extend(&vec![0; (self.end().next_multiple_of(alignment) - self.end()) as usize]);
+
+        let padding = self.end().next_multiple_of(alignment) - self.end();
+        self.bytes.put_bytes(0, padding as usize);
         self.ends.push(self.end());
     }
 
+    /// Writes a page header if one is due. `continued` bytes of the current record are left.
     fn begin_page(&mut self, continued: usize) {
-        let (address, is_long) = (self.end(), self.end().is_multiple_of(SEGMENT));
-        if address.is_multiple_of(PAGE) {
-            let overwrite = 8 * u16::from(std::mem::take(&mut self.has_crashed));
-            self.bytes.put_u16_le(0xD110);
-            self.bytes.put_u16_le(u16::from(continued > 0) + 2 * u16::from(is_long) + overwrite);
-            self.bytes.put_u32_le(self.promotions + 1);
-            self.bytes.put_u64_le(address);
-            self.bytes.put_u64_le(continued as u64);
+        let address = self.end();
+        if !address.is_multiple_of(PAGE) {
+            return;
+        }
+
+        let is_long = address.is_multiple_of(SEGMENT);
+        let mut flags = 0;
+        if continued > 0 {
+            flags |= 1; // XLP_FIRST_IS_CONTRECORD
         }
         if is_long {
+            flags |= 2; // XLP_LONG_HEADER
+        }
+        if self.has_crashed {
+            flags |= 8; // XLP_FIRST_IS_OVERWRITE_CONTRECORD
+            self.has_crashed = false;
+        }
+
+        self.bytes.put_u16_le(0xD110); // The magic number of PostgreSQL 15.
+        self.bytes.put_u16_le(flags);
+        self.bytes.put_u32_le(self.promotions + 1);
+        self.bytes.put_u64_le(address);
+        self.bytes.put_u64_le(continued as u64);
+        if is_long {
             self.bytes.put_u64_le(SYSTEM.id);
-            self.bytes.put_u64_le(SEGMENT | PAGE << 32);
+            self.bytes.put_u32_le(SEGMENT as u32);
+            self.bytes.put_u32_le(PAGE as u32);
         }
     }
 }
@@ -145,14 +167,19 @@ pub fn fuzz_records(input: &[u8]) {
         let whole = log.ends.iter().rfind(|end| **end <= scanner.received());
         assert_eq!(scanner.whole(), *whole.unwrap_or(&SEGMENT));
     }
-    let (tail, mut digest) = (scanner.tail(), Digest::default());
+    let tail = scanner.tail();
+    let mut digest = Digest::default();
     digest.add(SYSTEM, tail.start, log.range(tail.start, tail.end));
     assert_eq!(digest, scanner.digest());
+
+    // Arbitrary bytes may be refused, but must not cause a panic.
     scanner.feed(steps, 1).ok();
     Scanner::new(SYSTEM, SEGMENT).feed(&[log.range(SEGMENT, SEGMENT + 16), steps].concat(), 1).ok();
 
-    let place = usize::from(u16::from_be_bytes([high, low])).checked_rem(log.bytes.len());
-    let Some(place) = place else { return };
+    if log.bytes.is_empty() {
+        return;
+    }
+    let place = usize::from(u16::from_be_bytes([high, low])) % log.bytes.len();
     log.bytes[place] ^= mask;
     let mut scanner = Scanner::new(SYSTEM, SEGMENT);
     scanner.feed(&log.bytes, 1).ok();
@@ -169,10 +196,12 @@ pub(crate) async fn receive(input: &[u8], state: &mut State) -> Result<()> {
     let mut client = Client::log_in(Wire::new(peer(input)), &endpoints[0], Purpose::Sql).await?;
     let server = Arc::new(identify(&mut client).await?);
     let log = Log::new(&server);
-    let (mut stream, tail) = LogStream::open(client, server.clone(), &log, String::new()).await?;
+    let (mut stream, tail) = LogStream::open(client, server.clone(), &log, None).await?;
     let session = state.apply(&Command::Connect { seen: state.receipt(), server, tail })?.session;
+
     loop {
-        let (log, bytes) = (state.log()?, stream.next().await?);
+        let log = state.log()?;
+        let bytes = stream.next().await?;
         log.source.history.files(0, u32::MAX).for_each(drop);
         state.apply(&Command::Append { session, position: log.scanner.received(), bytes })?;
     }
@@ -181,7 +210,11 @@ pub(crate) async fn receive(input: &[u8], state: &mut State) -> Result<()> {
 /// Answers a client that sends the input, and checks that it would get only whole records.
 pub fn fuzz_server(input: &[u8]) {
     let source = Postgres::default().commit(1, 100).promote().commit(2, 200);
-    let (end, source, mut state) = (source.end(), source.commit(3, 200), State::default());
+    let end = source.end();
+
+    // The group receives only a part of the third record.
+    let source = source.commit(3, 200);
+    let mut state = State::default();
     state.apply(&source.connect(&state)).unwrap();
     state.apply(&source.append(&state, end - SEGMENT + 100)).unwrap();
     let serve = async {
@@ -193,6 +226,7 @@ pub fn fuzz_server(input: &[u8]) {
             if let Ok(Request::Order(order)) = serde_json::from_str(&query) {
                 state.apply(&Command::Order(order)).ok();
             }
+
             match answer(state.log()?, &query) {
                 Ok(Answer::Row(columns)) => wire.put_row(&columns),
                 Ok(Answer::Stream(cursor)) => {

@@ -2,22 +2,21 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
 use serde::de::DeserializeOwned;
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Instant, sleep};
 
 use crate::config::{Config, client_address};
 use crate::log::{Order, Receipt, Refusal, State};
-use crate::protocol::{Client, Endpoint, Purpose, SqlError, code};
+use crate::protocol::{Client, Endpoint, Environment, Purpose, SqlError, code};
 use crate::service::{RETRY_PAUSE, Request};
 
 /// How long a command waits for the group's own failover.
 const PATIENCE: Duration = Duration::from_secs(15);
-
-type Verdict<T> = Result<T, Refusal>;
 
 pub(super) struct Group {
     pub(super) peers: Vec<String>,
@@ -27,63 +26,117 @@ pub(super) struct Group {
 /// The latest state, from the node that has answered first.
 pub(super) struct View {
     pub(super) node: String,
+    /// The group's name as a standby, and that of its slot.
     pub(super) name: String,
     pub(super) state: State,
 }
 
 impl Group {
+    /// Takes the nodes from `peers`, or from the file of a node if that list is empty.
     pub(super) fn new(file: &Path, peers: Vec<String>, tls: Option<PathBuf>) -> Result<Self> {
-        let [] = *peers else { return Ok(Self { peers, tls }) };
-        let config = Config::read(file).context("name the group with --config or --peers")?;
-        ensure!(!config.node.peers.is_empty(), "`peers` is empty");
-        Ok(Self { peers: config.node.peers, tls: tls.or(config.admin_tls) })
-    }
-
-    pub(super) fn conninfo(&self, nodes: &[String]) -> Result<String> {
-        let addresses = nodes.iter().map(|node| client_address(node));
-        let (hosts, ports): (Vec<_>, Vec<_>) = addresses.collect::<Result<_>>()?;
-        let ports = Vec::from_iter(ports.iter().map(u16::to_string)).join(",");
-        let start = format!("host={} port={ports} sslmode", hosts.join(","));
-        let Some(dir) = &self.tls else { return Ok(format!("{start}=disable")) };
-        let advice = format!("run this as the owner of the certificate in {dir:?}, or use --tls");
-        let dir = File::open(dir.join("identity.pem")).and(dir.canonicalize()).context(advice)?;
-        let dir = dir.to_string_lossy().replace('\\', "\\\\").replace(' ', "\\ ");
-        let own = format!("{dir}/identity.pem");
-        Ok(format!("{start}=verify-ca sslrootcert={dir}/authority.pem sslcert={own} sslkey={own}"))
-    }
-
-    pub(super) async fn ask<T: DeserializeOwned>(&self, node: &str, what: &Request) -> Result<T> {
-        let endpoints = Endpoint::parse_in(&self.conninfo(&[node.to_owned()])?, [].into())?;
-        let client = Client::connect(&endpoints[0], Purpose::Sql).await;
-        let mut client = client.with_context(|| format!("cannot connect to {}", endpoints[0]))?;
-        client.timeout = PATIENCE;
-        Ok(serde_json::from_str(&client.value(&serde_json::to_string(what)?).await?)?)
-    }
-
-    pub(super) async fn view(&self) -> Result<View> {
-        let view = async |node: &String| {
-            let (state, name) = patiently(async || self.ask(node, &Request::State).await).await?;
-            anyhow::Ok(View { node: node.clone(), name, state })
+        let group = if peers.is_empty() {
+            let config = Config::read(file).context("name the group with --config or --peers")?;
+            ensure!(!config.node.peers.is_empty(), "`peers` is empty");
+            Self { peers: config.node.peers, tls: tls.or(config.admin_tls) }
+        } else {
+            Self { peers, tls }
         };
-        let views = self.peers.iter().map(|node| view(node).boxed_local());
-        Ok(select_ok(views).await.context("the group does not answer")?.0)
+
+        // A wrong address or an unreadable certificate fails now, instead of being retried.
+        group.conninfo(&group.peers)?;
+        Ok(group)
     }
 
+    /// Returns the connection string with which libpq tries these nodes in order.
+    pub(super) fn conninfo(&self, nodes: &[String]) -> Result<String> {
+        let mut hosts = Vec::new();
+        let mut ports = Vec::new();
+        for node in nodes {
+            let (host, port) = client_address(node)?;
+            hosts.push(host);
+            ports.push(port.to_string());
+        }
+
+        Ok(format!("host={} port={} {}", hosts.join(","), ports.join(","), self.tls_keywords()?))
+    }
+
+    fn tls_keywords(&self) -> Result<String> {
+        let Some(dir) = &self.tls else { return Ok("sslmode=disable".to_owned()) };
+
+        let advice =
+            || format!("run this as the owner of the certificate in {dir:?}, or use --tls");
+        File::open(dir.join("identity.pem")).with_context(advice)?;
+
+        // The path is absolute, because a standby reads it from its own working directory.
+        let dir = dir.canonicalize().with_context(advice)?;
+        let dir = dir.to_string_lossy().replace('\\', "\\\\").replace(' ', "\\ ");
+        Ok(format!(
+            "sslmode=verify-ca sslrootcert={dir}/authority.pem \
+             sslcert={dir}/identity.pem sslkey={dir}/identity.pem"
+        ))
+    }
+
+    /// Sends one request to one node, without retrying.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &self,
+        node: &str,
+        request: &Request,
+    ) -> Result<T> {
+        // The PG* variables of the environment are meant for PostgreSQL, so they are left out.
+        let conninfo = self.conninfo(&[node.to_owned()])?;
+        let endpoint = Endpoint::parse_in(&conninfo, Environment::new())?.remove(0);
+        let mut client = Client::connect(&endpoint, Purpose::Sql)
+            .await
+            .with_context(|| format!("cannot connect to {endpoint}"))?;
+
+        client.timeout = PATIENCE;
+        let answer = client.value(&serde_json::to_string(request)?).await?;
+        Ok(serde_json::from_str(&answer)?)
+    }
+
+    /// Asks all nodes at once. Any answer is the latest state, because the read is linearizable.
+    pub(super) async fn view(&self) -> Result<View> {
+        let views = self.peers.iter().map(|node| self.view_from(node).boxed_local());
+        let (first, _slower) = select_ok(views).await.context("the group does not answer")?;
+        Ok(first)
+    }
+
+    async fn view_from(&self, node: &str) -> Result<View> {
+        let (state, name) = patiently(async || self.ask(node, &Request::State).await).await?;
+        Ok(View { node: node.to_owned(), name, state })
+    }
+
+    /// Makes an order from the latest state, and repeats it until the group obeys or refuses it.
     /// An order names the state that it is meant for, so it is safe to repeat after any failure.
-    pub(super) async fn order(&self, make: impl Fn(&State) -> Verdict<Order>) -> Result<Receipt> {
-        let order = Request::Order(make(&self.view().await?.state)?);
-        let attempt = async || self.ask::<Verdict<_>>(&self.view().await?.node, &order).await;
-        Ok(patiently(attempt).await??)
+    pub(super) async fn order(
+        &self,
+        make_order: impl Fn(&State) -> Result<Order, Refusal>,
+    ) -> Result<Receipt> {
+        let state = self.view().await?.state;
+        let request = Request::Order(make_order(&state)?);
+
+        let reply: Result<Receipt, Refusal> = patiently(async || {
+            let live_node = self.view().await?.node;
+            self.ask(&live_node, &request).await
+        })
+        .await?;
+        Ok(reply?)
     }
 }
 
+/// Repeats `attempt` for up to [`PATIENCE`], unless it lacks a permission, which no wait cures.
 pub(super) async fn patiently<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + PATIENCE;
-    let may_pass = |error: &_| SqlError::code_of(error) != Some(code::NOT_AUTHORIZED);
     loop {
-        match attempt().await {
-            Err(error) if Instant::now() < deadline && may_pass(&error) => sleep(RETRY_PAUSE).await,
-            outcome => return outcome,
+        let error = match attempt().await {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+
+        let is_forbidden = SqlError::code_of(&error) == Some(code::NOT_AUTHORIZED);
+        if is_forbidden || Instant::now() >= deadline {
+            return Err(error);
         }
+        sleep(RETRY_PAUSE).await;
     }
 }

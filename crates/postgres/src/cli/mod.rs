@@ -2,6 +2,7 @@
 
 mod demo;
 mod group;
+mod standby;
 mod state;
 mod take_over;
 
@@ -12,7 +13,6 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
 use clap::{Parser, Subcommand};
-use futures_util::future::select_all;
 use outrigger::wal::Lsn;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -76,54 +76,93 @@ enum Verb {
 /// Runs the command in the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    let run = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let is_good = runtime.block_on(run(Arguments::parse()));
-        runtime.shutdown_background();
-        anyhow::Ok(u8::from(!is_good?))
+    let error = match run_on_runtime(Arguments::parse()) {
+        Ok(Verdict::Good) => return ExitCode::SUCCESS,
+        Ok(Verdict::Wrong) => return ExitCode::from(1),
+        Err(error) => error,
     };
-    ExitCode::from(run().unwrap_or_else(|error| {
-        writeln!(stderr(), "outrigger-pg: {error:#}").ok();
-        if error.is::<Interrupted>() { 130 } else { 2 - u8::from(error.is::<Refusal>()) }
-    }))
+
+    writeln!(stderr(), "outrigger-pg: {error:#}").ok();
+    if error.is::<Interrupted>() {
+        ExitCode::from(130)
+    } else if error.is::<Refusal>() {
+        ExitCode::from(1)
+    } else {
+        ExitCode::from(2)
+    }
 }
 
-async fn run(Arguments { config, peers, tls, verb }: Arguments) -> Result<bool> {
-    let group = Group::new(&config, peers, tls).and_then(|it| it.conninfo(&it.peers).map(|_| it));
-    let unfence = |state: &State| Ok(Order::Unfence { session: state.session });
-    say(match verb {
-        Verb::State(check) => return check.run(&group?).await,
-        Verb::TakeOver(take_over) => take_over.run(&group?).await?,
-        Verb::Fence => format!("fenced at {}", Lsn(group?.order(State::fence).await?.end)),
-        Verb::Unfence => format!("unfenced at {}", Lsn(group?.order(unfence).await?.end)),
-        Verb::Conninfo => group.and_then(|group| group.conninfo(&group.peers))?,
-        Verb::Init { observe } => init(&group?, observe).await?,
-        Verb::Observe => set_mode(&group?, Mode::Observe).await?,
-        Verb::Protect => set_mode(&group?, Mode::Protect).await?,
-        Verb::Reset { accept_data_loss } => reset(&group?, accept_data_loss).await?,
+/// What a command has found, if it could run to its end.
+enum Verdict {
+    Good,
+    Wrong,
+}
+
+fn run_on_runtime(arguments: Arguments) -> Result<Verdict> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let outcome = runtime.block_on(run(arguments));
+
+    // Dropping the runtime would wait for blocking tasks, such as a read from a hung disk.
+    runtime.shutdown_background();
+    outcome
+}
+
+async fn run(arguments: Arguments) -> Result<Verdict> {
+    let Arguments { config, peers, tls, verb } = arguments;
+    let group = || Group::new(&config, peers, tls);
+
+    match verb {
+        Verb::State(check) => return check.run(&group()?).await,
         Verb::Demo => return unless_interrupted(demo::run()).await,
+        Verb::TakeOver(take_over) => say(take_over.run(&group()?).await?),
+        Verb::Fence => {
+            let receipt = group()?.order(State::fence_order).await?;
+            say(format!("fenced at {}", Lsn(receipt.end)));
+        }
+        Verb::Unfence => {
+            let unfence = |state: &State| Ok(Order::Unfence { session: state.session });
+            let receipt = group()?.order(unfence).await?;
+            say(format!("unfenced at {}", Lsn(receipt.end)));
+        }
+        Verb::Conninfo => {
+            let group = group()?;
+            say(group.conninfo(&group.peers)?);
+        }
+        Verb::Init { observe: true } => say(init(&group()?, Mode::Observe).await?),
+        Verb::Init { observe: false } => say(init(&group()?, Mode::Protect).await?),
+        Verb::Observe => say(set_mode(&group()?, Mode::Observe).await?),
+        Verb::Protect => say(set_mode(&group()?, Mode::Protect).await?),
+        Verb::Reset { accept_data_loss } => say(reset(&group()?, accept_data_loss).await?),
         Verb::Serve => {
             tracing_subscriber::fmt().with_ansi(false).with_target(false).init();
-            return service::serve(Config::read(&config)?, interrupt()?).await.map(|()| true);
+            service::serve(Config::read(&config)?, interrupt()?).await?;
         }
-    });
-    Ok(true)
+    }
+    Ok(Verdict::Good)
 }
 
-async fn init(group: &Group, observe: bool) -> Result<String> {
+async fn init(group: &Group, first_mode: Mode) -> Result<String> {
     patiently(async || group.ask::<()>(&group.peers[0], &Request::Init).await).await?;
-    let wanted = if observe { Mode::Observe } else { Mode::Protect };
-    set_mode(group, group.view().await?.state.mode.unwrap_or(wanted)).await
+
+    // A repeated `init` keeps the mode that the group has.
+    let state = group.view().await?.state;
+    set_mode(group, state.mode.unwrap_or(first_mode)).await
 }
 
-/// Waits for the stream, because a server that names a group without one stops all its commits.
+/// Sets the mode and waits for the stream, because a server that names a group without one stops
+/// all its commits.
 async fn set_mode(group: &Group, mode: Mode) -> Result<String> {
     group.order(|_| Ok(Order::SetMode(mode))).await?;
-    let streams = async || match state::collect(group).await? {
-        it if it.findings.iter().all(|it| it.kind != Kind::NotStreaming) => group.view().await,
-        report => bail!("the group is {}", state::describe(&report)),
-    };
-    let name = patiently(streams).await?.name;
+
+    let View { name, .. } = patiently(async || {
+        let report = state::collect(group).await?;
+        if report.findings.iter().any(|finding| finding.kind == Kind::NotStreaming) {
+            bail!("the group is {}", state::describe(&report));
+        }
+        group.view().await
+    })
+    .await?;
+
     Ok(match mode {
         Mode::Observe => format!("the group observes; drop the slot {name} if the primary has one"),
         Mode::Protect => format!("ready for synchronous_standby_names = 'ANY 1 ({name})'"),
@@ -132,17 +171,22 @@ async fn set_mode(group: &Group, mode: Mode) -> Result<String> {
 
 async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
     let View { node, state, .. } = group.view().await?;
-    let (log, report) = (state.log()?, group.ask::<Report>(&node, &Request::Report).await?);
-    let primaries = report.servers.iter().filter(|it| !it.is_standby).count();
+    let log = state.log()?;
+
+    // Without a log the group accepts the first primary that it finds, so there must be no choice.
+    let report: Report = group.ask(&node, &Request::Report).await?;
+    let primaries = report.servers.iter().filter(|server| !server.is_standby).count();
     ensure!(primaries == 1, "{primaries} primaries answer; only the one to go on with must run");
-    let dir = report.log.map(|log| log.directory).unwrap_or_default();
-    let what = format!("the log from {} to {}", Lsn(log.start), Lsn(log.end()));
-    ensure!(is_confirmed, "this gives up {what}; repeat it with --accept-data-loss");
+
+    let old_log = format!("the log from {} to {}", Lsn(log.start), Lsn(log.end()));
+    ensure!(is_confirmed, "this gives up {old_log}; repeat it with --accept-data-loss");
     group.order(|_| Ok(Order::Reset { generation: state.generation })).await?;
-    Ok(format!("{what} stays in {} until you remove it; take a new base backup", dir.display()))
+
+    let dir = report.log.map(|log| log.directory).unwrap_or_default();
+    Ok(format!("{old_log} stays in {} until you remove it; take a new base backup", dir.display()))
 }
 
-/// A closed pipe must not stop a failover halfway, so errors are ignored.
+/// Prints a line. A closed pipe must not stop a failover halfway, so errors are ignored.
 fn say(line: impl Display) {
     writeln!(stdout(), "{line}").ok();
 }
@@ -151,9 +195,17 @@ fn say(line: impl Display) {
 #[error("interrupted")]
 struct Interrupted;
 
+/// Catches SIGINT and SIGTERM from now on, and returns a future that waits for either.
 fn interrupt() -> Result<impl Future<Output = ()>> {
-    let mut signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
-    Ok(async move { drop(select_all(signals.iter_mut().map(|it| Box::pin(it.recv()))).await) })
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
 }
 
 async fn unless_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {

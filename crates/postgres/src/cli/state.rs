@@ -9,9 +9,11 @@ use outrigger::wal::Lsn;
 use tokio::time::{Instant, sleep};
 
 use super::group::Group;
-use super::say;
+use super::{Verdict, say};
 use crate::log::{Mode, Server};
 use crate::service::{Kind, Report, Request};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(clap::Args)]
 pub(super) struct Check {
@@ -24,63 +26,104 @@ pub(super) struct Check {
 }
 
 impl Check {
-    pub(super) async fn run(self, group: &Group) -> Result<bool> {
+    pub(super) async fn run(self, group: &Group) -> Result<Verdict> {
         let deadline = Instant::now() + Duration::from_secs(self.wait.into());
-        let mut report = collect(group).await;
-        while Instant::now() < deadline && !report.as_ref().is_ok_and(|it| it.findings.is_empty()) {
-            sleep(Duration::from_millis(250)).await;
-            report = collect(group).await;
+        let report = loop {
+            match collect(group).await {
+                Ok(report) if report.findings.is_empty() => break report,
+                outcome if Instant::now() >= deadline => break outcome?,
+                _ => sleep(POLL_INTERVAL).await,
+            }
+        };
+
+        if self.json {
+            say(serde_json::to_string(&report)?);
+        } else {
+            say(describe(&report));
         }
-        let report = report?;
-        say(if self.json { serde_json::to_string(&report)? } else { describe(&report) });
-        Ok(report.findings.is_empty())
+        Ok(if report.findings.is_empty() { Verdict::Good } else { Verdict::Wrong })
     }
 }
 
-/// The best informed node speaks for the group, and the others only for themselves.
+/// Merges the reports of all nodes. The best informed one speaks for the group, and the others only
+/// for their own logins and disks.
 pub(super) async fn collect(group: &Group) -> Result<Report> {
-    let asked = group.peers.iter().map(|node| group.ask::<Report>(node, &Request::Report));
-    let mut answers = Vec::from_iter(group.peers.iter().zip(join_all(asked).await));
-    let rank = |it: &Report| (it.mode.is_some(), it.role == NodeRole::Primary, it.nodes.len());
-    answers.sort_by_key(|(_, answer)| answer.as_ref().ok().map(rank));
-    let mut best = answers.pop().context("no node is named")?.1.context("no node answers")?;
+    let requests = group.peers.iter().map(|node| group.ask::<Report>(node, &Request::Report));
+    let mut answers: Vec<_> = group.peers.iter().zip(join_all(requests).await).collect();
+
+    answers.sort_by_key(|(_, answer)| answer.as_ref().ok().map(knowledge));
+    let (_, best) = answers.pop().context("no node is named")?;
+    let mut merged = best.context("no node answers")?;
+
     for (node, answer) in answers {
-        let answer = answer.map_err(|error| best.add(Kind::Node, node, format!("{error:#}")));
-        let findings = answer.into_iter().flat_map(|report| report.findings);
-        best.findings.extend(findings.filter(|it| matches!(it.kind, Kind::Login | Kind::Disk)));
+        match answer {
+            Ok(Report { mut findings, .. }) => {
+                findings.retain(|finding| matches!(finding.kind, Kind::Login | Kind::Disk));
+                merged.findings.extend(findings);
+            }
+            Err(error) => merged.add(Kind::Node, node, format!("{error:#}")),
+        }
     }
-    let unknown = best.nodes.iter().find(|it| !group.peers.contains(&it.address)).cloned();
-    unknown.inspect(|it| best.add(Kind::Node, &it.address, "this node is missing in `peers`"));
-    best.findings.sort_by_key(|it| (it.kind, it.subject.clone()));
-    best.findings.dedup_by_key(|it| (it.kind, it.subject.clone()));
-    Ok(best)
+
+    if let Some(unlisted) = merged.nodes.iter().find(|node| !group.peers.contains(&node.address)) {
+        let address = unlisted.address.clone();
+        merged.add(Kind::Node, address, "this node is missing in `peers`");
+    }
+
+    merged.findings.sort_by_key(|finding| (finding.kind, finding.subject.clone()));
+    merged.findings.dedup_by_key(|finding| (finding.kind, finding.subject.clone()));
+    Ok(merged)
 }
 
+/// Ranks a report by how much its node knows about the group.
+fn knowledge(report: &Report) -> impl Ord + use<> {
+    let has_read_state = report.mode.is_some();
+    let is_primary = report.role == NodeRole::Primary;
+    (has_read_state, is_primary, report.nodes.len())
+}
+
+/// Formats a report whose most urgent finding comes first, as after [`collect`].
 pub(super) fn describe(report: &Report) -> String {
-    let Report { findings, mode, promise, copies, log, nodes, servers, .. } = report;
-    let mut text = String::from(match findings.first().map(|finding| finding.kind) {
+    let verdict = match report.findings.first().map(|finding| finding.kind) {
         Some(Kind::NotStreaming) => "not streaming",
         Some(Kind::NotProtected) => "not protected",
         Some(_) => "needs attention",
-        None if *mode == Some(Mode::Observe) => "observing",
+        None if report.mode == Some(Mode::Observe) => "observing",
         None => "protected",
-    });
-    text.extend(findings.iter().map(|it| format!("\n  - {}: {}", it.subject, it.message)));
-    text += &promise.as_ref().map_or("\n\npromise  none".into(), |it| format!("\n\npromise  {it}"));
-    if let Some(log) = log {
-        let [start, end, archived] = [log.start, log.end, log.archived].map(Lsn);
-        let (timeline, fence) = (log.timeline, if log.is_fenced { ", fenced" } else { "" });
-        text += &format!("\nlog      {start} to {end}, timeline {timeline}{fence}");
-        text += &format!("\nfiles    {}, archived to {archived}", log.directory.display());
-        text += &format!("\ncopies   {copies} before a commit is acknowledged");
+    };
+    let mut lines = vec![verdict.to_owned()];
+    for finding in &report.findings {
+        lines.push(format!("  - {}: {}", finding.subject, finding.message));
     }
-    for node in nodes {
-        let role = node.role.map_or("down".into(), |role| format!("{role:?}").to_lowercase());
-        text += &format!("\nnode     {}  {role}", node.address);
+    lines.push(String::new());
+
+    match &report.promise {
+        Some(promise) => lines.push(format!("promise  {promise}")),
+        None => lines.push("promise  none".to_owned()),
     }
-    for Server { address, is_standby, flushed, history, .. } in servers {
-        let (role, at) = (if *is_standby { "standby" } else { "primary" }, Lsn(*flushed));
-        text += &format!("\nserver   {address}  {role} at {at}, timeline {}", history.timeline());
+
+    if let Some(log) = &report.log {
+        let range = format!("{} to {}", Lsn(log.start), Lsn(log.end));
+        let fence = if log.is_fenced { ", fenced" } else { "" };
+        let directory = log.directory.display();
+        lines.push(format!("log      {range}, timeline {}{fence}", log.timeline));
+        lines.push(format!("files    {directory}, archived to {}", Lsn(log.archived)));
+        lines.push(format!("copies   {} before a commit is acknowledged", report.copies));
     }
-    text
+
+    for node in &report.nodes {
+        let role = match node.role {
+            Some(role) => format!("{role:?}").to_lowercase(),
+            None => "down".to_owned(),
+        };
+        lines.push(format!("node     {}  {role}", node.address));
+    }
+
+    for Server { address, is_standby, flushed, history, .. } in &report.servers {
+        let role = if *is_standby { "standby" } else { "primary" };
+        let timeline = history.timeline();
+        lines.push(format!("server   {address}  {role} at {}, timeline {timeline}", Lsn(*flushed)));
+    }
+
+    lines.join("\n")
 }

@@ -2,22 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 use outrigger::wal::Lsn;
 use serde::{Deserialize, Serialize};
 
 /// Parses a position, and leaves enough room above it that no arithmetic overflows.
 pub(crate) fn parse_position(text: &str) -> Result<u64> {
-    let position = text.parse::<Lsn>().ok().map(|lsn| lsn.0).filter(|at| *at < 1 << 63);
-    position.with_context(|| format!("{text:?} is no position in the log"))
+    match text.parse() {
+        Ok(Lsn(position)) if position < 1 << 63 => Ok(position),
+        _ => bail!("{text:?} is not a position in the log"),
+    }
 }
 
+/// A timeline, and the position at which it leaves its parent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Branch {
     pub(crate) timeline: u32,
     pub(crate) begin: u64,
 }
 
+/// The timelines through which a server has reached its present one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct History {
     /// In ascending order. The first one begins at 0.
@@ -29,20 +33,28 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// Parses the history file of `timeline`, in which each line names an ancestor and its end.
     pub(crate) fn parse(timeline: u32, text: String) -> Result<Self> {
-        let (mut branches, mut begin) = (Vec::<Branch>::new(), 0);
-        let lines = text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with('#'));
-        for line in lines.chain([format!("{timeline} 0/0").as_str()]) {
+        let ancestors =
+            text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        // The file has no line for its own timeline, which has not ended yet.
+        let own_line = format!("{timeline} 0/0");
+
+        let mut branches: Vec<Branch> = Vec::new();
+        let mut begin = 0;
+        for line in ancestors.chain([own_line.as_str()]) {
             let mut fields = line.split_whitespace();
-            let timeline = fields.next().and_then(|it| it.parse().ok()).unwrap_or(0);
-            let parent = branches.last().map_or(0, |it| it.timeline);
+            let timeline = fields.next().and_then(|number| number.parse().ok()).unwrap_or(0);
+            let parent = branches.last().map_or(0, |branch| branch.timeline);
             ensure!(timeline > parent, "the timeline history has the invalid line {line:?}");
+
             // A standby that is promoted before it reaches the timeline that it follows lists that
-            // one all the same.
-            branches.truncate(branches.partition_point(|it| it.begin < begin));
+            // one all the same. It holds none of this server's log, so it is dropped.
+            branches.truncate(branches.partition_point(|branch| branch.begin < begin));
             branches.push(Branch { timeline, begin });
             begin = parse_position(fields.next().unwrap_or_default())?;
         }
+
         Ok(Self { branches, text, abandoned: BTreeMap::new() })
     }
 
@@ -50,38 +62,52 @@ impl History {
         self.timeline_before(u64::MAX)
     }
 
-    /// Returns the branches that have log before `position`.
+    /// Returns the branches that have log before `position`, and at least the first one.
     pub(crate) fn before(&self, position: u64) -> &[Branch] {
-        &self.branches[..self.branches.partition_point(|it| it.begin < position.max(1))]
+        let count = self.branches.partition_point(|branch| branch.begin < position.max(1));
+        &self.branches[..count]
     }
 
     /// Returns the timeline of the last byte before `position`.
     pub(crate) fn timeline_before(&self, position: u64) -> u32 {
-        self.before(position).last().map_or(0, |it| it.timeline)
+        self.before(position).last().map_or(0, |branch| branch.timeline)
     }
 
     /// Returns the content of a timeline's history file. The first timeline has none.
     pub(crate) fn file(&self, timeline: u32) -> Option<&str> {
-        let (number, mut length) = (timeline.to_string(), 0);
-        let is_ancestor = self.text.split_inclusive('\n').any(|line| {
-            let is_own = line.split_whitespace().next() == Some(&number);
-            length += if is_own { 0 } else { line.len() };
-            is_own
-        });
-        let prefix = &self.text[..length];
-        let file = match self.abandoned.get(&timeline) {
-            _ if timeline == self.timeline() => prefix,
+        let file = if timeline == self.timeline() {
+            &self.text
+        } else if let Some(prefix) = self.text_before_line_of(timeline) {
             // A child puts an empty line between its parent's file and its own line.
-            _ if is_ancestor => prefix.strip_suffix('\n')?,
-            abandoned => abandoned?,
+            prefix.strip_suffix('\n')?
+        } else {
+            self.abandoned.get(&timeline)?
         };
-        (!file.is_empty()).then_some(file)
+
+        if file.is_empty() { None } else { Some(file) }
+    }
+
+    /// Returns the newest file up to the line of `timeline`, or `None` if that is no ancestor.
+    fn text_before_line_of(&self, timeline: u32) -> Option<&str> {
+        let number = timeline.to_string();
+        let mut length = 0;
+        for line in self.text.split_inclusive('\n') {
+            if line.split_whitespace().next() == Some(&number) {
+                return Some(&self.text[..length]);
+            }
+            length += line.len();
+        }
+        None
     }
 
     /// Returns the names and contents of the history files after one timeline and up to another.
     pub(crate) fn files(&self, after: u32, last: u32) -> impl Iterator<Item = (String, &str)> {
-        let all = self.abandoned.keys().copied().chain(self.branches.iter().map(|it| it.timeline));
-        all.filter(move |it| after < *it && *it <= last)
-            .filter_map(|it| Some((format!("{it:08X}.history"), self.file(it)?)))
+        let abandoned = self.abandoned.keys().copied();
+        let followed = self.branches.iter().map(|branch| branch.timeline);
+
+        abandoned
+            .chain(followed)
+            .filter(move |&timeline| after < timeline && timeline <= last)
+            .filter_map(|timeline| Some((format!("{timeline:08X}.history"), self.file(timeline)?)))
     }
 }

@@ -2,14 +2,16 @@
 //!
 //! A position is a plain `u64` here, which keeps it apart from the LSNs of the group's own log.
 
+mod group_log;
 mod history;
 mod promise;
 mod refusal;
 mod scanner;
 mod state;
 
+pub(crate) use group_log::{Fence, Log, Server};
 pub(crate) use history::{Branch, History, parse_position};
-pub(crate) use promise::{Promise, parse_names};
+pub(crate) use promise::{Promise, StandbyNames};
 pub(crate) use refusal::Refusal;
 pub(crate) use scanner::{Digest, Scanner, System, take};
-pub(crate) use state::{Command, Fence, Log, Mode, Order, Receipt, Server, State};
+pub(crate) use state::{Command, Mode, Order, Receipt, State};

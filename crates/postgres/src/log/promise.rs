@@ -1,7 +1,10 @@
 //! Where an acknowledged commit is, according to the settings of PostgreSQL's primary.
 
+use std::cmp::Ordering;
+
 use serde::{Deserialize, Serialize};
 
+/// The first two variants allow a failover without loss. The others say why there is no promise.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Promise {
@@ -25,17 +28,32 @@ impl Promise {
     /// Judges `synchronous_standby_names` for a group with the name `own` that knows `servers`
     /// servers, while other standbys with the names in `connected` are streaming.
     pub(crate) fn of(names: &str, own: &str, connected: &[String], servers: usize) -> Self {
-        let (needed, names) = parse_names(names);
+        let StandbyNames { needed, names } = StandbyNames::parse(names);
+        if names.iter().any(|name| name == "*") {
+            return Self::Wildcard;
+        }
+        if !names.iter().any(|name| name == own) {
+            return Self::NotNamed;
+        }
+
+        // Count the standbys besides the group that can release a commit. Several connections may
+        // share a name, and a standby that is absent may connect at any time.
         let present = connected.iter().filter(|name| names.contains(name)).count();
         let absent = names.iter().filter(|name| *name != own && !connected.contains(name)).count();
+        let mut others = present + absent;
+
         // Servers that share one configuration all appear in it, but none is its own standby.
-        let names_itself = servers > 1 && names.len() == servers + 1 && absent > 0;
-        match present + absent - usize::from(names_itself) {
-            _ if names.iter().any(|name| name == "*") => Self::Wildcard,
-            _ if names.iter().all(|name| name != own) => Self::NotNamed,
-            others if others < needed => Self::InGroup,
-            others if others == needed => Self::InGroupOrOnStandby,
-            _ => Self::TooManyStandbys,
+        let primary_names_itself = servers > 1 && names.len() == servers + 1 && absent > 0;
+        if primary_names_itself {
+            others -= 1;
+        }
+
+        match others.cmp(&needed) {
+            // No commit is released without the group.
+            Ordering::Less => Self::InGroup,
+            // A commit that is released without the group is on every one of the others.
+            Ordering::Equal => Self::InGroupOrOnStandby,
+            Ordering::Greater => Self::TooManyStandbys,
         }
     }
 
@@ -44,22 +62,38 @@ impl Promise {
     }
 }
 
-/// Returns how many standbys a commit waits for, and their names. PostgreSQL has checked the
-/// syntax, and `FIRST` promises no more than `ANY`.
-pub(crate) fn parse_names(text: &str) -> (usize, Vec<String>) {
-    let (mut needed, mut names, mut name, mut is_quoted) = (1, Vec::new(), String::new(), false);
-    for letter in text.to_lowercase().chars().chain([',']) {
-        match letter {
-            '"' => is_quoted = !is_quoted,
-            _ if is_quoted => name.push(letter),
-            '(' => {
-                needed = name.trim_start_matches(char::is_alphabetic).parse().unwrap_or(1);
-                name.clear();
+/// The value of `synchronous_standby_names`, such as `ANY 1 (b, outrigger)`.
+pub(crate) struct StandbyNames {
+    /// How many standbys a commit waits for.
+    pub(crate) needed: usize,
+    /// In lower case, because PostgreSQL ignores case when it compares them.
+    pub(crate) names: Vec<String>,
+}
+
+impl StandbyNames {
+    /// Parses a value whose syntax PostgreSQL has checked. The method is ignored, because `FIRST`
+    /// promises no more than `ANY`.
+    pub(crate) fn parse(text: &str) -> Self {
+        let mut needed = 1;
+        let mut names = Vec::new();
+        let mut word = String::new();
+        let mut is_quoted = false;
+
+        for letter in text.to_lowercase().chars().chain([',']) {
+            match letter {
+                '"' => is_quoted = !is_quoted,
+                _ if is_quoted => word.push(letter),
+                '(' => {
+                    // The word so far is the method and the number, as in `any2`.
+                    needed = word.trim_start_matches(char::is_alphabetic).parse().unwrap_or(1);
+                    word.clear();
+                }
+                ',' => names.push(std::mem::take(&mut word)),
+                _ if letter == ')' || letter.is_whitespace() => {}
+                _ => word.push(letter),
             }
-            ',' => names.push(std::mem::take(&mut name)),
-            _ if letter == ')' || letter.is_whitespace() => {}
-            _ => name.push(letter),
         }
+
+        Self { needed, names }
     }
-    (needed, names)
 }

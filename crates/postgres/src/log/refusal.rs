@@ -10,57 +10,76 @@ const WAY_OUT: &str = "The group still has them: run `outrigger-pg take-over` on
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub(crate) enum Refusal {
-    #[error("it is a standby")]
+    #[error("the server is a standby")]
     InRecovery,
+
     #[error(
-        "it is another database, with system id {theirs} instead of {ours}. Check its address; \
-         after pg_upgrade or initdb, run `outrigger-pg reset --accept-data-loss`"
+        "the server is another database, with system id {theirs} instead of {ours}. Check its \
+         address; after pg_upgrade or initdb, run `outrigger-pg reset --accept-data-loss`"
     )]
     OtherSystem { ours: u64, theirs: u64 },
+
     #[error(
-        "it was promoted without all acknowledged commits: its timeline {timeline} leaves the \
-         group's log at {}, which goes on to {}. {WAY_OUT}", Lsn(*at), Lsn(*end)
+        "the server was promoted without all acknowledged commits: its timeline {timeline} leaves \
+         the group's log at {}, which goes on to {}. {WAY_OUT}", Lsn(*at), Lsn(*end)
     )]
     PromotedEarly { timeline: u32, at: u64, end: u64 },
-    #[error("it is on timeline {theirs} instead of {ours}; make it a standby with pg_rewind")]
-    OldTimeline { ours: u32, theirs: u32 },
+
     #[error(
-        "it lacks acknowledged commits, as after a restore to an earlier state: its log ends at \
-         {}, and the group's at {}. {WAY_OUT}", Lsn(*at), Lsn(*end)
+        "the server is on timeline {theirs} instead of {ours}; make it a standby with pg_rewind"
+    )]
+    OldTimeline { ours: u32, theirs: u32 },
+
+    #[error(
+        "the server lacks acknowledged commits, as after a restore to an earlier state: its log \
+         ends at {}, and the group's at {}. {WAY_OUT}", Lsn(*at), Lsn(*end)
     )]
     Behind { at: u64, end: u64 },
+
     #[error(
-        "it lacks acknowledged commits: its log before {} differs from the group's, as after a \
-         restore to an earlier state or a second promotion. {WAY_OUT}", Lsn(*end)
+        "the server lacks acknowledged commits: its log before {} differs from the group's, as \
+         after a restore to an earlier state or a second promotion. {WAY_OUT}", Lsn(*end)
     )]
     OtherTail { end: u64 },
+
     #[error(
-        "it has removed its log at {}, so the group cannot continue there. Copy the missing \
-         segments back into its pg_wal, or run `outrigger-pg reset --accept-data-loss` and take a \
-         new base backup", Lsn(*end)
+        "the server has removed its log at {}, so the group cannot continue there. Copy the \
+         missing segments back into its pg_wal, or run `outrigger-pg reset --accept-data-loss` and \
+         take a new base backup", Lsn(*end)
     )]
     LogRemoved { end: u64 },
-    #[error("it is fenced; promote the standby that has taken over, or run `unfence`")]
+
+    #[error("the server is fenced; promote the standby that has taken over, or run `unfence`")]
     Fenced,
+
     #[error("synchronous_standby_names has *, so the group could displace a standby; name it")]
     Wildcard,
-    #[error("in its log the {part} is wrong before {}; check it with pg_waldump", Lsn(*at))]
+
+    #[error("the {part} is wrong in the log before {}; check it with pg_waldump", Lsn(*at))]
     BadBytes { part: String, at: u64 },
+
     #[error("the group has no log yet; `outrigger-pg state` says why")]
     NoLog,
+
     #[error("the group may lack acknowledged commits, because it only observes")]
     OnlyObserving,
+
     #[error("the group may lack acknowledged commits, because on the primary {0}")]
     NoPromise(Promise),
+
     #[error("some commits may be only on the synchronous standby; see --synchronous-standby")]
     NeedsStandby,
+
     #[error(
-        "its replay stays at {}, and has to reach {}. Its own log says why: it may need older \
-         segments from the archive, or be unable to read the certificate", Lsn(*at), Lsn(*end)
+        "the standby's replay stays at {}, and has to reach {}. Its own log says why: it may need \
+         older segments from the archive, or be unable to read the certificate",
+        Lsn(*at), Lsn(*end)
     )]
     Stuck { at: u64, end: u64 },
+
     #[error("PostgreSQL waits for the group; remove it from synchronous_standby_names first")]
     StillNamed,
+
     #[error("the state of the group has changed meanwhile")]
     Stale,
 }

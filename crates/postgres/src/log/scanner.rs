@@ -15,12 +15,36 @@ const PAGE_BYTES: u64 = 8192;
 const SHORT_PAGE_HEADER: u64 = 24;
 const LONG_PAGE_HEADER: u64 = 40;
 const RECORD_HEADER: u64 = 24;
+const RECORD_ALIGNMENT: u64 = 8;
+const DIGEST_BLOCK: u64 = 64 << 10;
+
+// The fields of a page header. Only the long one, which begins a segment, has the last three.
+const XLP_MAGIC: Range<usize> = 0..2;
+const XLP_INFO: Range<usize> = 2..4;
+const XLP_TLI: Range<usize> = 4..8;
+const XLP_PAGEADDR: Range<usize> = 8..16;
+const XLP_REM_LEN: Range<usize> = 16..20;
+const XLP_SYSID: Range<usize> = 24..32;
+const XLP_SEG_SIZE: Range<usize> = 32..36;
+const XLP_XLOG_BLCKSZ: Range<usize> = 36..40;
+
+// The flags in `XLP_INFO`.
 const FIRST_IS_CONTRECORD: u64 = 1;
 const HAS_LONG_HEADER: u64 = 2;
 const FIRST_IS_OVERWRITE_CONTRECORD: u64 = 8;
 const ALL_FLAGS: u64 = 15;
-const XLOG_SWITCH: u8 = 0x40;
-const DIGEST_BLOCK: u64 = 64 << 10;
+
+// The fields of a record header.
+const XL_TOT_LEN: Range<usize> = 0..4;
+const XL_PREV: Range<usize> = 8..16;
+const XL_INFO: Range<usize> = 16..17;
+const XL_RMID: Range<usize> = 17..18;
+const XL_CRC: Range<usize> = 20..24;
+
+// What marks a switch record, after which the rest of its segment is unused.
+const RM_XLOG_ID: u64 = 0;
+const RMGR_INFO_MASK: u64 = 0xF0;
+const XLOG_SWITCH: u64 = 0x40;
 
 /// What `initdb` has fixed for a database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,8 +67,12 @@ impl System {
 
     /// Returns the segment in the file of this name.
     pub(crate) fn segment_of_file(self, name: &str) -> Option<Range<u64>> {
-        let part = |digits| u64::from_str_radix(digits, 16).ok().filter(|it| *it < 1 << 31);
-        let (high, low) = (part(name.get(8..16)?)?, part(name.get(16..)?)?);
+        // The limit keeps a foreign name from overflowing the position.
+        let parse =
+            |digits| u64::from_str_radix(digits, 16).ok().filter(|number| *number < 1 << 31);
+        let high = parse(name.get(8..16)?)?;
+        let low = parse(name.get(16..)?)?;
+
         Some(self.segment((high << 32) + low * self.segment_bytes))
     }
 }
@@ -60,9 +88,11 @@ impl Digest {
     pub(crate) fn add(&mut self, system: System, mut position: u64, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if position.is_multiple_of(DIGEST_BLOCK) {
-                let is_first = position.is_multiple_of(system.segment_bytes);
-                *self = Self { previous: if is_first { 0 } else { self.current }, current: 0 };
+                let begins_segment = position.is_multiple_of(system.segment_bytes);
+                self.previous = if begins_segment { 0 } else { self.current };
+                self.current = 0;
             }
+
             let part = take(&mut bytes, DIGEST_BLOCK - position % DIGEST_BLOCK);
             self.current = crc32c_append(self.current, part);
             position += part.len() as u64;
@@ -74,26 +104,34 @@ impl Digest {
 #[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
 struct Progress {
     position: u64,
+    /// Where the last record begins. The next one has to link to it.
     last_record: u64,
+    /// Where the last record ends, aligned, but without the unused rest of a segment.
     last_record_end: u64,
     magic: u64,
     timeline: u64,
     digest: Digest,
 }
 
-/// A `Remainder` is the rest of a record that began before the scan, and cannot be checked.
+/// What the next bytes are, page headers aside.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 enum Step {
+    /// The header of a record.
     Header,
+    /// The body of a record, with the checksum of its bytes so far.
     Body { left: u64, checksum: u32 },
+    /// The rest of a record that began before the scan, which cannot be checked.
     Remainder { left: u64 },
+    /// The alignment after a record, and after a switch record also the rest of the segment.
     Padding { until: u64 },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Scanner {
     system: System,
+    /// The progress at the end of the last whole record.
     whole: Progress,
+    /// The progress after the last byte that was fed.
     now: Progress,
     step: Step,
     record_start: Option<u64>,
@@ -104,14 +142,24 @@ pub(crate) struct Scanner {
 impl Scanner {
     /// Begins at the start of a segment, which may be inside a record.
     pub(crate) fn new(system: System, position: u64) -> Self {
-        let whole = Progress { position, ..Progress::default() };
-        let (page_header, record_header, step) = (Vec::new(), Vec::new(), Step::Header);
-        Self { system, whole, now: whole, step, record_start: None, page_header, record_header }
+        Self::resume(system, Progress { position, ..Progress::default() })
+    }
+
+    const fn resume(system: System, whole: Progress) -> Self {
+        Self {
+            system,
+            whole,
+            now: whole,
+            step: Step::Header,
+            record_start: None,
+            page_header: Vec::new(),
+            record_header: Vec::new(),
+        }
     }
 
     /// Forgets the unfinished record.
     pub(crate) fn rewind(&mut self) {
-        *self = Self { whole: self.whole, now: self.whole, ..Self::new(self.system, 0) };
+        *self = Self::resume(self.system, self.whole);
     }
 
     pub(crate) const fn received(&self) -> u64 {
@@ -132,9 +180,15 @@ impl Scanner {
     /// because a promoted standby may have other bytes there.
     pub(crate) fn tail(&self) -> Range<u64> {
         let end = self.whole.last_record_end;
-        let Some(last) = end.checked_sub(1) else { return self.whole()..self.whole() };
-        let start = (last - last % DIGEST_BLOCK).saturating_sub(DIGEST_BLOCK);
-        start.max(self.system.segment(last).start)..end
+        if end == 0 {
+            // No record has ended yet.
+            return self.whole()..self.whole();
+        }
+
+        let last_byte = end - 1;
+        let last_block = last_byte - last_byte % DIGEST_BLOCK;
+        let previous_block = last_block.saturating_sub(DIGEST_BLOCK);
+        previous_block.max(self.system.segment(last_byte).start)..end
     }
 
     pub(crate) const fn digest(&self) -> Digest {
@@ -144,117 +198,204 @@ impl Scanner {
     /// Checks the next bytes of a server on `timeline`. After an error the scanner is unusable.
     pub(crate) fn feed(&mut self, mut bytes: &[u8], timeline: u32) -> Result<(), Refusal> {
         while !bytes.is_empty() {
-            let position = self.now.position;
-            let is_long = position % self.system.segment_bytes < PAGE_BYTES;
-            let page_header = if is_long { LONG_PAGE_HEADER } else { SHORT_PAGE_HEADER };
-            let page_header_left = page_header.saturating_sub(position % PAGE_BYTES);
-            let alignment = self.now.last_record_end.saturating_sub(position);
-            let wanted = match self.step {
-                Step::Padding { until } if alignment == 0 => until - position,
-                Step::Padding { .. } => alignment,
-                _ if page_header_left > 0 => page_header_left,
-                Step::Header => RECORD_HEADER - self.record_header.len() as u64,
-                Step::Body { left, .. } | Step::Remainder { left } => left,
-            };
-            let part = take(&mut bytes, wanted.min(PAGE_BYTES - position % PAGE_BYTES));
-            let length = part.len() as u64;
-            self.now.position += length;
-            if alignment > 0 || !matches!(self.step, Step::Padding { .. }) {
-                self.now.digest.add(self.system, position, part);
-            }
-            match &mut self.step {
-                Step::Padding { .. } => {}
-                _ if page_header_left > 0 => {
-                    self.page_header.extend(part);
-                    if length == wanted {
-                        self.begin_page(timeline)?;
-                    }
-                }
-                Step::Header => {
-                    let start = *self.record_start.get_or_insert(position);
-                    self.record_header.extend(part);
-                    if length == wanted {
-                        self.begin_record(start)?;
-                    }
-                }
+            match self.step {
+                Step::Padding { until } => self.skip_padding(&mut bytes, until),
+                _ if self.page_header_left() > 0 => self.read_page_header(&mut bytes, timeline)?,
+                Step::Header => self.read_record_header(&mut bytes)?,
                 Step::Body { left, checksum } => {
-                    (*left, *checksum) = (*left - length, crc32c_append(*checksum, part));
+                    let part = self.consume(&mut bytes, left);
+                    self.step = Step::Body {
+                        left: left - part.len() as u64,
+                        checksum: crc32c_append(checksum, part),
+                    };
                 }
-                Step::Remainder { left } => *left -= length,
+                Step::Remainder { left } => {
+                    let part = self.consume(&mut bytes, left);
+                    self.step = Step::Remainder { left: left - part.len() as u64 };
+                }
             }
-            self.finish_record()?;
+            self.finish_step()?;
         }
         Ok(())
     }
 
-    fn begin_page(&mut self, newest_timeline: u32) -> Result<(), Refusal> {
+    /// Takes up to `wanted` bytes of the current page, and adds them to the digest.
+    fn consume<'a>(&mut self, bytes: &mut &'a [u8], wanted: u64) -> &'a [u8] {
+        let position = self.now.position;
+        let page_left = PAGE_BYTES - position % PAGE_BYTES;
+        let part = take(bytes, wanted.min(page_left));
+
+        self.now.digest.add(self.system, position, part);
+        self.now.position += part.len() as u64;
+        part
+    }
+
+    fn skip_padding(&mut self, bytes: &mut &[u8], until: u64) {
+        let alignment_left = self.now.last_record_end.saturating_sub(self.now.position);
+        if alignment_left > 0 {
+            self.consume(bytes, alignment_left);
+        } else {
+            // The unused rest of a segment has no page headers, and stays out of the digest.
+            let unused = take(bytes, until - self.now.position);
+            self.now.position += unused.len() as u64;
+        }
+    }
+
+    fn page_header_left(&self) -> u64 {
+        let is_first_page = self.now.position % self.system.segment_bytes < PAGE_BYTES;
+        let length = if is_first_page { LONG_PAGE_HEADER } else { SHORT_PAGE_HEADER };
+        length.saturating_sub(self.now.position % PAGE_BYTES)
+    }
+
+    fn read_page_header(&mut self, bytes: &mut &[u8], newest_timeline: u32) -> Result<(), Refusal> {
+        let part = self.consume(bytes, self.page_header_left());
+        self.page_header.extend(part);
+        if self.page_header_left() > 0 {
+            return Ok(());
+        }
+
         let header = std::mem::take(&mut self.page_header);
-        let [magic, flags, timeline, address, continued] =
-            [0..2, 2..4, 4..8, 8..16, 16..20].map(|range| field(&header, range));
-        let is_first = self.now.magic == 0;
+        self.check_page_header(&header, newest_timeline)?;
+        self.begin_page(&header)
+    }
+
+    /// Checks that a page belongs to this database, and to this place in its log.
+    fn check_page_header(&self, header: &[u8], newest_timeline: u32) -> Result<(), Refusal> {
+        // The magic number differs between versions, so the first page of the scan decides it.
+        let magic = field(header, XLP_MAGIC);
+        let is_first_page = self.now.magic == 0;
+        self.check(magic != 0 && (is_first_page || magic == self.now.magic), "magic number")?;
+
+        let page_start = self.now.position - header.len() as u64;
+        self.check(field(header, XLP_PAGEADDR) == page_start, "page address")?;
+
+        let timelines = self.now.timeline..=u64::from(newest_timeline);
+        self.check(timelines.contains(&field(header, XLP_TLI)), "timeline")?;
+
+        let flags = field(header, XLP_INFO);
         let is_long = header.len() as u64 == LONG_PAGE_HEADER;
-        self.check(magic != 0 && (is_first || magic == self.now.magic), "magic number")?;
-        self.check(address == self.now.position - header.len() as u64, "page address")?;
-        self.check((self.now.timeline..=newest_timeline.into()).contains(&timeline), "timeline")?;
-        self.check(flags <= ALL_FLAGS && (flags & HAS_LONG_HEADER != 0) == is_long, "page flag")?;
-        let layout = [24..32, 32..36, 36..40].map(|range| field(&header, range));
-        let expected = [self.system.id, self.system.segment_bytes, PAGE_BYTES];
-        self.check(!is_long || layout == expected, "system id, segment size or page size")?;
-        (self.now.magic, self.now.timeline) = (magic, timeline);
+        let is_flagged_long = flags & HAS_LONG_HEADER != 0;
+        self.check(flags <= ALL_FLAGS && is_flagged_long == is_long, "page flag")?;
+
+        if is_long {
+            let is_same_system = field(header, XLP_SYSID) == self.system.id
+                && field(header, XLP_SEG_SIZE) == self.system.segment_bytes
+                && field(header, XLP_XLOG_BLCKSZ) == PAGE_BYTES;
+            self.check(is_same_system, "system id, segment size or page size")?;
+        }
+        Ok(())
+    }
+
+    /// Enters a page, and checks that it continues exactly the record that is unfinished.
+    fn begin_page(&mut self, header: &[u8]) -> Result<(), Refusal> {
+        let is_first_page = self.now.magic == 0;
+        self.now.magic = field(header, XLP_MAGIC);
+        self.now.timeline = field(header, XLP_TLI);
+
+        let flags = field(header, XLP_INFO);
+        let continued = field(header, XLP_REM_LEN);
         if flags & FIRST_IS_OVERWRITE_CONTRECORD != 0 {
             // The server has crashed inside a record, and has given it up.
-            (self.step, self.record_start) = (Step::Header, None);
-            self.record_header.clear();
-        } else if is_first && continued > 0 {
+            self.expect_record();
+        } else if is_first_page && continued > 0 {
             self.step = Step::Remainder { left: continued };
         }
+
         let left = match self.step {
             Step::Body { left, .. } | Step::Remainder { left } => left,
-            _ => field(&self.record_header, 0..4).saturating_sub(self.record_header.len() as u64),
+            Step::Header | Step::Padding { .. } => {
+                let length = field(&self.record_header, XL_TOT_LEN);
+                length.saturating_sub(self.record_header.len() as u64)
+            }
         };
         let is_continued = flags & FIRST_IS_CONTRECORD != 0;
         self.check(continued == left && is_continued == (left > 0), "continuation of a record")
     }
 
-    fn begin_record(&mut self, start: u64) -> Result<(), Refusal> {
-        let [length, previous] = [0..4, 8..16].map(|range| field(&self.record_header, range));
-        let (is_first, segment) = (self.now.last_record == 0, self.system.segment(start));
-        let remainder = (start - segment.start).saturating_sub(LONG_PAGE_HEADER);
-        if is_first && length == 0 && (1..RECORD_HEADER).contains(&remainder) {
-            // The scan began inside a switch record, so the rest of this segment is unused.
-            (self.now.digest, self.step) =
-                (self.whole.digest, Step::Padding { until: segment.end });
-            return Ok(());
-        }
-        self.step = Step::Body { left: length.saturating_sub(RECORD_HEADER), checksum: 0 };
-        self.check(length >= RECORD_HEADER, "length of a record")?;
-        self.check(is_first || previous == self.now.last_record, "link to the previous record")
-    }
+    fn read_record_header(&mut self, bytes: &mut &[u8]) -> Result<(), Refusal> {
+        let start = *self.record_start.get_or_insert(self.now.position);
+        let missing = RECORD_HEADER - self.record_header.len() as u64;
+        let part = self.consume(bytes, missing);
+        self.record_header.extend(part);
 
-    fn finish_record(&mut self) -> Result<(), Refusal> {
-        let mut is_switch = false;
-        if let Step::Body { left: 0, checksum } = self.step {
-            let header = &self.record_header;
-            let checksum = crc32c_append(checksum, &header[..20]);
-            self.check(u64::from(checksum) == field(header, 20..24), "checksum of a record")?;
-            is_switch = header[17] == 0 && header[16] & 0xF0 == XLOG_SWITCH;
-            self.now.last_record = self.record_start.unwrap_or(0);
-        }
-        if let Step::Body { left: 0, .. } | Step::Remainder { left: 0 } = self.step {
-            let end = self.now.position.next_multiple_of(8);
-            let until = if is_switch { self.system.segment(end - 1).end } else { end };
-            (self.now.last_record_end, self.step) = (end, Step::Padding { until });
-        }
-        if matches!(self.step, Step::Padding { until } if until == self.now.position) {
-            (self.whole, self.step, self.record_start) = (self.now, Step::Header, None);
-            self.record_header.clear();
+        if self.record_header.len() as u64 == RECORD_HEADER {
+            self.begin_record(start)?;
         }
         Ok(())
     }
 
-    fn check(&self, condition: bool, part: &str) -> Result<(), Refusal> {
-        let checked = Rule::CheckRecords.require(condition, part);
-        checked.map_err(|part| Refusal::BadBytes { part: part.to_owned(), at: self.now.position })
+    fn begin_record(&mut self, start: u64) -> Result<(), Refusal> {
+        let length = field(&self.record_header, XL_TOT_LEN);
+        let is_first = self.now.last_record == 0;
+
+        // A switch record is only a header. If the scan began with less than that and zeros follow,
+        // it began inside a switch record, and the rest of this segment is unused.
+        let segment = self.system.segment(start);
+        let remainder = (start - segment.start).saturating_sub(LONG_PAGE_HEADER);
+        if is_first && length == 0 && (1..RECORD_HEADER).contains(&remainder) {
+            self.now.digest = self.whole.digest;
+            self.step = Step::Padding { until: segment.end };
+            return Ok(());
+        }
+
+        self.step = Step::Body { left: length.saturating_sub(RECORD_HEADER), checksum: 0 };
+        self.check(length >= RECORD_HEADER, "length of a record")?;
+
+        let previous = field(&self.record_header, XL_PREV);
+        self.check(is_first || previous == self.now.last_record, "link to the previous record")
+    }
+
+    /// Moves on from a body or a padding that has no bytes left.
+    fn finish_step(&mut self) -> Result<(), Refusal> {
+        match self.step {
+            Step::Body { left: 0, checksum } => self.finish_body(checksum)?,
+            Step::Remainder { left: 0 } => self.begin_padding(),
+            _ => {}
+        }
+
+        if let Step::Padding { until } = self.step
+            && until == self.now.position
+        {
+            self.whole = self.now;
+            self.expect_record();
+        }
+        Ok(())
+    }
+
+    fn finish_body(&mut self, body_checksum: u32) -> Result<(), Refusal> {
+        // The checksum covers the body first, and then the header up to the checksum itself.
+        let header = &self.record_header;
+        let checksum = crc32c_append(body_checksum, &header[..XL_CRC.start]);
+        self.check(u64::from(checksum) == field(header, XL_CRC), "checksum of a record")?;
+
+        let is_switch = field(header, XL_RMID) == RM_XLOG_ID
+            && field(header, XL_INFO) & RMGR_INFO_MASK == XLOG_SWITCH;
+        self.now.last_record = self.record_start.unwrap_or(0);
+        self.begin_padding();
+
+        if is_switch {
+            let segment = self.system.segment(self.now.last_record_end - 1);
+            self.step = Step::Padding { until: segment.end };
+        }
+        Ok(())
+    }
+
+    fn begin_padding(&mut self) {
+        self.now.last_record_end = self.now.position.next_multiple_of(RECORD_ALIGNMENT);
+        self.step = Step::Padding { until: self.now.last_record_end };
+    }
+
+    fn expect_record(&mut self) {
+        self.step = Step::Header;
+        self.record_start = None;
+        self.record_header.clear();
+    }
+
+    fn check(&self, is_valid: bool, part: &str) -> Result<(), Refusal> {
+        if !is_valid && Rule::CheckRecords.holds() {
+            return Err(Refusal::BadBytes { part: part.to_owned(), at: self.now.position });
+        }
+        Ok(())
     }
 }
 

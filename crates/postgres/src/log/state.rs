@@ -1,5 +1,8 @@
 //! The replicated state: one history of PostgreSQL's log, and which server may extend it.
 //!
+//! That server is the *source*, and its connection is a *session*. Whatever could make the source
+//! unacceptable closes the session, so that it has to pass all checks again before it appends.
+//!
 //! A command can be delayed for any time, so each one names the state for which it was meant.
 
 use std::sync::Arc;
@@ -7,10 +10,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::history::{Branch, History};
+use super::group_log::{Fence, Log, Server};
+use super::history::Branch;
 use super::promise::Promise;
 use super::refusal::Refusal;
-use super::scanner::{Digest, Scanner, System};
+use super::scanner::Digest;
 use crate::rules::Rule;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -18,25 +22,14 @@ use crate::rules::Rule;
 pub(crate) enum Mode {
     /// The group acknowledges nothing and uses no slot.
     Observe,
+    /// The group is a synchronous standby with a slot.
     Protect,
-}
-
-/// What a PostgreSQL server says about itself.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Server {
-    pub(crate) address: String,
-    pub(crate) version: String,
-    pub(crate) system: System,
-    pub(crate) history: History,
-    pub(crate) flushed: u64,
-    pub(crate) is_standby: bool,
-    pub(crate) promise: Promise,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Command {
     /// Opens a session, if the state is still `seen`. `tail` is the digest of the server's bytes in
-    /// [`Scanner::tail`], unless it has removed them.
+    /// [`super::Scanner::tail`], unless it has removed them.
     Connect { seen: Receipt, server: Arc<Server>, tail: Option<Digest> },
     /// Adds the next bytes, which may end anywhere. A refusal closes the session.
     Append { session: u64, position: u64, bytes: Bytes },
@@ -50,9 +43,13 @@ pub(crate) enum Command {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
+    /// Changes the mode. The group does not observe while the source waits for it.
     SetMode(Mode),
+    /// Refuses the source from now on, if its newest timeline is still `branch`.
     Fence { generation: u32, branch: Branch },
+    /// Accepts any server with all of the log again, if no session has opened or closed since.
     Unfence { session: u64 },
+    /// Sets the log of this generation aside, so that any primary can begin a new one.
     Reset { generation: u32 },
 }
 
@@ -78,84 +75,118 @@ pub(crate) struct State {
     pub(crate) log: Option<Log>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Log {
-    /// The server that was accepted last. Its history counts only as far as the log reaches.
-    pub(crate) source: Arc<Server>,
-    pub(crate) scanner: Scanner,
-    pub(crate) start: u64,
-    pub(crate) archived: u64,
-    pub(crate) archived_timeline: u32,
-    pub(crate) fence: Fence,
-    pub(crate) promise: Promise,
-    /// Commits before this position may have been acknowledged under other settings.
-    pub(crate) promised_from: u64,
-}
-
-/// Which servers are refused although they have all of the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Fence {
-    Nobody,
-    EarlierTimelines,
-    SourceToo,
-}
-
 impl State {
     pub(crate) fn apply(&mut self, command: &Command) -> Result<Receipt, Refusal> {
         match *command {
-            Command::Connect { seen, ref server, tail } => {
-                Rule::OneSession.require(seen == self.receipt(), Refusal::Stale)?;
-                self.admit(server)?;
-                let log = self.log.get_or_insert_with(|| Log::new(server));
-                log.compare_tail(tail)?;
-                self.uncompared = tail.is_none().then_some(log.end());
-                log.scanner.rewind();
-                if server.promise != Promise::Unknown || server.address != log.source.address {
-                    log.set_promise(&server.promise, server.flushed);
-                }
-                (log.source, log.fence) = (Arc::clone(server), Fence::EarlierTimelines);
-                self.session += 1;
-            }
+            Command::Connect { seen, ref server, tail } => self.connect(seen, server, tail)?,
             Command::Append { session, position, ref bytes } => {
-                Rule::OneSession.require(session == self.session, Refusal::Stale)?;
-                self.log_mut()?.append(position, bytes).inspect_err(|_| self.session += 1)?;
+                self.append(session, position, bytes)?;
             }
-            Command::Promise { session, ref promise, flushed } if session == self.session => {
-                self.log_mut()?.set_promise(promise, flushed);
-                self.session += u64::from(*promise == Promise::Wildcard);
+            Command::Promise { session, ref promise, flushed } => {
+                self.record_promise(session, promise, flushed)?;
             }
             Command::Archived { generation, end, timeline, keep_bytes } => {
                 Rule::KeepAcknowledged.require(generation == self.generation, Refusal::Stale)?;
-                let log = self.log_mut()?;
-                log.archived = log.archived.max(end.min(log.end()));
-                log.archived_timeline = log.archived_timeline.max(timeline);
-                log.start = log.trimmed_start(keep_bytes);
+                self.log_mut()?.record_archived(end, timeline, keep_bytes);
             }
-            Command::Order(order) => self.obey(order).map(|()| self.session += 1)?,
-            Command::Promise { .. } => return Err(Refusal::Stale),
+            Command::Order(order) => {
+                self.obey(order)?;
+                self.close_session();
+            }
         }
         Ok(self.receipt())
     }
 
-    fn obey(&mut self, order: Order) -> Result<(), Refusal> {
-        let is_named = self.log().is_ok_and(|log| log.promise.is_given());
-        let unfence = Order::Unfence { session: self.session };
-        match order {
-            Order::SetMode(Mode::Observe) if is_named => return Err(Refusal::StillNamed),
-            Order::SetMode(mode) => self.mode = Some(mode),
-            Order::Reset { generation } if generation == self.generation => {
-                (self.generation, self.log) = (generation + 1, None);
-            }
-            _ if order == unfence => self.log_mut()?.fence = Fence::Nobody,
-            _ if order == self.fence()? => self.log_mut()?.fence = Fence::SourceToo,
-            _ => return Err(Refusal::Stale),
+    fn connect(
+        &mut self,
+        seen: Receipt,
+        server: &Arc<Server>,
+        tail: Option<Digest>,
+    ) -> Result<(), Refusal> {
+        Rule::OneSession.require(seen == self.receipt(), Refusal::Stale)?;
+        self.admit(server)?;
+        let log = self.log.get_or_insert_with(|| Log::new(server));
+        log.compare_tail(tail)?;
+
+        log.set_source(server);
+        self.uncompared = if tail.is_none() { Some(log.end()) } else { None };
+        self.session += 1;
+        Ok(())
+    }
+
+    fn append(&mut self, session: u64, position: u64, bytes: &[u8]) -> Result<(), Refusal> {
+        Rule::OneSession.require(session == self.session, Refusal::Stale)?;
+
+        if let Err(refusal) = self.log_mut()?.append(position, bytes) {
+            self.close_session();
+            return Err(refusal);
         }
         Ok(())
     }
 
+    fn record_promise(
+        &mut self,
+        session: u64,
+        promise: &Promise,
+        flushed: u64,
+    ) -> Result<(), Refusal> {
+        if session != self.session {
+            return Err(Refusal::Stale);
+        }
+        self.log_mut()?.set_promise(promise, flushed);
+
+        // With a wildcard the group could displace a real standby, so `admit` has to judge again.
+        if *promise == Promise::Wildcard {
+            self.close_session();
+        }
+        Ok(())
+    }
+
+    fn obey(&mut self, order: Order) -> Result<(), Refusal> {
+        match order {
+            Order::SetMode(mode) => {
+                let is_awaited = self.log().is_ok_and(|log| log.promise.is_given());
+                if mode == Mode::Observe && is_awaited {
+                    return Err(Refusal::StillNamed);
+                }
+                self.mode = Some(mode);
+            }
+            Order::Fence { .. } => {
+                if order != self.fence_order()? {
+                    return Err(Refusal::Stale);
+                }
+                self.log_mut()?.fence = Fence::SourceToo;
+            }
+            Order::Unfence { session } => {
+                if session != self.session {
+                    return Err(self.refuse_outdated_order());
+                }
+                self.log_mut()?.fence = Fence::Nobody;
+            }
+            Order::Reset { generation } => {
+                if generation != self.generation {
+                    return Err(self.refuse_outdated_order());
+                }
+                self.generation += 1;
+                self.log = None;
+            }
+        }
+        Ok(())
+    }
+
+    const fn refuse_outdated_order(&self) -> Refusal {
+        if self.log.is_some() { Refusal::Stale } else { Refusal::NoLog }
+    }
+
+    /// Makes all commands of the open session stale, including those that are on their way.
+    const fn close_session(&mut self) {
+        self.session += 1;
+    }
+
     /// Returns the order that fences the present source, and no later one.
-    pub(crate) fn fence(&self) -> Result<Order, Refusal> {
-        let branch = *self.log()?.source.history.branches.last().ok_or(Refusal::NoLog)?;
+    pub(crate) fn fence_order(&self) -> Result<Order, Refusal> {
+        let history = &self.log()?.source.history;
+        let branch = *history.branches.last().ok_or(Refusal::NoLog)?;
         Ok(Order::Fence { generation: self.generation, branch })
     }
 
@@ -165,29 +196,39 @@ impl State {
         if self.mode == Some(Mode::Protect) && server.promise == Promise::Wildcard {
             return Err(Refusal::Wildcard);
         }
-        let Some(log) = &self.log else { return Ok(()) };
-        log.compare_history(server, log.end())?;
-        let (ours, theirs) = (log.source.history.timeline(), server.history.timeline());
-        let is_current = theirs >= ours || log.fence == Fence::Nobody;
-        Rule::OneSession.require(is_current, Refusal::OldTimeline { ours, theirs })?;
-        let is_source = server.history.branches == log.source.history.branches;
-        Rule::OneSession.require(!is_source || log.fence != Fence::SourceToo, Refusal::Fenced)
+
+        if let Some(log) = &self.log {
+            log.compare_history(server, log.end())?;
+            log.check_fence(server)?;
+        }
+        Ok(())
     }
 
-    /// Returns how far a standby has to replay to have every acknowledged commit.
+    /// Returns how far a standby has to replay to have every acknowledged commit. `is_synchronous`
+    /// says that the standby is itself listed in `synchronous_standby_names`.
     pub(crate) fn promotion_target(&self, is_synchronous: bool) -> Result<u64, Refusal> {
         let log = self.log()?;
-        match &log.promise {
-            _ if self.mode != Some(Mode::Protect) => Err(Refusal::OnlyObserving),
-            Promise::InGroupOrOnStandby if !is_synchronous => Err(Refusal::NeedsStandby),
-            promise if promise.is_given() => Ok(log.end().max(log.promised_from)),
-            promise => Err(Refusal::NoPromise(promise.clone())),
+        if self.mode != Some(Mode::Protect) {
+            return Err(Refusal::OnlyObserving);
         }
+        if !log.promise.is_given() {
+            return Err(Refusal::NoPromise(log.promise.clone()));
+        }
+        if log.promise == Promise::InGroupOrOnStandby && !is_synchronous {
+            return Err(Refusal::NeedsStandby);
+        }
+
+        // Commits before `promised_from` may not have waited for the group. If its log does not
+        // reach that far, the standby must have the rest from elsewhere.
+        Ok(log.end().max(log.promised_from))
     }
 
     pub(crate) fn receipt(&self) -> Receipt {
         let end = self.log.as_ref().map_or(0, |log| log.end_by(Rule::AcknowledgeWholeRecords));
-        let acknowledged = if self.uncompared == Some(end) { 0 } else { end };
+
+        // A source without a tail has proved nothing until one of its records links to ours.
+        let is_unproven = self.uncompared == Some(end);
+        let acknowledged = if is_unproven { 0 } else { end };
         Receipt { session: self.session, end, acknowledged }
     }
 
@@ -197,87 +238,5 @@ impl State {
 
     fn log_mut(&mut self) -> Result<&mut Log, Refusal> {
         self.log.as_mut().ok_or(Refusal::NoLog)
-    }
-}
-
-impl Log {
-    /// Returns an empty log that begins with the server's current segment.
-    pub(crate) fn new(server: &Arc<Server>) -> Self {
-        let start = server.system.segment(server.flushed).start;
-        Self {
-            source: Arc::clone(server),
-            scanner: Scanner::new(server.system, start),
-            start,
-            archived: start,
-            archived_timeline: 0,
-            fence: Fence::Nobody,
-            promise: Promise::Unknown,
-            promised_from: 0,
-        }
-    }
-
-    pub(crate) const fn end(&self) -> u64 {
-        self.scanner.whole()
-    }
-
-    /// As [`Self::end`], where `rule` is what keeps an unfinished record out.
-    pub(crate) fn end_by(&self, rule: Rule) -> u64 {
-        if rule.holds() { self.end() } else { self.scanner.received() }
-    }
-
-    pub(crate) fn timeline(&self) -> u32 {
-        self.source.history.timeline_before(self.end())
-    }
-
-    /// Returns where the log begins once everything is trimmed that may be.
-    pub(crate) fn trimmed_start(&self, keep_bytes: u64) -> u64 {
-        let limit = if Rule::KeepAcknowledged.holds() { self.archived } else { u64::MAX };
-        let kept = self.end().saturating_sub(keep_bytes).min(limit);
-        self.start.max(self.source.system.segment(kept).start)
-    }
-
-    /// Returns the name of the file that has most of the segment with this position.
-    pub(crate) fn file_name(&self, position: u64) -> String {
-        let Server { system, history, .. } = &*self.source;
-        let end = system.segment(position).end.min(self.end());
-        system.file_name(history.timeline_before(end), position)
-    }
-
-    /// Checks that the server has come the same way as the group, at least as far as `end`.
-    pub(crate) fn compare_history(&self, server: &Server, end: u64) -> Result<(), Refusal> {
-        let (system, timeline) = (self.source.system, server.history.timeline());
-        let refusal = Refusal::OtherSystem { ours: system.id, theirs: server.system.id };
-        Rule::OnePrimaryOfOneSystem.require(server.system == system, refusal)?;
-        let (ours, theirs) = (self.source.history.before(end), server.history.before(end));
-        let common = ours.iter().zip(theirs).take_while(|(our, their)| our == their).count();
-        let first_apart = ours.get(common).into_iter().chain(theirs.get(common));
-        let refusal = match first_apart.map(|it| it.begin).min() {
-            Some(at) if timeline >= self.timeline() => Refusal::PromotedEarly { timeline, at, end },
-            _ => Refusal::OldTimeline { ours: self.timeline(), theirs: timeline },
-        };
-        Rule::TimelineExtendsOurs.require(ours == theirs, refusal)?;
-        Rule::SameTail.require(server.flushed >= end, Refusal::Behind { at: server.flushed, end })
-    }
-
-    /// A slot does not retain a segment that was acknowledged to its end. Then the link of the next
-    /// record has to stand in for the comparison.
-    pub(crate) fn compare_tail(&self, tail: Option<Digest>) -> Result<(), Refusal> {
-        let end = self.end();
-        let is_at_border = end.is_multiple_of(self.source.system.segment_bytes);
-        Rule::SameTail.require(tail.is_some() || is_at_border, Refusal::LogRemoved { end })?;
-        let is_same = tail.is_none_or(|digest| digest == self.scanner.digest());
-        Rule::SameTail.require(is_same, Refusal::OtherTail { end })
-    }
-
-    fn append(&mut self, position: u64, bytes: &[u8]) -> Result<(), Refusal> {
-        Rule::KeepAcknowledged.require(position == self.scanner.received(), Refusal::Stale)?;
-        let mut scanner = self.scanner.clone();
-        scanner.feed(bytes, self.source.history.timeline()).map(|()| self.scanner = scanner)
-    }
-
-    fn set_promise(&mut self, promise: &Promise, flushed: u64) {
-        let is_same = self.promise == *promise;
-        self.promised_from = if is_same { self.promised_from.min(flushed) } else { flushed };
-        self.promise = promise.clone();
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
 use postgres_protocol::authentication::sasl::{self, ChannelBinding, ScramSha256};
 use postgres_protocol::message::frontend;
@@ -12,8 +12,9 @@ use tokio::net::{TcpStream, UnixStream};
 
 use super::conninfo::{Endpoint, SslMode};
 use super::tls;
-use super::wire::{Message, SqlError, Wire, code};
+use super::wire::{SqlError, Wire, code, tag};
 
+/// The code with which a client asks for TLS, in the place of a protocol version.
 pub(crate) const SSL_REQUEST: u32 = 80_877_103;
 /// A connection that was given up must not keep one of the server's few walsenders.
 const SESSION_LIMITS: &str = "-c tcp_keepalives_idle=10 -c lock_timeout=5s";
@@ -21,6 +22,8 @@ const SESSION_LIMITS: &str = "-c tcp_keepalives_idle=10 -c lock_timeout=5s";
 /// function or operator that an ordinary role has created (CVE-2018-1058). As a parameter of the
 /// startup message, this overrides `options` and the settings of the role and the database.
 const SEARCH_PATH: &str = "pg_catalog";
+
+// The kinds of authentication message.
 const AUTHENTICATED: u32 = 0;
 const CLEARTEXT: u32 = 3;
 const SASL: u32 = 10;
@@ -29,62 +32,63 @@ const SASL_FINAL: u32 = 12;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose<'a> {
+    /// Ordinary queries.
     Sql,
     /// SQL and the commands of a standby, under the lines of `pg_hba.conf` for the database.
     Inspection,
-    /// The commands of a standby with this name, which the server drops after this much silence.
-    Standby(&'a str, Duration),
+    /// The commands of a standby, which the server drops when it is silent for `timeout`.
+    Standby { name: &'a str, timeout: Duration },
 }
 
 pub(crate) struct Client {
     pub(super) wire: Wire,
     pub(crate) address: String,
+    /// How long a query may take.
     pub(crate) timeout: Duration,
 }
 
 impl Client {
-    pub(crate) async fn connect(to: &Endpoint, purpose: Purpose<'_>) -> Result<Self> {
-        let attempt = async |wants_tls| Self::log_in(dial(to, wants_tls).await?, to, purpose).await;
-        let attempt = async |wants_tls| within(to.timeout, attempt(wants_tls)).await;
-        let first = attempt(to.ssl_mode >= SslMode::Prefer).await;
-        let code = first.as_ref().err().and_then(SqlError::code_of);
-        let has_choice = matches!(to.ssl_mode, SslMode::Allow | SslMode::Prefer);
-        let is_retried = has_choice && code == Some(code::NOT_AUTHORIZED);
-        if is_retried { attempt(to.ssl_mode == SslMode::Allow).await.or(first) } else { first }
+    pub(crate) async fn connect(endpoint: &Endpoint, purpose: Purpose<'_>) -> Result<Self> {
+        let attempt = async |wants_tls| {
+            let wire = dial(endpoint, wants_tls).await?;
+            Self::log_in(wire, endpoint, purpose).await
+        };
+
+        let prefers_tls = endpoint.ssl_mode >= SslMode::Prefer;
+        let error = match within(endpoint.timeout, attempt(prefers_tls)).await {
+            Ok(client) => return Ok(client),
+            Err(error) => error,
+        };
+
+        // As in libpq, these two modes try the other transport if pg_hba.conf rejects the first.
+        let has_choice = matches!(endpoint.ssl_mode, SslMode::Allow | SslMode::Prefer);
+        if has_choice
+            && SqlError::code_of(&error) == Some(code::NOT_AUTHORIZED)
+            && let Ok(client) = within(endpoint.timeout, attempt(!prefers_tls)).await
+        {
+            return Ok(client);
+        }
+        Err(error)
     }
 
-    pub(crate) async fn log_in(mut wire: Wire, to: &Endpoint, why: Purpose<'_>) -> Result<Self> {
-        let database = to.setting("database").unwrap_or("postgres");
-        let mut options = format!("{SESSION_LIMITS} {}", to.setting("options").unwrap_or_default());
-        let (replication, database, name) = match why {
-            Purpose::Sql => ("", database, "outrigger-pg"),
-            Purpose::Inspection => ("database", database, "outrigger-pg"),
-            Purpose::Standby(name, silence) => {
-                options += &format!(" -c wal_sender_timeout={}", silence.as_millis());
-                ("true", "replication", name)
+    pub(crate) async fn log_in(
+        mut wire: Wire,
+        endpoint: &Endpoint,
+        purpose: Purpose<'_>,
+    ) -> Result<Self> {
+        let database = match purpose {
+            Purpose::Sql | Purpose::Inspection => {
+                endpoint.setting("database").unwrap_or("postgres")
             }
+            Purpose::Standby { .. } => "replication",
         };
-        let parameters = [
-            ("user", to.user()),
-            ("database", database),
-            ("replication", replication),
-            ("application_name", name),
-            ("options", &options),
-            ("search_path", SEARCH_PATH),
-        ];
-        let parameters = parameters.into_iter().filter(|(_, value)| !value.is_empty());
-        frontend::startup_message(parameters, &mut wire.output)?;
-        let (method, _) = authentication(&mut wire).await?;
-        let can_bind = method == SASL && wire.channel_binding.is_some();
-        ensure!(can_bind || !to.requires_channel_binding(), "it does not offer channel binding");
-        match method {
-            AUTHENTICATED => {}
-            CLEARTEXT => frontend::password_message(&to.password(database)?, &mut wire.output)?,
-            SASL => scram(&mut wire, &to.password(database)?).await?,
-            _ => bail!("it asks for an unsupported kind of login; use scram-sha-256 or cert"),
-        }
-        let mut client = Self { wire, address: to.to_string(), timeout: to.timeout };
-        client.rows().await.map(|_| client)
+        put_startup(&mut wire, endpoint, purpose, database)?;
+        authenticate(&mut wire, endpoint, database).await?;
+
+        // A login ends as a query does: with an error, or with the server being ready.
+        let mut client = Self { wire, address: endpoint.to_string(), timeout: endpoint.timeout };
+        client.rows().await?;
+        Ok(client)
     }
 
     /// Returns the rows of a query as texts, with an empty one for NULL. The connection remains
@@ -94,13 +98,15 @@ impl Client {
         within(self.timeout, self.rows()).await
     }
 
+    /// Returns the first `N` columns of a query that has one row.
     pub(crate) async fn row<const N: usize>(&mut self, sql: &str) -> Result<[String; N]> {
         let row = self.query(sql).await?.pop().unwrap_or_default();
-        row.first_chunk().cloned().ok_or_else(|| anyhow!("its answer to `{sql}` is too short"))
+        row.first_chunk().cloned().ok_or_else(|| anyhow!("the answer to `{sql}` is too short"))
     }
 
     pub(crate) async fn value(&mut self, sql: &str) -> Result<String> {
-        self.row(sql).await.map(|[value]| value)
+        let [value] = self.row(sql).await?;
+        Ok(value)
     }
 
     /// Performs `ALTER SYSTEM`, and lets the server reload its settings.
@@ -108,43 +114,34 @@ impl Client {
         for change in changes {
             self.query(&format!("alter system {change}")).await?;
         }
-        self.query("select pg_reload_conf()").await.map(drop)
+        self.query("select pg_reload_conf()").await?;
+        Ok(())
     }
 
+    /// Collects rows until the server is ready for the next query.
     async fn rows(&mut self) -> Result<Vec<Vec<String>>> {
-        let (mut rows, mut failure) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut failure = None;
+
         loop {
-            // After a fatal error the server closes the connection.
-            let message = self.wire.receive().await.map_err(|it| failure.take().unwrap_or(it))?;
+            let message = match self.wire.receive().await {
+                Ok(message) => message,
+                // After a fatal error the server closes the connection, and that error says why.
+                Err(closed) => return Err(failure.unwrap_or(closed)),
+            };
             match message.tag {
-                b'D' => rows.push(decode_row(&message.body)?),
-                b'E' => failure = Some(message.to_error().into()),
-                b'Z' => return failure.map_or(Ok(rows), Err),
+                tag::DATA_ROW => rows.push(decode_row(&message.body)?),
+                tag::ERROR_RESPONSE => failure = Some(message.to_error().into()),
+                tag::READY_FOR_QUERY => break,
                 _ => {}
             }
         }
-    }
-}
 
-pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(limit, work).await.ok().context("it does not answer")?
-}
-
-async fn dial(to: &Endpoint, wants_tls: bool) -> Result<Wire> {
-    if to.target.starts_with('/') {
-        let path = format!("{}/.s.PGSQL.{}", to.target, to.port);
-        return UnixStream::connect(path).await.map(Wire::new).context("no server has this socket");
-    }
-    let mut socket = TcpStream::connect((to.target.as_str(), to.port)).await?;
-    socket.set_nodelay(true)?;
-    if wants_tls {
-        socket.write_all([8, SSL_REQUEST].map(u32::to_be_bytes).as_flattened()).await?;
-        if socket.read_u8().await? == b'S' {
-            return tls::connect(socket, to).await;
+        match failure {
+            Some(error) => Err(error),
+            None => Ok(rows),
         }
     }
-    ensure!(to.ssl_mode < SslMode::Require, "it does not offer TLS");
-    Ok(Wire::new(socket))
 }
 
 /// Says goodbye if that needs no wait, so that the server does not log a broken connection.
@@ -155,31 +152,113 @@ impl Drop for Client {
     }
 }
 
-fn decode_row(mut body: &[u8]) -> Result<Vec<String>> {
-    let columns = (0..body.try_get_u16()?).map(|_| {
-        let length = usize::try_from(body.try_get_i32()?).unwrap_or(0);
-        Ok(String::from_utf8_lossy(body.split_off(..length).context("a row is too short")?).into())
-    });
-    columns.collect()
+pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    match tokio::time::timeout(limit, work).await {
+        Ok(outcome) => outcome,
+        Err(_) => bail!("the peer does not answer within {limit:?}"),
+    }
 }
 
-async fn authentication(wire: &mut Wire) -> Result<(u32, Message)> {
+async fn dial(endpoint: &Endpoint, wants_tls: bool) -> Result<Wire> {
+    if endpoint.target.starts_with('/') {
+        let path = format!("{}/.s.PGSQL.{}", endpoint.target, endpoint.port);
+        let socket = UnixStream::connect(path).await.context("no server has this socket")?;
+        return Ok(Wire::new(socket));
+    }
+
+    let mut socket = TcpStream::connect((endpoint.target.as_str(), endpoint.port)).await?;
+    socket.set_nodelay(true)?;
+
+    if wants_tls {
+        let length_and_code = [8, SSL_REQUEST].map(u32::to_be_bytes);
+        socket.write_all(length_and_code.as_flattened()).await?;
+        if socket.read_u8().await? == b'S' {
+            return tls::connect(socket, endpoint).await;
+        }
+    }
+
+    ensure!(endpoint.ssl_mode < SslMode::Require, "the server does not offer TLS");
+    Ok(Wire::new(socket))
+}
+
+fn put_startup(
+    wire: &mut Wire,
+    endpoint: &Endpoint,
+    purpose: Purpose<'_>,
+    database: &str,
+) -> Result<()> {
+    let mut parameters =
+        vec![("user", endpoint.user()), ("database", database), ("search_path", SEARCH_PATH)];
+    let mut options =
+        format!("{SESSION_LIMITS} {}", endpoint.setting("options").unwrap_or_default());
+    let mut application_name = "outrigger-pg";
+
+    match purpose {
+        Purpose::Sql => {}
+        Purpose::Inspection => parameters.push(("replication", "database")),
+        Purpose::Standby { name, timeout } => {
+            parameters.push(("replication", "true"));
+            options += &format!(" -c wal_sender_timeout={}", timeout.as_millis());
+            application_name = name;
+        }
+    }
+
+    parameters.push(("application_name", application_name));
+    parameters.push(("options", &options));
+    Ok(frontend::startup_message(parameters, &mut wire.output)?)
+}
+
+async fn authenticate(wire: &mut Wire, endpoint: &Endpoint, database: &str) -> Result<()> {
+    let (method, _) = receive_authentication(wire).await?;
+    if endpoint.requires_channel_binding() {
+        let can_bind = method == SASL && wire.channel_binding.is_some();
+        ensure!(can_bind, "the server does not offer channel binding");
+    }
+
+    match method {
+        AUTHENTICATED => {}
+        CLEARTEXT => frontend::password_message(&endpoint.password(database)?, &mut wire.output)?,
+        SASL => scram(wire, &endpoint.password(database)?).await?,
+        _ => bail!("the server asks for an unsupported kind of login; use scram-sha-256 or cert"),
+    }
+    Ok(())
+}
+
+/// Returns the kind of the next authentication message, and the rest of its body.
+async fn receive_authentication(wire: &mut Wire) -> Result<(u32, Bytes)> {
     let mut message = wire.receive().await?;
     match message.tag {
-        b'R' => Ok((message.body.try_get_u32()?, message)),
-        b'E' => Err(message.to_error().into()),
-        _ => bail!("it does not speak PostgreSQL's protocol"),
+        tag::AUTHENTICATION => Ok((message.body.try_get_u32()?, message.body)),
+        tag::ERROR_RESPONSE => Err(message.to_error().into()),
+        _ => bail!("the server does not speak PostgreSQL's protocol"),
     }
 }
 
 async fn scram(wire: &mut Wire, password: &[u8]) -> Result<()> {
-    let binding = wire.channel_binding.take().map(ChannelBinding::tls_server_end_point);
-    let mechanism = if binding.is_some() { sasl::SCRAM_SHA_256_PLUS } else { sasl::SCRAM_SHA_256 };
-    let mut scram = ScramSha256::new(password, binding.unwrap_or(ChannelBinding::unsupported()));
+    let (mechanism, binding) = match wire.channel_binding.take() {
+        Some(hash) => (sasl::SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(hash)),
+        None => (sasl::SCRAM_SHA_256, ChannelBinding::unsupported()),
+    };
+    let mut scram = ScramSha256::new(password, binding);
     frontend::sasl_initial_response(mechanism, scram.message(), &mut wire.output)?;
-    let (SASL_CONTINUE, challenge) = authentication(wire).await? else { bail!("it skips SCRAM") };
-    scram.update(&challenge.body)?;
+
+    let (kind, challenge) = receive_authentication(wire).await?;
+    ensure!(kind == SASL_CONTINUE, "the server skips the challenge of SCRAM");
+    scram.update(&challenge)?;
     frontend::sasl_response(scram.message(), &mut wire.output)?;
-    let (SASL_FINAL, proof) = authentication(wire).await? else { bail!("it skips SCRAM") };
-    Ok(scram.finish(&proof.body)?)
+
+    let (kind, proof) = receive_authentication(wire).await?;
+    ensure!(kind == SASL_FINAL, "the server skips the proof of SCRAM");
+    Ok(scram.finish(&proof)?)
+}
+
+fn decode_row(mut body: &[u8]) -> Result<Vec<String>> {
+    let mut columns = Vec::new();
+    for _ in 0..body.try_get_u16()? {
+        // NULL has the length -1.
+        let length = usize::try_from(body.try_get_i32()?).unwrap_or(0);
+        let value = body.split_off(..length).context("a row is too short")?;
+        columns.push(String::from_utf8_lossy(value).into_owned());
+    }
+    Ok(columns)
 }

@@ -9,15 +9,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, fmt, fs};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use tokio_postgres::config::{Config, Host};
 
-type Environment = BTreeMap<String, String>;
+/// Settings under the names of libpq's environment variables, such as `PGUSER`.
+pub(crate) type Environment = BTreeMap<String, String>;
 
-const OWN_KEYS: &str = "sslmode sslrootcert sslcert sslkey channel_binding passfile";
+/// The keys that are kept from `tokio-postgres`.
+const OWN_KEYS: [&str; 6] =
+    ["sslmode", "sslrootcert", "sslcert", "sslkey", "channel_binding", "passfile"];
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const SOCKET_DIR: &str = "/var/run/postgresql";
 
+/// From the weakest to the strictest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
 pub(crate) enum SslMode {
     Disable,
@@ -45,34 +50,51 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     /// Returns the servers of a connection string, of which there is at least one.
     pub(crate) fn parse(text: &str) -> Result<Vec<Self>> {
-        let variables = env::vars_os().map(|(name, it)| (name.into_string(), it.into_string()));
-        Self::parse_in(text, variables.filter_map(|(name, it)| name.ok().zip(it.ok())).collect())
+        // `env::vars` would panic on a variable that is not UTF-8.
+        let environment = env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .collect();
+        Self::parse_in(text, environment)
     }
 
+    /// As [`Self::parse`], with defaults from `settings` instead of this process's environment.
     pub(crate) fn parse_in(text: &str, mut settings: Environment) -> Result<Vec<Self>> {
         let config = parse_config(text.trim(), &mut settings)?;
         let password = config.get_password().map(str::from_utf8).transpose()?;
-        let values = [config.get_user(), password, config.get_dbname(), config.get_options()];
-        let given = ["user", "password", "database", "options"].into_iter().zip(values);
-        settings.extend(given.filter_map(|(key, value)| Some((variable(key), value?.into()))));
+        for (key, value) in [
+            ("user", config.get_user()),
+            ("password", password),
+            ("database", config.get_dbname()),
+            ("options", config.get_options()),
+        ] {
+            if let Some(value) = value {
+                settings.insert(variable(key), value.to_owned());
+            }
+        }
         settings.retain(|_, value| !value.is_empty());
         let setting = |key, default| settings.get(&variable(key)).map_or(default, String::as_str);
+
+        let hosts = hosts(&config, setting("host", SOCKET_DIR));
         let defaults: Config = format!("port={}", setting("port", "5432")).parse()?;
-        let ports = if config.get_ports().is_empty() { &defaults } else { &config }.get_ports();
-        let addresses = Vec::from_iter(config.get_hostaddrs().iter().map(ToString::to_string));
-        let given = config.get_hosts().iter().map(|host| match host {
-            Host::Tcp(name) => name.clone(),
-            Host::Unix(dir) => dir.display().to_string(),
-        });
-        let fallback = setting("host", SOCKET_DIR).split(',').map(str::to_owned).collect();
-        let hosts = [given.collect(), addresses.clone()].into_iter().find(|it| !it.is_empty());
-        let hosts = hosts.unwrap_or(fallback);
-        ensure!([1, hosts.len()].contains(&ports.len()), "give one port, or one for each host");
-        let ssl_mode = SslMode::from_str(setting("sslmode", "prefer"), false);
-        let ssl_mode = ssl_mode.ok().context("`sslmode` is invalid")?;
-        let timeout = *config.get_connect_timeout().unwrap_or(&Duration::from_secs(5));
+        let ports = match config.get_ports() {
+            [] => defaults.get_ports(),
+            given => given,
+        };
+        ensure!(
+            ports.len() == 1 || ports.len() == hosts.len(),
+            "give one port, or one for each host"
+        );
+
+        let Ok(ssl_mode) = SslMode::from_str(setting("sslmode", "prefer"), false) else {
+            bail!("`sslmode` is invalid");
+        };
+        let timeout = config.get_connect_timeout().copied().unwrap_or(DEFAULT_TIMEOUT);
+
         let endpoints = hosts.into_iter().enumerate().map(|(index, host)| {
-            let target = addresses.get(index).unwrap_or(&host).clone();
+            let target = match config.get_hostaddrs().get(index) {
+                Some(address) => address.to_string(),
+                None => host.clone(),
+            };
             let port = ports[index % ports.len()];
             Self { target, host, port, timeout, ssl_mode, settings: settings.clone() }
         });
@@ -84,7 +106,8 @@ impl Endpoint {
     }
 
     pub(crate) fn user(&self) -> &str {
-        self.setting("user").or(self.settings.get("USER").map(String::as_str)).unwrap_or("postgres")
+        let system_user = self.settings.get("USER").map(String::as_str);
+        self.setting("user").or(system_user).unwrap_or("postgres")
     }
 
     pub(super) fn requires_channel_binding(&self) -> bool {
@@ -93,27 +116,39 @@ impl Endpoint {
 
     /// Returns the file that a key names, or else libpq's default if that exists.
     pub(super) fn file(&self, key: &str, in_home: &str) -> Option<PathBuf> {
-        let default = || Some(env::home_dir()?.join(in_home)).filter(|path| path.exists());
-        self.setting(key).map(PathBuf::from).or_else(default)
+        if let Some(path) = self.setting(key) {
+            return Some(path.into());
+        }
+
+        let default = env::home_dir()?.join(in_home);
+        default.exists().then_some(default)
     }
 
-    /// The file is read each time, so a new password needs no restart.
+    /// Looks up the password. Its file is read each time, so a new one needs no restart.
     pub(crate) fn password(&self, database: &str) -> Result<Vec<u8>> {
         if let Some(password) = self.setting("password") {
             return Ok(password.into());
         }
-        let path = self.file("passfile", ".pgpass");
-        let path = path.context("it asks for a password; give one in .pgpass or PGPASSWORD")?;
+
+        let path = self
+            .file("passfile", ".pgpass")
+            .context("the server asks for a password; give one in .pgpass or PGPASSWORD")?;
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path:?}"))?;
         let is_private = fs::metadata(&path)?.permissions().mode() & 0o077 == 0;
         ensure!(is_private, "other users have access to {path:?}; run chmod 600 on it");
+
+        // Each line is `host:port:database:user:password`, and the first match counts.
         let host = if self.host == SOCKET_DIR { "localhost" } else { &self.host };
         let wanted = [host, &self.port.to_string(), database, self.user()];
-        let found = text.lines().map(password_fields).find_map(|fields| {
-            let is_match = fields.iter().zip(wanted).all(|(it, wanted)| it == "*" || it == wanted);
-            fields.into_iter().nth(4).filter(|_| is_match)
-        });
-        Ok(found.with_context(|| format!("{path:?} has no line for {}", wanted.join(":")))?.into())
+        for line in text.lines() {
+            let fields = password_fields(line);
+            let is_match =
+                fields.iter().zip(wanted).all(|(field, wanted)| field == "*" || field == wanted);
+            if is_match && let Some(password) = fields.get(wanted.len()) {
+                return Ok(password.as_bytes().to_vec());
+            }
+        }
+        bail!("{path:?} has no line for {}", wanted.join(":"))
     }
 }
 
@@ -123,43 +158,97 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// Returns the environment variable that stands for a key of a connection string.
 fn variable(key: &str) -> String {
     format!("PG{}", key.replace('_', "").to_uppercase())
 }
 
-fn parse_config(text: &str, settings: &mut Environment) -> Result<Config> {
-    let (mut rest, pairs, lone_key, separator) = match text.split_once("://") {
-        Some(("postgres" | "postgresql", _)) => {
-            let (base, query) = text.split_once('?').unwrap_or((text, ""));
-            (format!("{base}?"), query.split_terminator('&').collect(), "postgres://?options", '&')
-        }
-        _ => (String::new(), keyword_pairs(text), "options", ' '),
+fn hosts(config: &Config, default: &str) -> Vec<String> {
+    let name = |host: &Host| match host {
+        Host::Tcp(name) => name.clone(),
+        Host::Unix(dir) => dir.display().to_string(),
     };
+
+    match (config.get_hosts(), config.get_hostaddrs()) {
+        ([], []) => default.split(',').map(str::to_owned).collect(),
+        ([], addresses) => addresses.iter().map(ToString::to_string).collect(),
+        (hosts, _) => hosts.iter().map(name).collect(),
+    }
+}
+
+/// Moves the values of [`OWN_KEYS`] into `settings`, and parses the rest of the string.
+fn parse_config(text: &str, settings: &mut Environment) -> Result<Config> {
+    let rest = if text.starts_with("postgres://") || text.starts_with("postgresql://") {
+        let (base, query) = text.split_once('?').unwrap_or((text, ""));
+        let pairs = take_own_keys(query.split_terminator('&'), "postgres://?", settings)?;
+        let query: String = pairs.iter().map(|pair| format!("{pair}&")).collect();
+        format!("{base}?{query}")
+    } else {
+        let pairs = take_own_keys(keyword_pairs(text), "", settings)?;
+        pairs.iter().map(|pair| format!("{pair} ")).collect()
+    };
+    Ok(rest.parse()?)
+}
+
+/// Returns the pairs that remain. `prefix` turns one pair into a whole string of the same syntax.
+fn take_own_keys<'a>(
+    pairs: impl IntoIterator<Item = &'a str>,
+    prefix: &str,
+    settings: &mut Environment,
+) -> Result<Vec<&'a str>> {
+    let mut remaining = Vec::new();
     for pair in pairs {
         let (key, value) = pair.split_once('=').unwrap_or_default();
-        if let Some(key) = OWN_KEYS.split(' ').find(|own| *own == key.trim()) {
-            // Under a key that it knows, the parser decodes this value, too.
-            let decoded: Config = format!("{lone_key}={value}").parse()?;
+        let key = key.trim();
+
+        if OWN_KEYS.contains(&key) {
+            // The parser undoes quotes and escapes for us, if the value has a key that it knows.
+            let decoded: Config = format!("{prefix}options={value}").parse()?;
             settings.insert(variable(key), decoded.get_options().unwrap_or_default().to_owned());
         } else {
-            rest = format!("{rest}{pair}{separator}");
+            remaining.push(pair);
         }
     }
-    Ok(rest.parse()?)
+    Ok(remaining)
 }
 
 /// Splits `a=1 b = 'x y'` after each value, and leaves quotes and escapes as they are.
 fn keyword_pairs(text: &str) -> Vec<&str> {
-    let (mut value_length, mut is_escaped, mut is_quoted) = (None, false, false);
-    let is_end = |letter: char| {
-        let is_space = letter.is_whitespace() && !is_quoted && !is_escaped;
-        is_quoted ^= letter == '\'' && !is_escaped && (is_quoted || value_length == Some(0));
-        is_escaped = letter == '\\' && !is_escaped;
-        let counted = value_length.map(|count| count + usize::from(!is_space));
-        value_length = counted.or((letter == '=').then_some(0));
-        value_length.take_if(|count| is_space && *count > 0).is_some()
-    };
-    text.split(is_end).collect()
+    #[derive(Clone, Copy)]
+    enum Place {
+        Key,
+        BeforeValue,
+        Value,
+        QuotedValue,
+    }
+
+    let mut pairs = Vec::new();
+    let mut start = 0;
+    let mut place = Place::Key;
+    let mut letters = text.char_indices();
+
+    while let Some((index, letter)) = letters.next() {
+        place = match (place, letter) {
+            (Place::Key, '=') => Place::BeforeValue,
+            (Place::BeforeValue, '\'') => Place::QuotedValue,
+            (Place::BeforeValue, _) if !letter.is_whitespace() => Place::Value,
+            (Place::QuotedValue, '\'') => Place::Value,
+            (Place::Value, _) if letter.is_whitespace() => {
+                pairs.push(&text[start..index]);
+                start = index + letter.len_utf8();
+                Place::Key
+            }
+            _ => place,
+        };
+
+        // An escaped letter has no special meaning.
+        if letter == '\\' {
+            letters.next();
+        }
+    }
+
+    pairs.push(&text[start..]);
+    pairs
 }
 
 fn password_fields(line: &str) -> Vec<String> {

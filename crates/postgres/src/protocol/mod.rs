@@ -8,6 +8,6 @@ mod tls;
 mod wire;
 
 pub(crate) use client::{Client, Purpose, SSL_REQUEST, within};
-pub(crate) use conninfo::Endpoint;
+pub(crate) use conninfo::{Endpoint, Environment};
 pub(crate) use stream::{LogStream, REPORT_INTERVAL, identify};
-pub(crate) use wire::{Socket, SqlError, Wire, code};
+pub(crate) use wire::{Socket, SqlError, Wire, code, tag};

@@ -4,11 +4,12 @@ mod archiver;
 mod monitoring;
 mod receiver;
 mod report;
-pub(crate) mod requests;
-pub(crate) mod sender;
+mod requests;
+mod sender;
 mod survey;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,13 +23,20 @@ use tokio::time::{sleep, timeout};
 
 pub(crate) use self::report::{Kind, Report};
 pub(crate) use self::requests::Request;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) use self::{
+    requests::{Answer, Next, answer},
+    sender::negotiate,
+};
 use crate::config::{Config, client_address};
 use crate::log::{Mode, State};
 use crate::protocol::Endpoint;
 use crate::store::Store;
 
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The subject of the archive's failures and findings.
 const ARCHIVE: &str = "archive";
+/// How many connections to one port may be unauthenticated at a time.
 const MAX_GREETINGS: usize = 64;
 const GREETING_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -45,22 +53,29 @@ struct Service {
 /// Runs a node until it fails or `stop` completes.
 pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Result<()> {
     let servers = Endpoint::parse(&config.postgresql).context("`postgresql` is invalid")?;
-    let own = &config.node;
-    let (host, port) = client_address(own.listen.as_ref().unwrap_or(&own.address))?;
+    let node_address = config.node.listen.as_ref().unwrap_or(&config.node.address);
+    let (host, port) = client_address(node_address)?;
     let clients = listen(&format!("{host}:{port}")).await?;
+
     // ORDER: the node registers its metrics when it opens.
-    let recorder = config.metrics.as_ref().map(|_| PrometheusBuilder::new().install_recorder());
-    let (node, failures) = (Node::open(own.clone()).await?, Mutex::default());
-    let service = Arc::new(Service { node: node.clone(), config, servers, failures });
+    let recorder = match config.metrics {
+        Some(_) => Some(PrometheusBuilder::new().install_recorder()?),
+        None => None,
+    };
+    let node = Node::open(config.node.clone()).await?;
+    let service =
+        Arc::new(Service { node: node.clone(), config, servers, failures: Mutex::default() });
+
     // The receiver has a thread of its own, so that no client can delay a commit.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let shared = Arc::clone(&service);
     let receiver = spawn_blocking(move || runtime.block_on(shared.as_primary(receiver::run)));
+
     tokio::select! {
         biased;
         () = stop => return Ok(node.shutdown().await?),
         reason = node.failed() => bail!(reason),
-        failure = monitoring::serve(&service, recorder.transpose()?) => failure?,
+        failure = monitoring::serve(&service, recorder) => failure?,
         _ = receiver => {}
         () = service.as_primary(archiver::run) => {}
         () = service.as_primary(survey::watch) => {}
@@ -77,7 +92,11 @@ impl Service {
             tokio::select! {
                 biased;
                 () = primary.ended() => self.failures.lock().clear(),
-                outcome = work(self, &primary) => if outcome.is_err() { sleep(RETRY_PAUSE).await },
+                outcome = work(self, &primary) => {
+                    if outcome.is_err() {
+                        sleep(RETRY_PAUSE).await;
+                    }
+                }
             }
         }
     }
@@ -85,27 +104,39 @@ impl Service {
     /// Returns the latest state of the group, which fails on a node that is cut off from it.
     async fn state(&self) -> Result<State> {
         let read = self.node.read(ReadLevel::Linearizable, Store::state);
-        let read = timeout(self.config.node.takeover * 2, read).await.ok();
-        Ok(read.context("this node cannot confirm the group's state with enough other nodes")??)
+        match timeout(self.config.node.takeover * 2, read).await {
+            Ok(state) => Ok(state?),
+            Err(_) => bail!("this node cannot confirm the group's state with enough other nodes"),
+        }
     }
 
-    /// Remembers how something has ended, and logs a failure that is new.
-    fn note(&self, subject: impl ToString, failure: Option<&anyhow::Error>) {
-        let (subject, mut failures) = (subject.to_string(), self.failures.lock());
-        let (previous, reason) = (failures.remove(&subject), failure.map(|it| format!("{it:#}")));
-        if let Some(reason) = reason.as_ref().filter(|_| reason != previous) {
+    /// Remembers a failure for the report, and logs it unless it repeats the previous one.
+    fn note_failure(&self, subject: impl Display, error: &anyhow::Error) {
+        let reason = format!("{error:#}");
+        let previous = self.failures.lock().insert(subject.to_string(), reason.clone());
+        if previous.as_ref() != Some(&reason) {
             tracing::warn!("{subject}: {reason}");
         }
-        failures.extend(reason.map(|reason| (subject, reason)));
     }
 
+    fn clear_failure(&self, subject: impl Display) {
+        self.failures.lock().remove(&subject.to_string());
+    }
+
+    /// Returns the group's name as a standby. An observer uses one that PostgreSQL does not list.
     fn stream_name(&self, state: &State) -> String {
-        self.config.name.clone() + if state.mode == Some(Mode::Observe) { "_observer" } else { "" }
+        match state.mode {
+            Some(Mode::Observe) => format!("{}_observer", self.config.name),
+            Some(Mode::Protect) | None => self.config.name.clone(),
+        }
     }
 
+    /// Returns the free space of the node's disk. One that cannot be asked counts as full.
     fn free_bytes(&self) -> u64 {
-        let disk = rustix::fs::statvfs(&self.config.node.data_dir);
-        disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        match rustix::fs::statvfs(&self.config.node.data_dir) {
+            Ok(disk) => disk.f_bavail.saturating_mul(disk.f_frsize),
+            Err(_) => 0,
+        }
     }
 }
 
@@ -125,6 +156,7 @@ where
             sleep(RETRY_PAUSE).await;
             continue;
         };
+
         greetings.push(tokio::spawn(timeout(GREETING_TIMEOUT, greet(socket))));
         greetings.retain(|task| !task.is_finished());
         if greetings.len() > MAX_GREETINGS {

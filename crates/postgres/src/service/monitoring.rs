@@ -12,34 +12,46 @@ use hyper_util::rt::TokioIo;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
 
-use super::{Kind, Report, Service, accept, listen};
+use super::{Report, Service, accept, listen};
 use crate::protocol::Socket;
 
 /// A check logs in to every server, so it follows this clock and not the requests of strangers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
+/// Serves the pages if they are configured. It returns only if their port cannot be opened.
 pub(super) async fn serve(service: &Service, recorder: Option<PrometheusHandle>) -> Result<()> {
     let Some((address, recorder)) = service.config.metrics.as_ref().zip(recorder) else {
         return std::future::pending().await;
     };
-    let ((publish, health), metrics) = (tokio::sync::watch::channel(false), recorder.clone());
-    let respond = move |socket| respond(socket, metrics.clone(), *health.borrow());
-    tokio::spawn(accept(listen(address).await?, respond));
+
+    let (publisher, health) = tokio::sync::watch::channel(false);
+    let metrics = recorder.clone();
+    let listener = listen(address).await?;
+    tokio::spawn(accept(listener, move |socket| {
+        respond(socket, metrics.clone(), *health.borrow())
+    }));
+
     loop {
-        let Report { findings, log, .. } = Report::of(service).await;
-        publish.send_replace(findings.iter().all(|finding| finding.kind > Kind::NotProtected));
-        gauge!("outrigger_pg_healthy").set(u8::from(*publish.borrow()));
-        gauge!("outrigger_pg_findings").set(findings.len() as f64);
-        gauge!("outrigger_pg_disk_free_bytes").set(service.free_bytes() as f64);
-        if let Some(log) = log {
-            gauge!("outrigger_pg_timeline").set(log.timeline);
-            gauge!("outrigger_pg_fenced").set(u8::from(log.is_fenced));
-            gauge!("outrigger_pg_log_end_bytes").set(log.end as f64);
-            gauge!("outrigger_pg_unarchived_bytes").set((log.end - log.archived) as f64);
-        }
+        let report = Report::of(service).await;
+        publisher.send_replace(report.is_healthy());
+        set_gauges(service, &report);
+
         recorder.run_upkeep();
         tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn set_gauges(service: &Service, report: &Report) {
+    gauge!("outrigger_pg_healthy").set(u8::from(report.is_healthy()));
+    gauge!("outrigger_pg_findings").set(report.findings.len() as f64);
+    gauge!("outrigger_pg_disk_free_bytes").set(service.free_bytes() as f64);
+
+    if let Some(log) = &report.log {
+        gauge!("outrigger_pg_timeline").set(log.timeline);
+        gauge!("outrigger_pg_fenced").set(u8::from(log.is_fenced));
+        gauge!("outrigger_pg_log_end_bytes").set(log.end as f64);
+        gauge!("outrigger_pg_unarchived_bytes").set((log.end - log.archived) as f64);
     }
 }
 

@@ -6,154 +6,264 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::BytesMut;
 use futures_util::future::select_all;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use outrigger::wal::Lsn;
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::{Primary, RETRY_PAUSE, Service};
-use crate::log::{Command, Log, Mode, Promise, Receipt, Refusal, Server};
-use crate::protocol::{Client, Endpoint, LogStream, Purpose, REPORT_INTERVAL, SqlError, code};
+use crate::log::{Command, Log, Mode, Receipt, Refusal};
+use crate::protocol::{
+    Client, Endpoint, LogStream, Purpose, REPORT_INTERVAL, SqlError, code, identify,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a standby is watched over one connection, because its address may move.
 const STANDBY_VISIT: Duration = Duration::from_secs(5);
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+/// The most log that one command carries.
 const COMMAND_BYTES: usize = 768 << 10;
 const MAX_IN_FLIGHT: usize = 4;
 /// While writes are faster than this, syncs and thread switches are most of their cost, so small
 /// ones go one at a time and inline. Slower ones overlap, and leave this thread free to report.
 const FAST_WRITE: Duration = Duration::from_millis(3);
 
-pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
-    let searches = service.servers.iter().map(|server| search(service, server).boxed_local());
-    let ((mut stream, connect), index, _) = select_all(searches).await;
-    let (server, silence) = (&service.servers[index], service.config.node.takeover * 3);
-    let streaming = async {
-        let mut opening = std::pin::pin!(primary.write(connect));
-        let opened = loop {
-            match tokio::time::timeout(REPORT_INTERVAL, &mut opening).await {
-                Ok(reply) => break reply??,
-                Err(_) => stream.report(0, false).await?,
-            }
-        };
-        tracing::info!(%server, from = %Lsn(opened.end), "streaming");
-        tokio::select! {
-            ended = relay(primary, stream, opened, silence) => ended,
-            ended = supervise(service, server, opened) => ended,
-        }
-    };
-    streaming.await.inspect_err(|error| service.note(server, Some(error)))
+/// A server that has passed the checks on this node's copy of the state.
+struct Candidate<'a> {
+    endpoint: &'a Endpoint,
+    stream: LogStream,
+    /// The command that opens its session.
+    connect: Command,
 }
 
-async fn search(service: &Service, server: &Endpoint) -> (LogStream, Command) {
+/// The outcome of one committed [`Command::Append`].
+struct Appended {
+    acknowledged: u64,
+    duration: Duration,
+}
+
+/// Looks at all servers at once, and streams from the first acceptable one until that fails.
+pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
+    let searches = service.servers.iter().map(|server| search(service, server).boxed_local());
+    let (candidate, _, _) = select_all(searches).await;
+
+    let server = candidate.endpoint;
+    run_session(service, primary, candidate)
+        .await
+        .inspect_err(|error| service.note_failure(server, error))
+}
+
+/// Approaches one server again and again, until it is acceptable.
+async fn search<'a>(service: &Service, server: &'a Endpoint) -> Candidate<'a> {
     loop {
-        let error = match approach(service, server).await {
+        match approach(service, server).await {
             Ok(Some(candidate)) => return candidate,
-            Ok(None) => continue,
-            Err(error) => error,
-        };
-        service.note(server, Some(&error));
-        let pause = match SqlError::code_of(&error) {
-            Some(code::IN_USE) => POLL_INTERVAL,
-            Some(code::CANNOT_CONNECT_NOW) | None if !error.is::<Refusal>() => RETRY_PAUSE,
-            _ => REFUSED_PAUSE,
-        };
-        sleep(pause).await;
+            Ok(None) => {}
+            Err(error) => {
+                service.note_failure(server, &error);
+                sleep(pause_after(&error)).await;
+            }
+        }
     }
 }
 
-/// Returns a stream with the command that opens its session, or `None` to look again.
-async fn approach(service: &Service, endpoint: &Endpoint) -> Result<Option<(LogStream, Command)>> {
+fn pause_after(error: &anyhow::Error) -> Duration {
+    if error.is::<Refusal>() {
+        return REFUSED_PAUSE;
+    }
+    match SqlError::code_of(error) {
+        // The group's previous primary still holds the slot, and commits wait meanwhile.
+        Some(code::IN_USE) => POLL_INTERVAL,
+        Some(code::CANNOT_CONNECT_NOW) | None => RETRY_PAUSE,
+        Some(_) => REFUSED_PAUSE,
+    }
+}
+
+/// Checks a server, and opens its stream. Returns `None` if the caller should look again at once.
+async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Option<Candidate<'a>>> {
     let mut state = service.state().await?;
     let mode = state.mode.context("the group waits for `outrigger-pg init`")?;
     check_space(service)?;
+
     // A silent node holds the slot until the server gives up on it, by default after a minute.
-    let silence = service.config.node.takeover + 2 * REPORT_INTERVAL;
+    let timeout = service.config.node.takeover + 2 * REPORT_INTERVAL;
     let name = service.stream_name(&state);
-    let connecting = Client::connect(endpoint, Purpose::Standby(&name, silence));
-    // Commits must not depend on the survey, which may wait for a lock that one of them holds.
+    let connecting = Client::connect(endpoint, Purpose::Standby { name: &name, timeout });
     let (client, survey) = tokio::join!(connecting, service.visit(endpoint));
-    let (mut client, until) = (client?, Instant::now() + STANDBY_VISIT);
-    let promise = survey.as_ref().map_or(Promise::Unknown, |it| it.server.promise.clone());
-    let server = Arc::new(Server { promise, ..crate::protocol::identify(&mut client).await? });
+    let mut client = client?;
+
+    let mut server = identify(&mut client).await?;
     if server.is_standby {
-        while Instant::now() < until && client.value("SHOW in_hot_standby").await? != "off" {
-            sleep(POLL_INTERVAL).await;
-        }
+        watch_for_promotion(&mut client).await?;
         return Ok(None);
+    }
+
+    // Commits must not depend on the survey, which may wait for a lock that one of them holds.
+    // Without it, the promise stays unknown.
+    if let Ok(survey) = &survey {
+        server.promise = survey.server.promise.clone();
     }
     state.admit(&server)?;
-    let slot = if mode == Mode::Protect { format!("SLOT \"{name}\"") } else { String::new() };
-    if !slot.is_empty() && survey.is_ok_and(|it| it.is_slot_lost) {
-        client.query(&format!("DROP_REPLICATION_{slot}")).await?;
+
+    let slot = match mode {
+        Mode::Protect => Some(name),
+        Mode::Observe => None,
+    };
+    if let Some(slot) = &slot {
+        if survey.is_ok_and(|survey| survey.is_slot_lost) {
+            client.query(&format!("DROP_REPLICATION_SLOT \"{slot}\"")).await?;
+        }
+
+        let slot_type = client.value(&format!("READ_REPLICATION_SLOT \"{slot}\"")).await?;
+        if slot_type.is_empty() {
+            // ORDER: a new log must begin at a position that was read after the slot began to
+            // retain it, so the approach starts over.
+            let create = format!("CREATE_REPLICATION_SLOT \"{slot}\" PHYSICAL RESERVE_WAL");
+            client.query(&create).await?;
+            return Ok(None);
+        }
     }
-    if !slot.is_empty() && client.value(&format!("READ_REPLICATION_{slot}")).await?.is_empty() {
-        // ORDER: a new log begins at a position that was read after the slot began to retain it.
-        client.query(&format!("CREATE_REPLICATION_{slot} PHYSICAL RESERVE_WAL")).await?;
-        return Ok(None);
-    }
+
+    let server = Arc::new(server);
     let log = state.log.clone().unwrap_or_else(|| Log::new(&server));
     let (stream, tail) = LogStream::open(client, Arc::clone(&server), &log, slot).await?;
-    let connect = Command::Connect { seen: state.receipt(), server, tail };
+
     // A trial on this copy keeps a refused server from interrupting the search for the right one.
+    let connect = Command::Connect { seen: state.receipt(), server, tail };
     state.apply(&connect)?;
-    Ok(Some((stream, connect)))
+    Ok(Some(Candidate { endpoint, stream, connect }))
 }
 
-/// On a full disk the group could not even record that it may trim.
+/// Returns when the standby is promoted, or after [`STANDBY_VISIT`].
+async fn watch_for_promotion(standby: &mut Client) -> Result<()> {
+    let deadline = Instant::now() + STANDBY_VISIT;
+    while Instant::now() < deadline && standby.value("SHOW in_hot_standby").await? != "off" {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Fails before the disk is full, because then the group could not even record that it may trim.
 fn check_space(service: &Service) -> Result<()> {
     let has_space = service.free_bytes() >= service.config.min_free_bytes;
     ensure!(has_space, "the disk of the group's primary has less space than `min_free_bytes`");
     Ok(())
 }
 
+async fn run_session(service: &Service, primary: &Primary, candidate: Candidate<'_>) -> Result<()> {
+    let Candidate { endpoint, mut stream, connect } = candidate;
+
+    let mut opening = std::pin::pin!(primary.write(connect));
+    let opened = loop {
+        match timeout(REPORT_INTERVAL, &mut opening).await {
+            Ok(reply) => break reply??,
+            Err(_) => stream.keep_alive().await?,
+        }
+    };
+    tracing::info!(server = %endpoint, from = %Lsn(opened.end), "streaming");
+
+    let max_silence = service.config.node.takeover * 3;
+    tokio::select! {
+        failure = relay(primary, endpoint, stream, opened, max_silence) => failure,
+        failure = supervise(service, endpoint, opened) => failure,
+    }
+}
+
 /// Fails when the stream has become useless, so that it frees the slot even while no log arrives.
 async fn supervise(service: &Service, server: &Endpoint, opened: Receipt) -> Result<()> {
     loop {
         sleep(REPORT_INTERVAL).await;
-        // A group that still commits is only slow, and a new session would repeat a large record.
-        let (applied, state) = (service.node.changed(Lsn::ZERO).await?, service.state().await);
-        let is_slow = state.is_err() && service.node.changed(Lsn::ZERO).await? > applied;
-        ensure!(is_slow || state?.session == opened.session, Refusal::Stale);
+
+        let applied_before = service.node.changed(Lsn::ZERO).await?;
+        match service.state().await {
+            Ok(state) => ensure!(state.session == opened.session, Refusal::Stale),
+            Err(error) => {
+                // A group that still commits is only slow. It keeps its session, because a new one
+                // would have to receive a large record again from its start.
+                let is_committing = service.node.changed(Lsn::ZERO).await? > applied_before;
+                if !is_committing {
+                    return Err(error);
+                }
+            }
+        }
+
         check_space(service)?;
-        service.note(server, None);
+        service.clear_failure(server);
     }
 }
 
-async fn relay(to: &Primary, mut from: LogStream, opened: Receipt, limit: Duration) -> Result<()> {
-    let Receipt { session, end: mut position, mut acknowledged } = opened;
-    let (mut pending, mut writes) = (BytesMut::new(), FuturesOrdered::new());
-    let (mut ticks, mut heard_at, mut is_fast) = (interval(REPORT_INTERVAL), Instant::now(), false);
-    let write = async |append, is_inline| {
-        let began = Instant::now();
-        let reply = if is_inline { to.write_inline(append).await } else { to.write(append).await };
-        anyhow::Ok((reply??.acknowledged, began.elapsed() < FAST_WRITE))
-    };
+/// Writes the stream into the group, and tells the server what has been committed.
+async fn relay(
+    primary: &Primary,
+    server: &Endpoint,
+    mut stream: LogStream,
+    opened: Receipt,
+    max_silence: Duration,
+) -> Result<()> {
+    // The bytes that are received but not yet in a command, and the position of the first one.
+    let mut pending = BytesMut::new();
+    let mut position = opened.end;
+
+    let mut writes = FuturesOrdered::new();
+    let mut acknowledged = opened.acknowledged;
+    let mut is_fast = false;
+
+    let mut ticks = interval(REPORT_INTERVAL);
+    let mut heard_at = Instant::now();
+
     loop {
         let is_reading = pending.len() < COMMAND_BYTES;
         let window = if is_fast && is_reading { 1 } else { MAX_IN_FLIGHT };
+        let can_write = !pending.is_empty() && writes.len() < window;
+
+        // Reading comes before writing, so that one command takes all that has arrived.
         tokio::select! {
             biased;
-            Some(reply) = writes.next() => (acknowledged, is_fast) = reply?,
-            bytes = from.next(), if is_reading => {
+
+            Some(appended) = writes.next() => {
+                let appended: Appended = appended?;
+                acknowledged = appended.acknowledged;
+                is_fast = appended.duration < FAST_WRITE;
+                stream.report(acknowledged, heard_at.elapsed() >= REPORT_INTERVAL).await?;
+            }
+
+            bytes = stream.next(), if is_reading => {
                 pending.extend_from_slice(&bytes?);
                 heard_at = Instant::now();
-                continue;
             }
-            () = async {}, if !pending.is_empty() && writes.len() < window => {
-                let bytes = pending.split_to(pending.len().min(COMMAND_BYTES)).freeze();
-                // A stall of this thread may close the stream, which repeats an unfinished record.
-                let (is_inline, length) = (is_fast && position == acknowledged, bytes.len() as u64);
-                writes.push_back(write(Command::Append { session, position, bytes }, is_inline));
-                position += length;
-                continue;
+
+            () = std::future::ready(()), if can_write => {
+                // An inline write can stall this thread until the server closes the stream. That
+                // is risked only between records, since an unfinished one would be sent again.
+                let is_inline = is_fast && position == acknowledged;
+
+                let length = pending.len().min(COMMAND_BYTES);
+                let bytes = pending.split_to(length).freeze();
+                let command = Command::Append { session: opened.session, position, bytes };
+                writes.push_back(append(primary, command, is_inline));
+                position += length as u64;
             }
-            _ = ticks.tick() => ensure!(!is_reading || heard_at.elapsed() < limit, "it is silent"),
+
+            _ = ticks.tick() => {
+                let silence = heard_at.elapsed();
+                if is_reading && silence >= max_silence {
+                    bail!("no data or keepalive from {server} for {max_silence:?}; reconnecting");
+                }
+                stream.report(acknowledged, silence >= REPORT_INTERVAL).await?;
+            }
         }
-        from.report(acknowledged, heard_at.elapsed() >= REPORT_INTERVAL).await?;
     }
+}
+
+async fn append(primary: &Primary, command: Command, is_inline: bool) -> Result<Appended> {
+    let began = Instant::now();
+    let reply = if is_inline {
+        primary.write_inline(command).await?
+    } else {
+        primary.write(command).await?
+    };
+    Ok(Appended { acknowledged: reply?.acknowledged, duration: began.elapsed() })
 }

@@ -2,21 +2,24 @@
 //! and `/health`. Each node logs in to each server, so that a missing password or line of
 //! `pg_hba.conf` shows before a failover needs it.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
-use outrigger::NodeRole::{Primary, Witness};
+use outrigger::wal::Lsn;
 use outrigger::{MemberStatus, NodeRole, ReadLevel};
 use serde::{Deserialize, Serialize};
 
 use super::survey::Survey;
 use super::{ARCHIVE, Service};
-use crate::log::{Fence, Log, Mode, Promise, Server, State, parse_names};
+use crate::log::{Fence, Log, Mode, Promise, Server, StandbyNames, State};
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
 
 /// Log that waits for the group, for the archive or in an idle slot is reported from this size on.
 const BACKLOG_BYTES: u64 = 1 << 30;
+/// A standby is reported when it is further behind the group than this.
+const STANDBY_LAG_BYTES: u64 = BACKLOG_BYTES / 2;
 /// The disk is reported at this multiple of `min_free_bytes`.
 const SPACE_FACTOR: u64 = 8;
 
@@ -53,6 +56,7 @@ pub(crate) struct Report {
     pub(crate) servers: Vec<Server>,
 }
 
+/// How much of the log a node has, and where.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Extent {
     pub(crate) timeline: u32,
@@ -66,127 +70,258 @@ pub(crate) struct Extent {
 impl Report {
     pub(super) async fn of(service: &Service) -> Self {
         let status = service.node.status().borrow().clone();
+        let mut report = Self { role: status.role, copies: status.min_in_sync, ..Self::default() };
+
         // ORDER: the servers are asked afterwards, so that a healthy one is never behind the state.
         let (state, nodes) = tokio::join!(service.state(), service.node.members());
-        let mut report = Self { role: status.role, copies: status.min_in_sync, ..Self::default() };
-        report.check_nodes(service, nodes);
+        report.check_nodes(nodes);
+        report.check_disk(service);
+
         match state {
-            Ok(state) if state.mode.is_some() => report.check_servers(service, &state).await,
+            Ok(state) if state.mode.is_some() => {
+                report.mode = state.mode;
+                report.check_servers(service, &state).await;
+                report.check_log(service).await;
+            }
             Err(error) if status.group.is_some() => report.add(Kind::NotStreaming, "group", error),
             _ => report.add(Kind::NotStreaming, "group", "if it is new, run `outrigger-pg init`"),
         }
         report
     }
 
-    pub(crate) fn add(&mut self, kind: Kind, subject: impl ToString, message: impl ToString) {
-        let (subject, message) = (subject.to_string(), message.to_string());
-        self.findings.push(Finding { kind, subject, message });
+    /// Returns whether commits neither wait nor go unprotected.
+    pub(super) fn is_healthy(&self) -> bool {
+        self.findings.iter().all(|finding| finding.kind > Kind::NotProtected)
     }
 
-    fn check_nodes(&mut self, service: &Service, nodes: Vec<MemberStatus>) {
+    pub(crate) fn add(&mut self, kind: Kind, subject: impl ToString, message: impl ToString) {
+        self.findings.push(Finding {
+            kind,
+            subject: subject.to_string(),
+            message: message.to_string(),
+        });
+    }
+
+    fn check_nodes(&mut self, nodes: Vec<MemberStatus>) {
         for node in &nodes {
-            let problem = match (node.role, &node.trouble) {
-                (None, _) => "the node does not answer; start it, or replace it",
-                (_, Some(trouble)) => trouble,
-                (Some(role), _) if role == Witness || node.is_in_sync => continue,
-                _ => "the node is not in sync; it catches up by itself",
-            };
-            self.add(Kind::Node, &node.address, problem);
+            if let Some(problem) = node_problem(node) {
+                self.add(Kind::Node, &node.address, problem);
+            }
         }
+
         if self.copies == 1 && nodes.len() > 1 {
             self.add(Kind::Node, "group", "commits are acknowledged with only one copy");
-        }
-        let (free, least) = (service.free_bytes() >> 20, service.config.min_free_bytes >> 20);
-        if free / SPACE_FACTOR < least {
-            let message = format!("its disk has {free} MiB left, and commits stop at {least} MiB");
-            self.add(Kind::Disk, &service.config.node.address, message);
         }
         self.nodes = nodes;
     }
 
+    fn check_disk(&mut self, service: &Service) {
+        let free = service.free_bytes() >> 20;
+        let least = service.config.min_free_bytes >> 20;
+        if free / SPACE_FACTOR < least {
+            let message = format!("the disk has {free} MiB left, and commits stop at {least} MiB");
+            self.add(Kind::Disk, &service.config.node.address, message);
+        }
+    }
+
     async fn check_servers(&mut self, service: &Service, state: &State) {
-        let visit = async |server: &Endpoint| {
-            Client::connect(server, Purpose::Standby("outrigger-pg", server.timeout)).await?;
-            service.visit(server).await
+        let surveys =
+            join_all(service.servers.iter().map(|server| log_in_and_survey(service, server))).await;
+
+        // Only the group's primary streams, so only its failures are current.
+        let failures = if self.role == NodeRole::Primary {
+            service.failures.lock().clone()
+        } else {
+            BTreeMap::new()
         };
-        let surveys = join_all(service.servers.iter().map(visit)).await;
-        let (name, own) = (&service.stream_name(state), &service.config.node.address);
-        let (failures, is_primary) = (service.failures.lock().clone(), self.role == Primary);
-        let failure = |Survey { server, standbys, .. }: &Survey| {
-            let is_source = state.log().is_ok_and(|log| log.source.address == server.address);
-            let refusal = state.admit(server).err().map(|refusal| refusal.to_string());
-            let reason = refusal.or(failures.get(&server.address).filter(|_| is_primary).cloned());
-            reason.or((!is_source || !standbys.contains(name)).then(|| "it has no stream".into()))
-        };
-        let has_source = surveys.iter().flatten().any(|survey| failure(survey).is_none());
+        let name = service.stream_name(state);
+        let problem_of = |survey: &Survey| stream_problem(survey, state, &name, &failures);
+
+        // A primary without a stream is less urgent while another one has it.
+        let has_source = surveys.iter().flatten().any(|survey| problem_of(survey).is_none());
         let urgency = if has_source { Kind::Server } else { Kind::NotStreaming };
-        self.mode = state.mode;
-        let promise = state.log.as_ref().map(|log| log.promise.clone());
-        self.promise = promise.filter(|_| state.promotion_target(true).is_ok());
-        for (at, survey) in service.servers.iter().zip(surveys) {
-            let cannot = |it| self.add(Kind::Login, at, format!("from node {own}: {it:#}"));
-            let Ok(survey) = survey.map_err(cannot) else { continue };
-            match (failure(&survey), state.log()) {
-                (Some(reason), _) if !survey.server.is_standby => self.add(urgency, at, reason),
-                (None, Ok(log)) => self.check_source(&survey, log, name),
-                (_, Ok(log)) => self.check_standby(&survey, log),
-                _ => {}
+
+        if let Some(log) = &state.log
+            && state.promotion_target(true).is_ok()
+        {
+            self.promise = Some(log.promise.clone());
+        }
+
+        for (endpoint, survey) in service.servers.iter().zip(surveys) {
+            let survey = match survey {
+                Ok(survey) => survey,
+                Err(error) => {
+                    let node = &service.config.node.address;
+                    self.add(Kind::Login, endpoint, format!("from node {node}: {error:#}"));
+                    continue;
+                }
+            };
+
+            if survey.server.is_standby {
+                if let Some(log) = &state.log
+                    && let Some(problem) = standby_problem(&survey, log)
+                {
+                    self.add(Kind::Server, endpoint, problem);
+                }
+            } else if let Some(problem) = problem_of(&survey) {
+                self.add(urgency, endpoint, problem);
+            } else if let Some(problem) = protection_problem(&survey, state, &name) {
+                self.promise = None;
+                self.add(Kind::NotProtected, endpoint, problem);
             }
-            let is_unused = survey.server.is_standby || self.mode == Some(Mode::Observe);
-            let is_old = |start| start + BACKLOG_BYTES < survey.server.flushed;
-            if is_unused && survey.idle_slot.is_some_and(is_old) {
-                self.add(Kind::Disk, at, "the group's unused slot fills its disk; drop the slot");
-            }
+
+            self.check_slot(&survey);
             self.servers.push(survey.server);
         }
+
         if self.servers.iter().all(|server| server.is_standby) {
             let advice = "no primary is found; use `take-over` only if it is really lost";
             self.add(Kind::NotStreaming, "PostgreSQL", advice);
         }
-        if let Ok(Ok(segments)) = service.node.read(ReadLevel::Local, Store::segments).await {
-            self.check_archive(service, segments);
+    }
+
+    fn check_slot(&mut self, survey: &Survey) {
+        let server = &survey.server;
+        let is_unused = server.is_standby || self.mode == Some(Mode::Observe);
+        let is_old = survey.idle_slot.is_some_and(|start| start + BACKLOG_BYTES < server.flushed);
+
+        if is_unused && is_old {
+            let message = "the group's unused slot fills the server's disk; drop the slot";
+            self.add(Kind::Disk, &server.address, message);
         }
     }
 
-    fn check_source(&mut self, survey: &Survey, log: &Log, name: &str) {
-        let Survey { server: server @ Server { promise, .. }, overrides, .. } = survey;
-        let streams = survey.standbys.iter().filter(|it| *it == name).count();
-        let (needed, listed) = parse_names(&survey.listed);
-        let connected = survey.standbys.iter().filter(|it| listed.contains(it)).count();
-        let is_near = log.end() >= log.promised_from && log.end() + BACKLOG_BYTES > server.flushed;
-        let message = match (self.mode == Some(Mode::Observe), promise.is_given()) {
-            (true, false) => return,
-            (true, true) => "it waits for the group, which only observes; run `protect`".into(),
-            (false, false) => format!("it does not wait for {name}: {promise}"),
-            _ if connected < needed => "its commits wait: too few standbys are connected".into(),
-            _ if streams > 1 => format!("another receiver is called {name}, too; rename it"),
-            _ if !overrides.is_empty() => format!("synchronous_commit is not on for {overrides}"),
-            _ if is_near && log.promise == *promise => return,
-            _ => "the group is still catching up with it".into(),
-        };
-        self.promise = None;
-        self.add(Kind::NotProtected, &server.address, message);
-    }
+    /// Records the extent of this node's log, and checks that the archive keeps up with it.
+    async fn check_log(&mut self, service: &Service) {
+        let segments = service.node.read(ReadLevel::Local, Store::segments).await;
+        let Ok(Ok(Segments { dir, log, .. })) = segments else { return };
 
-    fn check_standby(&mut self, Survey { server, is_following, .. }: &Survey, log: &Log) {
-        let message = match log.compare_history(server, server.flushed.min(log.end())) {
-            Err(refusal) => refusal.to_string(),
-            _ if server.flushed < log.start => "it lags so far that it needs the archive".into(),
-            _ if !is_following => "the standby does not stream; its own log says why".into(),
-            _ if server.flushed + BACKLOG_BYTES / 2 < log.end() => "it lags by over 512 MiB".into(),
-            _ if server.promise.is_given() || !log.promise.is_given() => return,
-            _ => format!("it would be unprotected as the primary: {}", server.promise),
-        };
-        self.add(Kind::Server, &server.address, message);
-    }
-
-    fn check_archive(&mut self, service: &Service, Segments { dir: directory, log, .. }: Segments) {
-        let (Log { start, archived, .. }, end, timeline) = (log.clone(), log.end(), log.timeline());
-        let (backlog, is_fenced) = (end - archived, log.fence == Fence::SourceToo);
-        let slow = (backlog > BACKLOG_BYTES).then(|| "it is falling behind".to_owned());
-        if let Some(reason) = service.failures.lock().get(ARCHIVE).cloned().or(slow) {
-            self.add(Kind::Archive, ARCHIVE, format!("{} MiB wait; {reason}", backlog >> 20));
+        let backlog = log.end() - log.archived;
+        let waiting = format!("{} MiB wait", backlog >> 20);
+        if let Some(reason) = service.failures.lock().get(ARCHIVE) {
+            self.add(Kind::Archive, ARCHIVE, format!("{waiting}; {reason}"));
+        } else if backlog > BACKLOG_BYTES {
+            self.add(Kind::Archive, ARCHIVE, format!("{waiting}; the archive is falling behind"));
         }
-        self.log = Some(Extent { timeline, start, end, archived, is_fenced, directory });
+
+        self.log = Some(Extent {
+            timeline: log.timeline(),
+            start: log.start,
+            end: log.end(),
+            archived: log.archived,
+            is_fenced: log.fence == Fence::SourceToo,
+            directory: dir,
+        });
     }
+}
+
+/// Tries both logins that the receiver needs, because `pg_hba.conf` has separate lines for them.
+async fn log_in_and_survey(service: &Service, server: &Endpoint) -> anyhow::Result<Survey> {
+    let as_standby = Purpose::Standby { name: "outrigger-pg", timeout: server.timeout };
+    Client::connect(server, as_standby).await?;
+    service.visit(server).await
+}
+
+fn node_problem(node: &MemberStatus) -> Option<&str> {
+    if node.role.is_none() {
+        Some("the node does not answer; start it, or replace it")
+    } else if let Some(trouble) = &node.trouble {
+        Some(trouble)
+    } else if node.role != Some(NodeRole::Witness) && !node.is_in_sync {
+        Some("the node is not in sync; it catches up by itself")
+    } else {
+        None
+    }
+}
+
+/// Returns why the group, which streams as `name`, receives no log from this server.
+fn stream_problem(
+    survey: &Survey,
+    state: &State,
+    name: &str,
+    failures: &BTreeMap<String, String>,
+) -> Option<String> {
+    let server = &survey.server;
+    if let Err(refusal) = state.admit(server) {
+        return Some(refusal.to_string());
+    }
+    if let Some(reason) = failures.get(&server.address) {
+        return Some(reason.clone());
+    }
+
+    let is_source = state.log().is_ok_and(|log| log.source.address == server.address);
+    let is_connected = survey.standbys.iter().any(|standby| standby == name);
+    if !is_source || !is_connected {
+        return Some("the server has no stream to the group".into());
+    }
+    None
+}
+
+/// Returns why the commits of the source wait or are unprotected, although it streams.
+fn protection_problem(survey: &Survey, state: &State, name: &str) -> Option<String> {
+    let Survey { server, standbys, listed, overrides, .. } = survey;
+    let log = state.log.as_ref()?;
+
+    if state.mode == Some(Mode::Observe) {
+        if server.promise.is_given() {
+            return Some("commits wait for the group, which only observes; run `protect`".into());
+        }
+        return None;
+    }
+    if !server.promise.is_given() {
+        return Some(format!("the primary does not wait for {name}: {}", server.promise));
+    }
+
+    let StandbyNames { needed, names } = StandbyNames::parse(listed);
+    let connected = standbys.iter().filter(|standby| names.contains(standby)).count();
+    if connected < needed {
+        return Some(format!(
+            "commits wait: too few standbys are connected ({connected} of {needed})"
+        ));
+    }
+    if standbys.iter().filter(|standby| *standby == name).count() > 1 {
+        return Some(format!("another receiver is called {name}, too; rename it"));
+    }
+    if !overrides.is_empty() {
+        return Some(format!("synchronous_commit is not on for {overrides}"));
+    }
+
+    let has_caught_up = log.promise == server.promise
+        && log.end() >= log.promised_from
+        && log.end() + BACKLOG_BYTES > server.flushed;
+    if !has_caught_up {
+        return Some("the group is still catching up with the primary".into());
+    }
+    None
+}
+
+/// Returns what would hinder a failover to this standby.
+fn standby_problem(survey: &Survey, log: &Log) -> Option<String> {
+    let server = &survey.server;
+    if let Err(refusal) = log.compare_history(server, server.flushed.min(log.end())) {
+        return Some(refusal.to_string());
+    }
+    if server.flushed < log.start {
+        return Some(format!(
+            "the standby is at {}, but the group's log starts at {}; it needs the archive to \
+             catch up",
+            Lsn(server.flushed),
+            Lsn(log.start)
+        ));
+    }
+    if !survey.is_following {
+        return Some("the standby does not stream; its own log says why".into());
+    }
+
+    let lag = log.end().saturating_sub(server.flushed);
+    if lag > STANDBY_LAG_BYTES {
+        return Some(format!("the standby lags by {} MiB", lag >> 20));
+    }
+    if log.promise.is_given() && !server.promise.is_given() {
+        return Some(format!(
+            "the standby would be unprotected as the primary: {}",
+            server.promise
+        ));
+    }
+    None
 }

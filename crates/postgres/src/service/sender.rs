@@ -1,14 +1,14 @@
 //! The port at which a node speaks PostgreSQL's protocol, to standbys and to the commands.
 
+use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use futures_util::future::{OptionFuture, ready};
+use anyhow::{Result, bail, ensure};
 use outrigger::ReadLevel;
 use outrigger::tls::Subject;
 use outrigger::wal::Lsn;
-use serde_json::to_string;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -17,7 +17,7 @@ use tokio::time::interval;
 use super::requests::{Answer, Cursor, Next, answer};
 use super::{Report, Request, Service};
 use crate::log::{Branch, Command};
-use crate::protocol::{SSL_REQUEST, Socket, SqlError, Wire, code, within};
+use crate::protocol::{SSL_REQUEST, Socket, SqlError, Wire, code, tag, within};
 use crate::store::Store;
 
 const GSS_REQUEST: u32 = 80_877_104;
@@ -25,8 +25,17 @@ const VERSION_3_0: u32 = 3 << 16;
 const MAX_STARTUP_BYTES: u32 = 10_000;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Administrators do not count, so that readers cannot stand in the way of a failover.
+
+/// Limits the sessions of readers. Operators do not count, so that readers cannot stand in the way
+/// of a failover.
 static READERS: Semaphore = Semaphore::const_new(32);
+
+/// How a client has opened its connection.
+pub(crate) enum Opening {
+    /// The client has asked for TLS, and its handshake comes next.
+    Tls,
+    Startup(Startup),
+}
 
 pub(crate) struct Startup {
     version: u32,
@@ -37,147 +46,241 @@ struct Session {
     service: Arc<Service>,
     wire: Wire,
     subject: Subject,
+    startup: Startup,
 }
 
 /// Authenticates a client, and starts its session.
 pub(super) async fn greet(service: Arc<Service>, mut socket: TcpStream) -> Result<()> {
     socket.set_nodelay(true)?;
-    let (has_tls, peer) = (service.config.node.tls.is_some(), socket.peer_addr()?.to_string());
-    let startup = negotiate(&mut socket, has_tls).await?;
-    let (startup, wire, subject) = if startup.is_none() {
-        let accepted = service.node.accept_tls(socket, "postgresql").await;
-        let (mut socket, subject) = accepted.inspect_err(|it| tracing::warn!("{peer}: {it}"))?;
-        (negotiate(&mut socket, false).await?, Wire::new(socket), subject)
-    } else if has_tls {
-        let refusal = SqlError::new(code::NOT_AUTHORIZED, "this needs TLS and a certificate");
-        return Wire::new(socket).send_error(&refusal.into()).await;
-    } else {
-        (startup, Wire::new(socket), Subject::Operator(peer))
+    let has_tls = service.config.node.tls.is_some();
+    let peer = socket.peer_addr()?.to_string();
+
+    let session = match negotiate(&mut socket, has_tls).await? {
+        Opening::Tls => {
+            let (mut socket, subject) = service
+                .node
+                .accept_tls(socket, "postgresql")
+                .await
+                .inspect_err(|error| tracing::warn!("{peer}: {error}"))?;
+            let Opening::Startup(startup) = negotiate(&mut socket, false).await? else {
+                bail!("the client has asked for TLS twice");
+            };
+            Session { service, wire: Wire::new(socket), subject, startup }
+        }
+        Opening::Startup(_) if has_tls => {
+            let refusal =
+                SqlError::new(code::NOT_AUTHORIZED, "this node needs TLS and a certificate");
+            return Wire::new(socket).send_error(&refusal.into()).await;
+        }
+        // With `plaintext = true`, everybody who reaches the port is trusted.
+        Opening::Startup(startup) => {
+            Session { service, wire: Wire::new(socket), subject: Subject::Operator(peer), startup }
+        }
     };
-    let mut session = Session { service, wire, subject };
-    tokio::spawn(async move {
-        let Err(error) = session.converse(&startup.context("TLS was asked for twice")?).await;
-        within(CLIENT_TIMEOUT, session.wire.send_error(&error)).await
-    });
+
+    // In a task of its own, the session is free of the limits on greetings.
+    tokio::spawn(session.run());
     Ok(())
 }
 
-/// Returns the startup message, or `None` if TLS begins. It reads no byte too many, because those
+/// Reads until the startup message, or until TLS begins. It reads no byte too many, because those
 /// would count as authenticated.
-pub(crate) async fn negotiate(socket: &mut impl Socket, has_tls: bool) -> Result<Option<Startup>> {
+pub(crate) async fn negotiate(socket: &mut impl Socket, has_tls: bool) -> Result<Opening> {
     loop {
-        let (length, version) = (socket.read_u32().await?, socket.read_u32().await?);
+        let length = socket.read_u32().await?;
+        let version = socket.read_u32().await?;
         ensure!((8..=MAX_STARTUP_BYTES).contains(&length), "the startup message is invalid");
+
         let mut body = vec![0; length as usize - 8];
         socket.read_exact(&mut body).await?;
-        let is_standby = body.split(|byte| *byte == 0).step_by(2).any(|key| key == b"replication");
+
         match version {
-            SSL_REQUEST if has_tls => return Ok(socket.write_u8(b'S').await.map(|()| None)?),
+            SSL_REQUEST if has_tls => {
+                socket.write_u8(b'S').await?;
+                return Ok(Opening::Tls);
+            }
             SSL_REQUEST | GSS_REQUEST => socket.write_u8(b'N').await?,
-            _ => return Ok(Some(Startup { version, is_standby })),
+            _ => {
+                let mut keys = body.split(|byte| *byte == 0).step_by(2);
+                let is_standby = keys.any(|key| key == b"replication");
+                return Ok(Opening::Startup(Startup { version, is_standby }));
+            }
         }
     }
 }
 
 impl Session {
-    async fn converse(&mut self, startup: &Startup) -> Result<std::convert::Infallible> {
-        let not_now = |error| SqlError::new(code::CANNOT_CONNECT_NOW, error);
-        let is_reader = !matches!(self.subject, Subject::Operator(_));
-        let permit = READERS.try_acquire_many(is_reader.into());
-        let _permit = permit.context("this node has too many readers").map_err(not_now)?;
-        if startup.version != VERSION_3_0 {
-            self.wire.put(b'v', &[&VERSION_3_0.to_be_bytes(), &[0; 4]]);
-        }
-        // ORDER: libpq tries its next host only after an error that precedes the login.
-        let state = OptionFuture::from(startup.is_standby.then(|| self.service.state())).await;
-        let log = state.transpose().map_err(not_now)?.and_then(|state| state.log);
-        let version = log.as_ref().map_or("", |log| &log.source.version);
-        self.wire.put(b'R', &[&[0; 4]]);
-        self.wire.put(b'S', &[b"server_version\0", version.as_bytes(), b"\0"]);
-        self.wire.put(b'S', &[b"integer_datetimes\0on\0"]);
+    async fn run(mut self) -> Result<()> {
+        let Err(error) = self.converse().await;
+        within(CLIENT_TIMEOUT, self.wire.send_error(&error)).await
+    }
+
+    const fn is_operator(&self) -> bool {
+        matches!(self.subject, Subject::Operator(_))
+    }
+
+    /// Answers queries until the connection fails or closes.
+    async fn converse(&mut self) -> Result<Infallible> {
+        let _permit = if self.is_operator() {
+            None
+        } else {
+            Some(READERS.try_acquire().map_err(|_| not_now("this node has too many readers"))?)
+        };
+        self.welcome().await?;
+
         loop {
-            self.wire.put(b'Z', &[b"I"]);
-            let query = self.wait_for(b'Q').await?;
+            self.wire.put(tag::READY_FOR_QUERY, &[b"I"]);
+            let query = self.wait_for(tag::QUERY).await?;
             match self.execute(&query).await {
-                Ok(()) => self.wire.put(b'C', &[b"OK\0"]),
+                Ok(()) => self.wire.put(tag::COMMAND_COMPLETE, &[b"OK\0"]),
                 Err(error) => within(CLIENT_TIMEOUT, self.wire.send_error(&error)).await?,
             }
         }
     }
 
+    /// Completes the login. To a standby, the node claims the version of the source.
+    async fn welcome(&mut self) -> Result<()> {
+        if self.startup.version != VERSION_3_0 {
+            self.wire.put(tag::NEGOTIATE_PROTOCOL_VERSION, &[&VERSION_3_0.to_be_bytes(), &[0; 4]]);
+        }
+
+        // ORDER: libpq tries its next host only after an error that precedes the login.
+        let log = if self.startup.is_standby {
+            self.service.state().await.map_err(not_now)?.log
+        } else {
+            None
+        };
+        let version = log.as_ref().map_or("", |log| &log.source.version);
+
+        self.wire.put(tag::AUTHENTICATION, &[&[0; 4]]);
+        self.wire.put(tag::PARAMETER_STATUS, &[b"server_version\0", version.as_bytes(), b"\0"]);
+        self.wire.put(tag::PARAMETER_STATUS, &[b"integer_datetimes\0on\0"]);
+        Ok(())
+    }
+
     /// Returns the text of the next message with this tag, and skips the rest of a stream.
-    async fn wait_for(&mut self, tag: u8) -> Result<String> {
+    async fn wait_for(&mut self, wanted_tag: u8) -> Result<String> {
         loop {
-            match within(CLIENT_TIMEOUT, self.wire.receive()).await? {
-                message if message.tag == tag => return Ok(message.strings().collect()),
-                message => ensure!(b"cd".contains(&message.tag), "only simple queries work here"),
+            let message = within(CLIENT_TIMEOUT, self.wire.receive()).await?;
+            if message.tag == wanted_tag {
+                return Ok(message.strings().collect());
             }
+
+            let is_of_stream = matches!(message.tag, tag::COPY_DATA | tag::COPY_DONE);
+            ensure!(is_of_stream, "only simple queries work here");
         }
     }
 
     async fn execute(&mut self, query: &str) -> Result<()> {
         if let Ok(request) = serde_json::from_str(query) {
-            return self.administer(request).await.map(|json| self.wire.put_row(&[("json", json)]));
+            let json = self.administer(request).await?;
+            self.wire.put_row(&[("json", json)]);
+            return Ok(());
         }
+
         let state = self.service.state().await?;
         match answer(state.log()?, query)? {
             Answer::Row(columns) => self.wire.put_row(&columns),
-            Answer::Stream(cursor) => {
-                self.wire.put(b'W', &[&[0; 3]]);
-                let child = self.stream(cursor, state.generation).await?;
-                self.wire.put(b'c', &[]);
-                if let Some(Branch { timeline, begin }) = child {
-                    self.wait_for(b'c').await?;
-                    let (timeline, begin) = (timeline.to_string(), Lsn(begin).to_string());
-                    self.wire.put_row(&[("next_tli", timeline), ("next_tli_startpos", begin)]);
-                }
-                self.wire.put(b'C', &[b"START_STREAMING\0"]);
-            }
+            Answer::Stream(cursor) => self.replicate(cursor, state.generation).await?,
         }
         Ok(())
     }
 
+    /// Performs the request of a command, and returns the answer as JSON.
     async fn administer(&mut self, request: Request) -> Result<String> {
-        let Self { service, subject: by, .. } = self;
-        if !matches!(request, Request::Report | Request::State) {
-            let refusal = SqlError::new(code::NOT_AUTHORIZED, "it needs an operator's certificate");
-            ensure!(matches!(by, Subject::Operator(_)), refusal);
-            tracing::info!(by = by.directory(), ?request, "changing the group");
+        let is_read_only = matches!(request, Request::Report | Request::State);
+        if !is_read_only {
+            let message = "changing the group needs an operator's certificate";
+            ensure!(self.is_operator(), SqlError::new(code::NOT_AUTHORIZED, message));
+            tracing::info!(by = self.subject.directory(), ?request, "changing the group");
         }
-        Ok(match request {
-            Request::Report => to_string(&Report::of(service).await),
-            Request::State => to_string(&(service.state().await?, &service.config.name)),
-            Request::Init => to_string(&service.node.init().await?),
-            Request::Order(order) => to_string(&service.node.write(Command::Order(order)).await?),
-        }?)
+
+        let service = &self.service;
+        let json = match request {
+            Request::Report => serde_json::to_string(&Report::of(service).await)?,
+            Request::State => {
+                let state = service.state().await?;
+                serde_json::to_string(&(state, &service.config.name))?
+            }
+            Request::Init => serde_json::to_string(&service.node.init().await?)?,
+            Request::Order(order) => {
+                let reply = service.node.write(Command::Order(order)).await?;
+                serde_json::to_string(&reply)?
+            }
+        };
+        Ok(json)
+    }
+
+    /// Performs `START_REPLICATION`: streams one timeline, and names the next if there is one.
+    async fn replicate(&mut self, cursor: Cursor, generation: u32) -> Result<()> {
+        self.wire.put(tag::COPY_BOTH_RESPONSE, &[&[0; 3]]);
+        let child = self.stream(cursor, generation).await?;
+        self.wire.put(tag::COPY_DONE, &[]);
+
+        if let Some(child) = child {
+            self.wait_for(tag::COPY_DONE).await?;
+            self.wire.put_row(&[
+                ("next_tli", child.timeline.to_string()),
+                ("next_tli_startpos", Lsn(child.begin).to_string()),
+            ]);
+        }
+
+        self.wire.put(tag::COMMAND_COMPLETE, &[b"START_STREAMING\0"]);
+        Ok(())
     }
 
     /// Streams until the client stops, or until the timeline has a child, which it returns.
     async fn stream(&mut self, mut cursor: Cursor, generation: u32) -> Result<Option<Branch>> {
         let Self { service, wire, .. } = self;
-        let (mut seen, mut keepalives) = (Lsn::ZERO, interval(KEEPALIVE_INTERVAL));
+        let mut seen = Lsn::ZERO;
+        let mut keepalives = interval(KEEPALIVE_INTERVAL);
+
         loop {
             within(CLIENT_TIMEOUT, wire.flush()).await?;
+
             let segments = service.node.read(ReadLevel::Local, Store::segments).await??;
             ensure!(segments.generation == generation, "the group was reset");
-            let [position, end] = [cursor.position, segments.log.end()].map(u64::to_be_bytes);
+            let end = segments.log.end().to_be_bytes();
             let next = cursor.next(&segments.log)?;
+
             tokio::select! {
                 biased;
-                message = wire.receive() => if message?.tag != b'd' { return Ok(None) },
-                Next::Switch(child) = ready(next.clone()) => return Ok(Some(child)),
-                Next::Send(range) = ready(next) => {
-                    let bytes = tokio::task::spawn_blocking(move || segments.read(range)).await??;
-                    cursor.position += bytes.len() as u64;
-                    wire.put(b'd', &[b"w", &position, &end, &Wire::now(), &bytes]);
+
+                // The standby's status is ignored, and any other message stops the stream.
+                message = wire.receive() => {
+                    if message?.tag != tag::COPY_DATA {
+                        return Ok(None);
+                    }
+                    continue;
                 }
+
+                () = ready(()), if next != Next::Wait => {}
+
                 applied = service.node.changed(seen) => seen = applied?,
+
                 _ = keepalives.tick() => {
                     // A node that is cut off must not pass for one that has nothing new.
-                    service.state().await.map(|_| keepalives.reset())?;
-                    wire.put(b'd', &[b"k", &end, &Wire::now(), &[0]]);
+                    service.state().await?;
+                    keepalives.reset();
+                    wire.put(tag::COPY_DATA, &[tag::KEEPALIVE, &end, &Wire::now(), &[0]]);
                 }
+            }
+
+            match next {
+                Next::Send(range) => {
+                    let start = range.start.to_be_bytes();
+                    let bytes = tokio::task::spawn_blocking(move || segments.read(range)).await??;
+                    wire.put(tag::COPY_DATA, &[tag::XLOG_DATA, &start, &end, &Wire::now(), &bytes]);
+                    cursor.position += bytes.len() as u64;
+                }
+                Next::Switch(child) => return Ok(Some(child)),
+                Next::Wait => {}
             }
         }
     }
+}
+
+/// Returns an error after which libpq tries the next node.
+fn not_now(reason: impl ToString) -> SqlError {
+    SqlError::new(code::CANNOT_CONNECT_NOW, reason)
 }

@@ -11,21 +11,40 @@ use crate::log::{Command, Promise, Refusal, Server, parse_position};
 use crate::protocol::{Client, Endpoint, Purpose, identify};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The name of each connected standby, and whether it has logged in with the group's role.
 const STANDBYS: &str = "select lower(application_name), usename = user from pg_stat_replication";
-const SETTINGS: &str = "select current_setting('synchronous_standby_names'), case \
-    when source ~ 'user|database|client' then 'set for the login of the group; reset that' \
-    else setting end, pg_last_wal_replay_lsn(), (select pid from pg_stat_wal_receiver) \
-    from pg_settings where name = 'synchronous_commit'";
-const OVERRIDES: &str = "select concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, \
-    'database ' || datname) from pg_db_role_setting left join pg_database d on d.oid = setdatabase, \
-    unnest(setconfig) s where s ~* '^synchronous_commit=(?!(on|true|yes|1)$)'";
-const IDLE_SLOT: &str = "select min(restart_lsn), bool_or(wal_status = 'lost') \
-    from pg_replication_slots where not active and slot_name =";
+
+/// A `synchronous_commit` that is set for our own login hides the one that other clients get, so it
+/// is replaced by a message.
+const SETTINGS: &str = "
+    select current_setting('synchronous_standby_names'),
+           case when source ~ 'user|database|client'
+                then 'set for the login of the group; reset that'
+                else setting end,
+           pg_last_wal_replay_lsn(),
+           (select pid from pg_stat_wal_receiver)
+    from pg_settings
+    where name = 'synchronous_commit'";
+
+const OVERRIDES: &str = "
+    select concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, 'database ' || datname)
+    from pg_db_role_setting left join pg_database d on d.oid = setdatabase, unnest(setconfig) s
+    where s ~* '^synchronous_commit=(?!(on|true|yes|1)$)'";
+
+/// The name of the slot is appended. The aggregates yield a row even if there is no such slot.
+const IDLE_SLOT: &str = "
+    select min(restart_lsn), bool_or(wal_status = 'lost')
+    from pg_replication_slots
+    where not active and slot_name =";
 
 pub(super) struct Survey {
     pub(super) server: Server,
+    /// Whether the server is a standby that streams.
     pub(super) is_following: bool,
+    /// The value of `synchronous_standby_names`.
     pub(super) listed: String,
+    /// The names of the connected standbys, including the group.
     pub(super) standbys: Vec<String>,
     /// Where the group's slot retains log from, if it is not in use.
     pub(super) idle_slot: Option<u64>,
@@ -36,48 +55,84 @@ pub(super) struct Survey {
 
 impl Service {
     pub(super) async fn visit(&self, server: &Endpoint) -> Result<Survey> {
-        self.survey(&mut Client::connect(server, Purpose::Inspection).await?).await
+        let mut client = Client::connect(server, Purpose::Inspection).await?;
+        self.survey(&mut client).await
     }
 
     async fn survey(&self, client: &mut Client) -> Result<Survey> {
-        let (name, rows) = (&self.config.name, client.query(STANDBYS).await?);
-        let standbys = rows.iter().filter_map(|row| row.first().cloned()).collect();
-        let others = rows.iter().filter(|row| **row != [name, "t"]).filter_map(|row| row.first());
-        let others = Vec::from_iter(others.cloned());
-        let [listed, level, replayed, receiver] = client.row(SETTINGS).await?;
-        // ORDER: the position is read later, so that it covers all commits under earlier settings.
+        let name = &self.config.name;
+
+        let mut standbys = Vec::new();
+        let mut others = Vec::new();
+        for row in client.query(STANDBYS).await? {
+            let [standby, has_our_role] = &row[..] else { continue };
+            let is_group = standby == name && has_our_role == "t";
+            if !is_group {
+                others.push(standby.clone());
+            }
+            standbys.push(standby.clone());
+        }
+
+        // ORDER: the position is read after the settings, so that it covers all commits that were
+        // made under earlier ones.
+        let [listed, commit_level, replayed, receiver_pid] = client.row(SETTINGS).await?;
         let mut server = identify(client).await?;
-        server.promise = match Promise::of(&listed, name, &others, self.servers.len()) {
-            promise if promise.is_given() && level != "on" => Promise::CommitLevel(level),
-            promise => promise,
-        };
+
+        server.promise = Promise::of(&listed, name, &others, self.servers.len());
+        if server.promise.is_given() && commit_level != "on" {
+            server.promise = Promise::CommitLevel(commit_level);
+        }
+
         // What a standby has only received may end inside a record that was given up.
-        server.flushed =
-            if server.is_standby { parse_position(&replayed)? } else { server.flushed };
-        let [retained, is_lost] = client.row(&format!("{IDLE_SLOT} '{name}'")).await?;
-        let (idle_slot, is_slot_lost) = (parse_position(&retained).ok(), is_lost == "t");
+        if server.is_standby {
+            server.flushed = parse_position(&replayed)?;
+        }
+
+        let [retained_from, is_lost] = client.row(&format!("{IDLE_SLOT} '{name}'")).await?;
         let overrides = client.query(OVERRIDES).await?.concat().join(", ");
-        let is_following = !receiver.is_empty();
-        Ok(Survey { server, is_following, listed, standbys, idle_slot, is_slot_lost, overrides })
+
+        Ok(Survey {
+            server,
+            is_following: !receiver_pid.is_empty(),
+            listed,
+            standbys,
+            idle_slot: parse_position(&retained_from).ok(),
+            is_slot_lost: is_lost == "t",
+            overrides,
+        })
     }
 }
 
+/// Records each change of the source's promise. It fails when the group has another source.
 pub(super) async fn watch(service: &Service, primary: &Primary) -> Result<()> {
     sleep(WATCH_INTERVAL).await;
+
     let address = service.state().await?.log()?.source.address.clone();
-    let source = service.servers.iter().find(|it| it.to_string() == address);
-    let mut client = Client::connect(source.ok_or(Refusal::Stale)?, Purpose::Inspection).await?;
+    let source = service
+        .servers
+        .iter()
+        .find(|server| server.to_string() == address)
+        .ok_or(Refusal::Stale)?;
+    let mut client = Client::connect(source, Purpose::Inspection).await?;
+
     loop {
-        let (state, server) = (service.state().await?, service.survey(&mut client).await?.server);
-        let (session, log) = (state.session, state.log()?);
+        // ORDER: the state is read first, so that an old answer never counts for a newer session.
+        let state = service.state().await?;
+        let server = service.survey(&mut client).await?.server;
+
         // Another server may have taken the source's address.
+        let log = state.log()?;
         log.compare_history(&server, log.end())?;
-        let Server { promise, flushed, is_standby, .. } = server;
-        ensure!(log.source.address == address && !is_standby, Refusal::Stale);
-        if log.promise != promise {
-            let message = format!("{address}: {promise}");
-            primary.write(Command::Promise { session, promise, flushed }).await??;
-            tracing::info!("{message}");
+        ensure!(log.source.address == address && !server.is_standby, Refusal::Stale);
+
+        if log.promise != server.promise {
+            let command = Command::Promise {
+                session: state.session,
+                promise: server.promise.clone(),
+                flushed: server.flushed,
+            };
+            primary.write(command).await??;
+            tracing::info!("{address}: {}", server.promise);
         }
         sleep(WATCH_INTERVAL).await;
     }

@@ -12,7 +12,7 @@ const WELCOME: &[u8] = b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I";
 #[tokio::test]
 async fn every_connection_resolves_names_in_the_system_catalog_only() {
     let endpoints = Endpoint::parse_in("options='-c search_path=public'", [].into()).unwrap();
-    let standby = Purpose::Standby("outrigger", Duration::from_secs(1));
+    let standby = Purpose::Standby { name: "outrigger", timeout: Duration::from_secs(1) };
 
     for purpose in [Purpose::Sql, Purpose::Inspection, standby] {
         let (client, mut server) = duplex(4096);

@@ -45,8 +45,11 @@ fn the_promise_follows_from_the_names_of_the_standbys() {
 #[test]
 fn a_timeline_that_a_standby_never_reached_holds_no_log() {
     let history = History::parse(3, "1\t0/900\tx\n\n2\t0/500\tx\n".into()).unwrap();
-    assert_eq!([0x500, 0x501, 0xA00].map(|it| history.timeline_before(it)), [1, 3, 3]);
-    assert_eq!([1, 2, 4].map(|it| history.file(it)), [None, Some("1\t0/900\tx\n"), None]);
+    assert_eq!([0x500, 0x501, 0xA00].map(|position| history.timeline_before(position)), [1, 3, 3]);
+    assert_eq!(
+        [1, 2, 4].map(|timeline| history.file(timeline)),
+        [None, Some("1\t0/900\tx\n"), None]
+    );
     assert!(History::parse(2, "2\t0/900\tx\n".into()).is_err());
 }
 
@@ -54,17 +57,24 @@ fn a_timeline_that_a_standby_never_reached_holds_no_log() {
 fn uris_and_keywords_mean_the_same_and_override_the_environment() {
     let environment =
         [("PGUSER", "eve"), ("PGPASSWORD", "other"), ("PGHOST", "c"), ("PGPORT", "9")];
-    let parse =
-        |text| Endpoint::parse_in(text, environment.map(|(a, b)| (a.into(), b.into())).into());
+    let parse = |text| {
+        Endpoint::parse_in(
+            text,
+            environment.map(|(name, value)| (name.into(), value.into())).into(),
+        )
+    };
+
     for text in [
         "postgres://ann:a%20sslmode%3D'@a:1,b:2?sslmode=verify-full&sslrootcert=/my%20root",
         r"host=a,b port = 1,2 password='a sslmode=\'' sslmode = verify-full sslrootcert=/my\ root user=ann",
     ] {
         let servers = parse(text).unwrap();
         assert_eq!(Vec::from_iter(servers.iter().map(ToString::to_string)), ["a:1", "b:2"]);
-        let found = ["user", "password", "sslmode", "sslrootcert"].map(|it| servers[1].setting(it));
+        let found =
+            ["user", "password", "sslmode", "sslrootcert"].map(|key| servers[1].setting(key));
         assert_eq!(found, ["ann", "a sslmode='", "verify-full", "/my root"].map(Some));
     }
+
     let default = parse("").unwrap().remove(0);
     assert_eq!((&*default.to_string(), default.user()), ("c:9", "eve"));
     for wrong in ["sslmode=yes", "host=a,b,c port=1,2", "hots=a", "password='a"] {
@@ -77,10 +87,11 @@ fn the_first_matching_line_of_the_password_file_counts() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("pgpass");
     write_file(&path, b"b:*:*:*:no\na:5432:replication:ann:x\\:y\n*:*:*:ann:last\n").unwrap();
-    let servers =
-        Endpoint::parse_in(&format!("host=a user=ann passfile={}", path.display()), [].into());
-    let passwords = ["replication", "postgres"].map(|it| servers.as_ref().unwrap()[0].password(it));
-    assert_eq!(passwords.map(Result::unwrap), [&b"x:y"[..], b"last"]);
+    let conninfo = format!("host=a user=ann passfile={}", path.display());
+    let server = Endpoint::parse_in(&conninfo, [].into()).unwrap().remove(0);
+
+    assert_eq!(server.password("replication").unwrap(), b"x:y");
+    assert_eq!(server.password("postgres").unwrap(), b"last");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::{first, holding, stream};
 use crate::config::Config;
 use crate::log::{Command, Order, Promise, Refusal, Server, State};
 use crate::rules::Rule;
-use crate::service::requests::{Answer, Next, answer};
+use crate::service::{Answer, Next, answer};
 use crate::store::Store;
 use crate::testing::{Postgres, SEGMENT, block_on};
 
@@ -20,7 +20,7 @@ fn accepts(mut state: State, source: &Postgres, change: impl Fn(&mut Server)) ->
 }
 
 fn fenced(mut state: State) -> State {
-    state.apply(&Command::Order(state.fence().unwrap())).unwrap();
+    state.apply(&Command::Order(state.fence_order().unwrap())).unwrap();
     state
 }
 
@@ -33,7 +33,8 @@ fn a_part_of_a_record_is_not_acknowledged() {
 #[test]
 fn two_copies_and_a_witness_do_not_go_on_with_one_copy() {
     Rule::TwoCopies.decides(|| {
-        let (dir, network) = (tempfile::tempdir().unwrap(), std::process::id() % 250);
+        let dir = tempfile::tempdir().unwrap();
+        let network = std::process::id() % 250;
         let (port, limit) = if Rule::TwoCopies.holds() { (27_500, "5s") } else { (27_501, "60s") };
         let peers = [1, 2, 3].map(|host| format!("127.9.{network}.{host}:{port}"));
         let [primary, mirror, _witness] = peers.each_ref().map(|address| {
@@ -45,6 +46,7 @@ fn two_copies_and_a_witness_do_not_go_on_with_one_copy() {
             );
             Node::<OnDisk<Store>>::open_blocking(Config::parse(&text).unwrap().node).unwrap()
         });
+
         block_on(async {
             primary.primary().await.unwrap();
             primary.status().wait_for(|status| status.in_sync == 2).await.unwrap();
@@ -57,8 +59,8 @@ fn two_copies_and_a_witness_do_not_go_on_with_one_copy() {
 #[test]
 fn neither_a_standby_nor_another_database_is_accepted() {
     let rule = Rule::OnePrimaryOfOneSystem;
-    rule.decides(|| !accepts(holding(&first()), &first(), |it| it.is_standby = true));
-    rule.decides(|| !accepts(holding(&first()), &first(), |it| it.system.id += 1));
+    rule.decides(|| !accepts(holding(&first()), &first(), |server| server.is_standby = true));
+    rule.decides(|| !accepts(holding(&first()), &first(), |server| server.system.id += 1));
 }
 
 /// The server has removed the last segment, so nothing but its history shows what it lacks.
@@ -67,7 +69,8 @@ fn a_timeline_that_leaves_out_a_commit_is_refused() {
     Rule::TimelineExtendsOurs.decides(|| {
         let mut state = holding(&first().commit(2, 100).switch());
         let early = first().promote().commit(3, 100).switch().commit(4, 100);
-        let (seen, server) = (state.receipt(), early.server().into());
+        let seen = state.receipt();
+        let server = early.server().into();
         state.apply(&Command::Connect { seen, server, tail: None }).is_err()
             || state.apply(&early.append(&state, u64::MAX)).is_err()
     });
@@ -93,11 +96,14 @@ fn a_server_with_an_earlier_state_is_refused_even_when_it_has_written_as_much() 
 fn without_a_tail_nothing_is_acknowledged_before_a_record_has_followed() {
     let without_tail = |source: &Postgres| {
         let mut state = holding(source);
-        let (seen, server) = (state.receipt(), source.server().into());
+        let seen = state.receipt();
+        let server = source.server().into();
         state.apply(&Command::Connect { seen, server, tail: None }).map(|_| state)
     };
     assert!(matches!(without_tail(&first()), Err(Refusal::LogRemoved { .. })));
-    let (mut state, source) = (without_tail(&first().switch()).unwrap(), first().switch());
+
+    let mut state = without_tail(&first().switch()).unwrap();
+    let source = first().switch();
     let source = source.commit(2, 100);
     assert_eq!(state.apply(&source.append(&state, 90)).unwrap().acknowledged, 0);
     assert_eq!(state.apply(&source.append(&state, 90)).unwrap().acknowledged, source.end());
@@ -117,10 +123,12 @@ fn of_two_twins_only_the_one_that_connected_last_is_acknowledged() {
 
 #[test]
 fn a_fenced_primary_can_neither_go_on_nor_connect_again() {
-    let (old, state) = (first().commit(2, 100), holding(&first()));
+    let old = first().commit(2, 100);
+    let state = holding(&first());
     let delayed = old.append(&state, u64::MAX);
     Rule::OneSession.decides(|| fenced(state.clone()).apply(&delayed).is_err());
     Rule::OneSession.decides(|| stream(&mut fenced(state.clone()), &old).is_err());
+
     let mut replaced = fenced(state);
     stream(&mut replaced, &first().promote()).unwrap();
     Rule::OneSession.decides(|| stream(&mut replaced.clone(), &old).is_err());
@@ -132,16 +140,20 @@ fn a_fenced_primary_can_neither_go_on_nor_connect_again() {
 #[test]
 fn a_delayed_order_has_no_effect() {
     let mut state = holding(&first());
-    let (fence, unfence) = (state.fence().unwrap(), Order::Unfence { session: state.session });
+    let fence = state.fence_order().unwrap();
+    let unfence = Order::Unfence { session: state.session };
     stream(&mut state, &first().promote()).unwrap();
+
     let reset = Order::Reset { generation: 0 };
-    let obeyed = [fence, unfence, reset, reset].map(|it| state.apply(&Command::Order(it)).is_ok());
+    let obeyed =
+        [fence, unfence, reset, reset].map(|order| state.apply(&Command::Order(order)).is_ok());
     assert_eq!(obeyed, [false, false, true, false]);
 }
 
 #[test]
 fn a_flipped_bit_in_a_record_or_a_page_header_is_not_acknowledged() {
-    let (record, page) = (first().bytes.len(), 8192);
+    let record = first().bytes.len();
+    let page = 8192;
     for place in [record + 8, record + 20, record + 500, page, page + 4, page + 9, page + 16] {
         let mut source = first().commit(2, 9_000);
         source.bytes[place] ^= 2;

@@ -25,26 +25,35 @@ fn holding(dir: &tempfile::TempDir, source: &Postgres) -> Store {
 }
 
 fn verify(store: &Store) -> Result<(), StoreError> {
-    store.pairs(&KeyRange::all())?.try_for_each(|pair| pair.map(drop))
+    for pair in store.pairs(&KeyRange::all())? {
+        pair?;
+    }
+    Ok(())
 }
 
 /// Servers write, crash, are copied and are promoted at random, and any of them may connect. The
 /// store is reopened or copied at random, and replays the commands since its last sync.
 #[test]
 fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_those() {
-    let (mut refusals, mut timelines) = (0, 0);
-    for mut seed in 0..30_u64 {
-        let mut below = |limit: usize| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (seed >> 33) as usize % limit
-        };
+    let mut refusals = 0;
+    let mut timelines = 0;
+    for seed in 0..30 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut below = |limit: usize| rng.usize(..limit);
         let mut dir = tempfile::tempdir().unwrap();
-        let (mut store, mut servers) = (holding(&dir, &first()), vec![first(); 3]);
-        let (mut acknowledged, mut source, mut unsynced) = (first().bytes, 0, Vec::new());
+        let mut store = holding(&dir, &first());
+        let mut servers = vec![first(); 3];
+        let mut acknowledged = first().bytes;
+        let mut source = 0;
+        let mut unsynced = Vec::new();
         store.sync().unwrap();
+
         for fill in 0..150 {
-            let (other, state) = ((source + 1 + below(2)) % 3, store.state());
-            let (latest, end) = (servers[source].clone(), state.receipt().end / SEGMENT * SEGMENT);
+            let other = (source + 1 + below(2)) % 3;
+            let state = store.state();
+            let latest = servers[source].clone();
+            let end = state.receipt().end / SEGMENT * SEGMENT;
+
             let mut command = None;
             match below(20) {
                 0..=2 => servers[source] = latest.commit(fill, below(400).pow(2)),
@@ -56,18 +65,26 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
                     command =
                         Some(Command::Archived { generation: 0, end, timeline: 0, keep_bytes: 0 })
                 }
-                11 => store.sync().map(|()| unsynced.clear()).unwrap(),
+                11 => {
+                    store.sync().unwrap();
+                    unsynced.clear();
+                }
                 12 => {
                     store = Store::open(dir.path(), &()).unwrap();
-                    unsynced.iter().cloned().for_each(|command| drop(apply(&store, command)));
+                    for command in unsynced.clone() {
+                        apply(&store, command).ok();
+                    }
                 }
                 13 => {
                     let copy = tempfile::tempdir().unwrap();
                     store.file_snapshot().unwrap()(copy.path()).unwrap();
-                    (store, unsynced, dir) = (Store::open(copy.path(), &()).unwrap(), vec![], copy);
+                    store = Store::open(copy.path(), &()).unwrap();
+                    unsynced.clear();
+                    dir = copy;
                 }
                 _ => command = Some(latest.append(&state, below(900).pow(2) as u64)),
             }
+
             let Some(command) = command else { continue };
             let is_connect = matches!(command, Command::Connect { .. });
             unsynced.push(command.clone());
@@ -76,10 +93,14 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
                 refusals += 1;
                 continue;
             };
-            source = if is_connect { other } else { source };
+            if is_connect {
+                source = other;
+            }
+
             let now = servers[source].range(SEGMENT, receipt.acknowledged);
             assert!(now.starts_with(&acknowledged), "acknowledged log is lost");
             acknowledged = now.to_vec();
+
             let segments = store.segments().unwrap();
             let mut position = segments.log.start;
             while position < receipt.end {
@@ -88,9 +109,11 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
                 position += bytes.len() as u64;
             }
         }
+
         verify(&store).unwrap();
         timelines += store.segments().unwrap().log.timeline();
     }
+
     assert!(refusals > 100 && timelines > 100, "{refusals} refusals, {timelines} timelines");
 }
 
@@ -99,9 +122,11 @@ fn a_flipped_bit_in_any_file_is_found() {
     let dir = tempfile::tempdir().unwrap();
     let store = holding(&dir, &first().commit(2, 2_500_000));
     store.sync().unwrap();
+
     let flip = |path| std::fs::File::options().write(true).open(path)?.write_at(&[0xEE], 70);
     flip(store.segments().unwrap().path(2 * SEGMENT)).unwrap();
     assert!(matches!(verify(&store), Err(StoreError::Corrupt { .. })));
+
     flip(dir.path().join("state")).unwrap();
     assert!(matches!(Store::open(dir.path(), &()), Err(StoreError::Corrupt { .. })));
 }
@@ -120,8 +145,9 @@ fn a_short_or_missing_segment_counts_as_corruption() {
 #[test]
 fn a_switch_record_may_cross_into_the_next_segment() {
     let candidates = (1_045_200..).step_by(8).map(|length| first().commit(2, length));
-    let source = candidates.take(100).find(|it| it.end() == 2 * SEGMENT - 8).unwrap();
-    let (dir, source) = (tempfile::tempdir().unwrap(), source.switch().commit(3, 100));
+    let source = candidates.take(100).find(|source| source.end() == 2 * SEGMENT - 8).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let source = source.switch().commit(3, 100);
     let store = holding(&dir, &source);
     assert_eq!(store.state().receipt().end, source.end());
     verify(&store).unwrap();
@@ -129,7 +155,8 @@ fn a_switch_record_may_cross_into_the_next_segment() {
 
 #[test]
 fn the_log_before_a_reset_survives_trimming_and_a_rebuild() {
-    let [dir, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let copy = tempfile::tempdir().unwrap();
     let store = holding(&dir, &first());
     apply(&store, Command::Order(Order::Reset { generation: 0 })).unwrap();
     apply(&store, first().switch().connect(&store.state())).unwrap();

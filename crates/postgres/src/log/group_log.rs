@@ -1,0 +1,204 @@
+//! The part of PostgreSQL's log that the group holds, and how a server is compared with it.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::history::{Branch, History};
+use super::promise::Promise;
+use super::refusal::Refusal;
+use super::scanner::{Digest, Scanner, System};
+use crate::rules::Rule;
+
+/// What a PostgreSQL server says about itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Server {
+    pub(crate) address: String,
+    pub(crate) version: String,
+    pub(crate) system: System,
+    pub(crate) history: History,
+    pub(crate) flushed: u64,
+    pub(crate) is_standby: bool,
+    pub(crate) promise: Promise,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Log {
+    /// The server that was accepted last. Its history counts only as far as the log reaches.
+    pub(crate) source: Arc<Server>,
+    pub(crate) scanner: Scanner,
+    /// The start of the oldest segment that has not been trimmed.
+    pub(crate) start: u64,
+    /// All segments before this position are in the archive.
+    pub(crate) archived: u64,
+    /// The history files up to this timeline are in the archive.
+    pub(crate) archived_timeline: u32,
+    pub(crate) fence: Fence,
+    pub(crate) promise: Promise,
+    /// Commits before this position may have been acknowledged under other settings.
+    pub(crate) promised_from: u64,
+}
+
+/// Which servers are refused although they have all of the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Fence {
+    /// After `unfence`, even the source's predecessor may come back.
+    Nobody,
+    /// The normal state, in which a primary that the source has replaced stays out.
+    EarlierTimelines,
+    /// During a failover, the source stays out as well.
+    SourceToo,
+}
+
+impl Log {
+    /// Returns an empty log that begins with the server's current segment.
+    pub(crate) fn new(server: &Arc<Server>) -> Self {
+        let start = server.system.segment(server.flushed).start;
+        Self {
+            source: Arc::clone(server),
+            scanner: Scanner::new(server.system, start),
+            start,
+            archived: start,
+            archived_timeline: 0,
+            fence: Fence::Nobody,
+            promise: Promise::Unknown,
+            promised_from: 0,
+        }
+    }
+
+    /// Returns the end of the last whole record.
+    pub(crate) const fn end(&self) -> u64 {
+        self.scanner.whole()
+    }
+
+    /// As [`Self::end`], where `rule` is what keeps an unfinished record out.
+    pub(crate) fn end_by(&self, rule: Rule) -> u64 {
+        if rule.holds() { self.end() } else { self.scanner.received() }
+    }
+
+    /// Returns the timeline of the last whole record. The source may be on a later one already.
+    pub(crate) fn timeline(&self) -> u32 {
+        self.source.history.timeline_before(self.end())
+    }
+
+    /// Returns where the log begins once everything is trimmed that may be.
+    pub(crate) fn trimmed_start(&self, keep_bytes: u64) -> u64 {
+        let mut keep_from = self.end().saturating_sub(keep_bytes);
+        if Rule::KeepAcknowledged.holds() {
+            keep_from = keep_from.min(self.archived);
+        }
+        self.start.max(self.source.system.segment(keep_from).start)
+    }
+
+    /// Returns the name of the file that has most of the segment with this position.
+    pub(crate) fn file_name(&self, position: u64) -> String {
+        let Server { system, history, .. } = &*self.source;
+        let end = system.segment(position).end.min(self.end());
+        system.file_name(history.timeline_before(end), position)
+    }
+
+    /// Checks that the server has come the same way as the group, at least as far as `end`.
+    pub(crate) fn compare_history(&self, server: &Server, end: u64) -> Result<(), Refusal> {
+        let system = self.source.system;
+        let other_system = Refusal::OtherSystem { ours: system.id, theirs: server.system.id };
+        Rule::OnePrimaryOfOneSystem.require(server.system == system, other_system)?;
+
+        let ours = self.source.history.before(end);
+        let theirs = server.history.before(end);
+        if let Some(at) = divergence(ours, theirs)
+            && Rule::TimelineExtendsOurs.holds()
+        {
+            let timeline = server.history.timeline();
+            if timeline < self.timeline() {
+                return Err(Refusal::OldTimeline { ours: self.timeline(), theirs: timeline });
+            }
+            return Err(Refusal::PromotedEarly { timeline, at, end });
+        }
+
+        Rule::SameTail.require(server.flushed >= end, Refusal::Behind { at: server.flushed, end })
+    }
+
+    /// Checks the digest of a server's bytes in [`Scanner::tail`]; `None` if it has removed them.
+    pub(crate) fn compare_tail(&self, tail: Option<Digest>) -> Result<(), Refusal> {
+        let end = self.end();
+        match tail {
+            Some(digest) => {
+                Rule::SameTail.require(digest == self.scanner.digest(), Refusal::OtherTail { end })
+            }
+            None => {
+                // A slot does not retain a segment that was acknowledged to its end. Then the link
+                // of the next record has to stand in for the comparison.
+                let is_at_border = end.is_multiple_of(self.source.system.segment_bytes);
+                Rule::SameTail.require(is_at_border, Refusal::LogRemoved { end })
+            }
+        }
+    }
+
+    pub(super) fn check_fence(&self, server: &Server) -> Result<(), Refusal> {
+        if self.fence == Fence::Nobody {
+            return Ok(());
+        }
+
+        let ours = self.source.history.timeline();
+        let theirs = server.history.timeline();
+        Rule::OneSession.require(theirs >= ours, Refusal::OldTimeline { ours, theirs })?;
+
+        if self.fence == Fence::SourceToo {
+            // The source is recognised by its timelines, because its address can change.
+            let is_source = server.history.branches == self.source.history.branches;
+            Rule::OneSession.require(!is_source, Refusal::Fenced)?;
+        }
+        Ok(())
+    }
+
+    /// Lets a server that has passed all checks continue after the last whole record.
+    pub(super) fn set_source(&mut self, server: &Arc<Server>) {
+        self.scanner.rewind();
+
+        // If the same server reconnects and its settings could not be read, the known ones stay.
+        let keeps_promise =
+            server.promise == Promise::Unknown && server.address == self.source.address;
+        if !keeps_promise {
+            self.set_promise(&server.promise, server.flushed);
+        }
+
+        self.source = Arc::clone(server);
+        self.fence = Fence::EarlierTimelines;
+    }
+
+    pub(super) fn append(&mut self, position: u64, bytes: &[u8]) -> Result<(), Refusal> {
+        Rule::KeepAcknowledged.require(position == self.scanner.received(), Refusal::Stale)?;
+
+        // A scanner is unusable after an error, so a copy takes the risk.
+        let mut scanner = self.scanner.clone();
+        scanner.feed(bytes, self.source.history.timeline())?;
+        self.scanner = scanner;
+        Ok(())
+    }
+
+    /// Records that the source gave `promise` when its log ended at `flushed`.
+    pub(super) fn set_promise(&mut self, promise: &Promise, flushed: u64) {
+        if self.promise == *promise {
+            self.promised_from = self.promised_from.min(flushed);
+        } else {
+            self.promise = promise.clone();
+            self.promised_from = flushed;
+        }
+    }
+
+    pub(super) fn record_archived(&mut self, end: u64, timeline: u32, keep_bytes: u64) {
+        self.archived = self.archived.max(end.min(self.end()));
+        self.archived_timeline = self.archived_timeline.max(timeline);
+        self.start = self.trimmed_start(keep_bytes);
+    }
+}
+
+/// Returns the position at which two histories part, or `None` if they are equal.
+fn divergence(ours: &[Branch], theirs: &[Branch]) -> Option<u64> {
+    let common = ours.iter().zip(theirs).take_while(|(our, their)| our == their).count();
+    match (ours.get(common), theirs.get(common)) {
+        (Some(our), Some(their)) => Some(our.begin.min(their.begin)),
+        (Some(branch), None) | (None, Some(branch)) => Some(branch.begin),
+        (None, None) => None,
+    }
+}
